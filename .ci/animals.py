@@ -50,12 +50,12 @@ ANIMALS = {
 }
 # The expected alerts: the rule, the container, and a pattern for the rest of the line.
 ALERTS = [
-    ("container-failed", "leaky", r"was killed because its memory was used up.*memory [▁-█]{5,} \d+\.\d %"),
-    ("container-restarting", "leaky", r"was killed because its memory was used up.*memory [▁-█]{5,} \d+\.\d %"),
+    ("container-failed", "leaky", r"was OOM-killed.*memory [▁-█]{5,} \d+\.\d %"),
+    ("container-restarting", "leaky", r"was OOM-killed.*memory [▁-█]{5,} \d+\.\d %"),
     ("container-failed", "flapping", r"stopped with exit code 1\b"),
     ("container-failed", "crashed", r"exit code 3"),
     ("container-unhealthy", "unhealthy", r"is unhealthy"),
-    ("container-restarting", "flapping", r"grew by \d+, limit > 2 in 10m"),
+    ("container-restarting", "flapping", r"increased by \d+, limit > 2 in 10m"),
     ("container-throttled", "throttled", r"limit > 50, for 1m"),
     ("label-memory", "limited", r"is [67]\d\.\d %, limit > 60, for 1\ds"),
 ]
@@ -425,7 +425,7 @@ def live_top_opens(zoo, terminal, animal, words):
 
 def live_top_shows_how_one_ended(zoo):
     with live_top(zoo) as terminal:
-        live_top_opens(zoo, terminal, "leaky", ["exit code 137, killed for memory", "oom"])
+        live_top_opens(zoo, terminal, "leaky", ["exit code 137, OOM-killed", "oom"])
 
 
 TOP = [top_shows_each_as_it_is, live_top_shows_how_one_ended]

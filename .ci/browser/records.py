@@ -212,11 +212,11 @@ def stories(producer=PRODUCER):
 
     alerts = [
         alert("container-oom", "state", "report", "firing", severity="critical", value=1, unit="state", limit=1, since=now - 600000,
-              text=f"report on {producer} was killed because its memory was used up; 3 restarts; memory ▂▃▄▅▆▇█ 91.9 %"),
+              text=f"report on {producer} was OOM-killed; 3 restarts; memory ▂▃▄▅▆▇█ 91.9 %"),
         alert("container-memory", "memory", "worker", "firing", value=91.4, unit="percent", limit=90, text=f"worker on {producer}: memory use is 91.4 %, limit > 90, for 2m"),
         alert("container-unhealthy", "state", "mailer", "firing", severity="critical", value=1, unit="state", limit=1, since=now - 5400000, text=f"mailer on {producer} is unhealthy, for 1m"),
         alert("container-cpu", "cpu", "api", "pending", value=93.1, unit="percent", limit=90, since=now - 40000, text=f"api on {producer}: CPU use is 93.1 %, limit > 90"),
-        alert("container-restarts", "restarts", "importer", "ok", value=2, unit="count", limit=3, since=now - 7200000, text=f"importer on {producer}: number of restarts grew by 2, limit > 2 in 10m, after 1h"),
+        alert("container-restarts", "restarts", "importer", "ok", value=2, unit="count", limit=3, since=now - 7200000, text=f"importer on {producer}: number of restarts increased by 2, limit > 2 in 10m, after 1h"),
     ]
 
     def delivery(ago, channel, status, rule, name, **more):

@@ -1,16 +1,16 @@
-//! An account: a person with a password, or a program with a key. An account holds no secret, only a hash.
+//! An account: a person with a password, or a program with a key. An account stores no secret, only a hash.
 
 use std::num::NonZeroU32;
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-use crate::denial::Denial;
+use crate::acl::{Acl, Grant};
+use crate::error::AuthError;
 use crate::ids::{NAME_BYTES_MAX, is_account_name};
-use crate::rights::{Grant, Rights};
 use crate::secret::random_bytes;
 
-/// The key with all rights. It is derived from the cluster's secret, and cannot be changed or deleted.
+/// The key with all permissions. It is derived from the cluster's secret, and cannot be changed or deleted.
 pub const ROOT: &str = "root";
 
 /// The key with the role `producer` that exists from the first start.
@@ -19,8 +19,8 @@ pub const PRODUCER_KEY: &str = "producer";
 /// The key with the role `consumer` that exists from the first start.
 pub const CONSUMER_KEY: &str = "consumer";
 
-/// The name of every client of an open broker (a broker that requires no login).
-pub(crate) const ANYBODY: &str = "anybody";
+/// The name of an anonymous client, when authentication is off.
+pub(crate) const ANONYMOUS: &str = "anybody";
 
 /// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
 pub(crate) const ACCOUNTS_MAX: usize = 10_000;
@@ -29,7 +29,7 @@ pub(crate) const ACCOUNTS_MAX: usize = 10_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccountKind {
-    /// A person, with a password or a link.
+    /// A user, with a password or a link.
     User,
     /// A program, with an id and a secret.
     Key,
@@ -68,8 +68,9 @@ pub struct Account {
     pub name: String,
     /// Whether this is a user or a key.
     pub kind: AccountKind,
-    /// The roles and rights that were granted to the account.
-    pub rights: Vec<Grant>,
+    /// The roles and permissions granted to the account.
+    #[serde(rename = "rights")]
+    pub grants: Vec<Grant>,
     /// The account's limits on requests, bytes and connections.
     #[serde(default)]
     pub limits: AccountLimits,
@@ -85,44 +86,44 @@ pub struct Account {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) password: Option<String>,
     #[serde(skip)]
-    held: OnceLock<Rights>,
+    acl: OnceLock<Acl>,
 }
 
 impl Account {
-    /// Returns a new account without rights.
+    /// Returns a new account without permissions.
     pub(crate) fn new(name: String, kind: AccountKind) -> Self {
         let (generation, revision) = (random_number(), random_number());
-        Self { generation, revision, ..Self::first(name, kind) }
+        Self { generation, revision, ..Self::initial(name, kind) }
     }
 
     /// Returns the built-in key `producer` or `consumer`. The key has the role of the same name.
     pub(crate) fn built_in(name: &str) -> Self {
-        let rights = name.parse().into_iter().collect();
-        Self { rights, ..Self::first(name.to_owned(), AccountKind::Key) }
+        let grants = name.parse().into_iter().collect();
+        Self { grants, ..Self::initial(name.to_owned(), AccountKind::Key) }
     }
 
-    fn first(name: String, kind: AccountKind) -> Self {
-        let (rights, limits, created_by, held) = Default::default();
+    fn initial(name: String, kind: AccountKind) -> Self {
+        let (grants, limits, created_by, acl) = Default::default();
         Self {
             name,
             kind,
-            rights,
+            grants,
             limits,
             created_by,
             generation: 0,
             revision: 0,
             password: None,
-            held,
+            acl,
         }
     }
 
     /// Returns a copy with a new revision, for the caller to change.
     pub(crate) fn revised(&self) -> Self {
-        Self { revision: random_number(), held: OnceLock::new(), ..self.clone() }
+        Self { revision: random_number(), acl: OnceLock::new(), ..self.clone() }
     }
 
     /// Makes all credentials, tokens and sessions of the account invalid.
-    pub(crate) fn renew(&mut self) {
+    pub(crate) fn rotate_credentials(&mut self) {
         self.generation = random_number();
     }
 
@@ -132,8 +133,8 @@ impl Account {
         self.password.is_some()
     }
 
-    pub(crate) fn held(&self) -> &Rights {
-        self.held.get_or_init(|| Rights::of(&self.name, &self.rights))
+    pub(crate) fn acl(&self) -> &Acl {
+        self.acl.get_or_init(|| Acl::from_grants(&self.name, &self.grants))
     }
 }
 
@@ -154,10 +155,10 @@ fn random_number() -> u64 {
 ///
 /// # Errors
 /// When the text is not a valid name. The error does not repeat the text, which may be a password in the wrong field.
-pub(crate) fn normal_name(text: &str) -> Result<String, Denial> {
+pub(crate) fn normalize_name(text: &str) -> Result<String, AuthError> {
     let name = text.trim().to_ascii_lowercase();
     is_account_name(&name).then_some(name).ok_or_else(|| {
-        Denial::Invalid(format!(
+        AuthError::Invalid(format!(
             "a name begins with a letter or digit, and has at most {NAME_BYTES_MAX} letters, digits and the signs . _ - @"
         ))
     })
@@ -168,11 +169,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_one_form_and_no_wildcard() {
-        assert_eq!(normal_name(" Ada.L@Example.com\t"), Ok("ada.l@example.com".to_owned()));
-        for wrong in ["", "#", "+", "a/b", "a:b", "a*", "$SYS", "-a", "..", "adá", &"a".repeat(65)]
+    fn names_are_normalized_and_wildcards_rejected() {
+        assert_eq!(normalize_name(" Ada.L@Example.com\t"), Ok("ada.l@example.com".to_owned()));
+        for invalid in
+            ["", "#", "+", "a/b", "a:b", "a*", "$SYS", "-a", "..", "adá", &"a".repeat(65)]
         {
-            assert!(normal_name(wrong).is_err(), "{wrong}");
+            assert!(normalize_name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -7,9 +7,9 @@
 //! secret, so that the holders of the old secret gain nothing.
 
 use crate::account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY};
-use crate::denial::Denial;
+use crate::authenticator::Authenticator;
 use crate::directory::DirectoryChange;
-use crate::gate::Gate;
+use crate::error::AuthError;
 
 /// The ids of the built-in keys. Each key has the role of the same name.
 pub const BUILT_IN_KEYS: [&str; 2] = [PRODUCER_KEY, CONSUMER_KEY];
@@ -22,36 +22,36 @@ impl Account {
     }
 
     fn has_own_role(&self) -> bool {
-        self.name.parse().is_ok_and(|role| self.rights.contains(&role))
+        self.name.parse().is_ok_and(|role| self.grants.contains(&role))
     }
 
     /// Checks that the process that uses a built-in key can still work after the key is replaced by `new`. `None`
-    /// stands for a deletion.
-    pub(crate) fn check_replacement(&self, new: Option<&Self>) -> Result<(), Denial> {
+    /// means a deletion.
+    pub(crate) fn check_replacement(&self, new: Option<&Self>) -> Result<(), AuthError> {
         let name = &self.name;
         let problem = match new {
             _ if !self.is_built_in() => return Ok(()),
             None => format!("cannot be deleted; `aklight keys renew {name}` revokes its secret"),
             Some(new) if self.has_own_role() && !new.has_own_role() => {
-                format!("must keep the role {name}; add another key for other rights")
+                format!("must keep the role {name}; add another key for other permissions")
             }
             Some(new) if ![self.limits, AccountLimits::default()].contains(&new.limits) => {
                 "cannot have limits; add another key for clients that need them".to_owned()
             }
             Some(_) => return Ok(()),
         };
-        Err(Denial::Conflict(format!(
+        Err(AuthError::Conflict(format!(
             "AKLight's own {name} uses the built-in key {name}, so the key {problem}"
         )))
     }
 }
 
-impl Gate {
+impl Authenticator {
     /// Returns the change that restores the built-in key `id`. Returns `None` if the key is intact, if a user has its
-    /// name, or if this broker has no secret or does not know the accounts yet.
+    /// name, or if this broker has no secret or has not loaded the accounts yet.
     #[must_use]
     pub fn built_in_repair(&self, id: &str) -> Option<DirectoryChange> {
-        let directory = self.known.view().directory.filter(|_| self.known.has_secret)?;
+        let directory = self.state.snapshot().directory.filter(|_| self.state.has_secret)?;
         let old = directory.account(id);
         // A limited administrator who has created the key can see its secret.
         let is_intact = |key: &Account| key.has_own_role() && key.created_by.is_none();
@@ -59,7 +59,7 @@ impl Gate {
             return None;
         }
         let mut account = Account::built_in(id).revised();
-        account.renew();
+        account.rotate_credentials();
         Some(DirectoryChange::Put { account, replaces: old.map(|old| old.revision) })
     }
 
@@ -67,10 +67,10 @@ impl Gate {
     /// `id.secret`.
     #[must_use]
     pub fn built_in_replacement(&self, id: &str, stored: &str) -> Option<String> {
-        let (view, stored) = (self.known.view(), stored.trim());
+        let (view, stored) = (self.state.snapshot(), stored.trim());
         let key = view.directory.as_ref()?.account(id).filter(|key| key.is_built_in())?;
         let is_same_key = stored.rsplit_once('.').is_some_and(|(name, _)| name == id);
         let current = view.secrets.key(id, key.generation);
-        (self.known.has_secret && is_same_key && current != stored).then_some(current)
+        (self.state.has_secret && is_same_key && current != stored).then_some(current)
     }
 }

@@ -52,7 +52,7 @@ pub enum DirectoryChange {
     LogIn {
         /// The new session.
         session: Session,
-        /// The id of the login link that this login uses up, and the end of its validity in Unix seconds.
+        /// The id of the login link that this login redeems, and the end of its validity in Unix seconds.
         link: Option<(String, u64)>,
     },
     /// Ends a session.
@@ -117,14 +117,14 @@ impl Directory {
                 let is_unused =
                     |(id, until)| until > now && self.used_links.insert(id, until).is_none();
                 if link.is_none_or(is_unused) {
-                    self.open(session);
+                    self.open_session(session);
                 }
             }
             DirectoryChange::LogOut { id } => drop(self.sessions.remove(&id)),
         }
     }
 
-    fn open(&mut self, session: Session) {
+    fn open_session(&mut self, session: Session) {
         let own = self.sessions.values().filter(|own| own.name == session.name);
         if own.clone().count() >= SESSIONS_MAX
             && let Some(oldest) = own.min_by_key(|own| own.since).map(|own| own.id.clone())
@@ -134,7 +134,7 @@ impl Directory {
         self.sessions.insert(session.id.clone(), session);
     }
 
-    /// Whether `change` has taken effect, judged by the current accounts and sessions.
+    /// Whether `change` has taken effect, according to the current accounts and sessions.
     #[must_use]
     pub fn has_applied(&self, change: &DirectoryChange) -> bool {
         match change {
@@ -164,10 +164,10 @@ impl Directory {
     }
 
     pub(crate) fn has_used_link_unknown_to(&self, other: &Self, now: u64) -> bool {
-        self.used_links.iter().any(|(link, until)| *until > now && !other.is_used(link))
+        self.used_links.iter().any(|(link, until)| *until > now && !other.is_link_used(link))
     }
 
-    pub(crate) fn is_used(&self, link: &str) -> bool {
+    pub(crate) fn is_link_used(&self, link: &str) -> bool {
         self.used_links.contains_key(link)
     }
 }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_changes_to_one_revision_the_first_counts() {
+    fn the_first_of_two_changes_to_one_revision_wins() {
         let mut directory = Directory::default();
         let ada = || Account::new("ada".to_owned(), AccountKind::User);
         let put = |account, replaces| DirectoryChange::Put { account, replaces };
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_sent_again_after_a_snapshot_bring_no_account_back() {
+    fn entries_replayed_after_a_snapshot_restore_no_account() {
         let mut directory = Directory::default();
         let account = Account::new("ada".to_owned(), AccountKind::User);
         let delete = DirectoryChange::Delete { name: "ada".to_owned(), replaces: account.revision };

@@ -1,4 +1,4 @@
-//! The producer and consumer ids that a right covers.
+//! The producer and consumer ids that a permission covers.
 //!
 //! Whoever uses an id can advance its sequence numbers or offsets, and so make the broker discard or skip the records
 //! of the id's real user. Two kinds of ids therefore have a reserved prefix:
@@ -8,7 +8,7 @@
 //! | `NAME:…` | the account `NAME`. Consumers' leases and alerts, Kafka producers and MQTT sessions use such ids |
 //! | `jobs.JOB_ID`, `jobs.JOB_ID.rows` | the jobs servers, for the commits and the output of a job |
 //!
-//! Invariant: a wildcard covers such an id only if it spells out the reserved prefix, as `shop:*` and `jobs.*` do. This
+//! Invariant: a wildcard covers such an id only if it includes the reserved prefix, as `shop:*` and `jobs.*` do. This
 //! does not depend on whether the account exists, so nobody can use up the sequence numbers of a future account.
 
 /// The maximum length of an account's name in bytes. A name must be short enough to be the prefix of a client id.
@@ -21,22 +21,22 @@ const RANDOM_DIGITS: usize = 16;
 
 /// One id or, if the text ends in `*`, all ids with that prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ids(pub(crate) String);
+pub(crate) struct IdPattern(pub(crate) String);
 
-impl Ids {
+impl IdPattern {
     /// Whether `id` matches, without regard to reserved prefixes.
     pub(crate) fn matches(&self, id: &str) -> bool {
         self.0.strip_suffix('*').map_or(self.0 == id, |prefix| id.starts_with(prefix))
     }
 
-    pub(crate) fn has(&self, id: &str) -> bool {
+    pub(crate) fn allows(&self, id: &str) -> bool {
         self.matches(id) && self.0.starts_with(reserved_prefix(id))
     }
 
     pub(crate) fn covers(&self, other: &Self) -> bool {
-        let Some(prefix) = other.0.strip_suffix('*') else { return self.has(&other.0) };
+        let Some(prefix) = other.0.strip_suffix('*') else { return self.allows(&other.0) };
         let adds_jobs = prefix.starts_with(JOBS_PREFIX) && !self.0.starts_with(JOBS_PREFIX);
-        self.0.ends_with('*') && self.has(prefix) && !adds_jobs
+        self.0.ends_with('*') && self.allows(prefix) && !adds_jobs
     }
 }
 

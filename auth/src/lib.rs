@@ -1,50 +1,52 @@
-//! Decides who a client is and what it may do. This crate is independent of network protocols and of storage.
+//! Authentication and authorization. This crate is independent of network protocols and of storage.
 //!
 //! ```text
-//! cluster.secret ─▶ secret ─┬─▶ authority   certificates for TLS
-//!                           ├─▶ token       JWTs: access tokens, sessions of the page, login links
+//! cluster.secret ─▶ secret ─┬─▶ ca          certificates for TLS
+//!                           ├─▶ token       JWTs: access tokens, web UI sessions, login links
 //!                           └─▶ the secrets of keys
-//! the metadata ───▶ directory (accounts, their rights, sessions)
+//! the metadata ───▶ directory (accounts, their permissions, sessions)
 //!
-//! credential ─▶ gate ─▶ Caller ─▶ rights, now ─▶ the store
-//!                 └────────┴────▶ audit
+//! credential ─▶ authenticator ─▶ Principal ─▶ current ACL ─▶ the store
+//!                     └──────────────┴──────▶ audit
 //! ```
 //!
-//! Only the [`Gate`] creates a [`Caller`], and the store requires a `Caller` for every client request. A `Caller` does
-//! not hold rights. It looks them up whenever they are needed, so a revocation also reaches open connections.
+//! Only the [`Authenticator`] creates a [`Principal`], and the store requires a `Principal` for every client request. A
+//! `Principal` does not cache its ACL. It looks it up on every use, so a revocation also reaches open connections.
 
 mod account;
+mod acl;
+mod admin;
 mod audit;
-mod authority;
+mod authenticator;
 mod built_in;
-mod caller;
-mod denial;
+mod ca;
 mod directory;
-mod gate;
+mod error;
+mod host;
 mod ids;
-mod known;
-mod machine;
-mod manage;
 mod password;
+mod principal;
+mod rate_limit;
 mod restored;
-mod rights;
 mod secret;
 mod sigv4;
-mod throttle;
+mod state;
 mod token;
 
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
+pub use acl::{Acl, Grant, Permission};
+pub use admin::{AccountEdit, NewSession};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
-pub use authority::Issued;
+pub use authenticator::{
+    AuthConfig, AuthRequest, Authenticator, Credential, LOGINS_PER_MINUTE, RedeemedLoginLink,
+};
 pub use built_in::BUILT_IN_KEYS;
-pub use caller::Caller;
-pub use denial::Denial;
+pub use ca::IssuedCertificate;
 pub use directory::{Directory, DirectoryChange, Session};
-pub use gate::{Attempt, Credential, Gate, GateConfig, LOGINS_A_MINUTE, UsedLink};
-pub use manage::{AccountEdit, NewSession};
+pub use error::AuthError;
+pub use principal::Principal;
+pub use rate_limit::{ConnectionGuard, network};
 pub use restored::RestoredAccess;
-pub use rights::{Grant, Permission, Rights};
 pub use secret::{SECRET_FILE, SecretError, Secrets};
 pub use sigv4::{SIGV4_SCHEME, Signature, SignedRequest};
-pub use throttle::{CountedConnection, network};
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

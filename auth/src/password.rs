@@ -10,39 +10,39 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use tokio::sync::Semaphore;
 
-use crate::denial::Denial;
+use crate::error::AuthError;
 use crate::secret::random_bytes;
 
 /// The costs that OWASP's Password Storage Cheat Sheet recommends: memory in KiB, passes, and lanes.
 const COSTS: (u32, u32, u32) = (19_456, 2, 1);
 
-const HASHES_AT_ONCE: usize = 2;
+const CONCURRENT_HASHES: usize = 2;
 
 /// The number of bytes allocated to compute one hash. It is more than a hash needs, because glibc reliably returns a
 /// freed block to the system only above 32 MiB (`M_MMAP_THRESHOLD` in mallopt(3)). With smaller blocks, 40 logins made
 /// a broker grow to 290 MiB. The unused part of the block takes no physical memory.
 const MAPPED_BYTES: usize = 33 << 20;
 
-/// The allowed password lengths in characters. NIST SP 800-63B asks for a minimum of 8 and a maximum of at least 64.
+/// The allowed password lengths in characters. NIST SP 800-63B requires a minimum of 8 and a maximum of at least 64.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 
 /// A dummy hash with the usual costs, which matches no known password. It is checked if a name has no password, so that
 /// the response time does not reveal which names exist.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 /// Computes hashes, a few at a time.
-pub(crate) struct Hasher(Arc<Semaphore>);
+pub(crate) struct PasswordHasher(Arc<Semaphore>);
 
-impl Hasher {
+impl PasswordHasher {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(HASHES_AT_ONCE)))
+        Self(Arc::new(Semaphore::new(CONCURRENT_HASHES)))
     }
 
     /// Returns the hash of a new password, as a PHC string.
-    pub(crate) async fn hash(&self, password: &str) -> Result<String, Denial> {
+    pub(crate) async fn hash(&self, password: &str) -> Result<String, AuthError> {
         if !PASSWORD_CHARS.contains(&password.chars().count()) {
-            let (least, most) = PASSWORD_CHARS.into_inner();
-            return Err(Denial::Invalid(format!("a password has {least} to {most} characters")));
+            let (min, max) = PASSWORD_CHARS.into_inner();
+            return Err(AuthError::Invalid(format!("a password has {min} to {max} characters")));
         }
         let password = password.to_owned();
         self.run(move || {
@@ -55,9 +55,13 @@ impl Hasher {
     }
 
     /// Whether `password` matches `hash`. If `hash` is `None`, the result is false, but the check takes just as long.
-    pub(crate) async fn verify(&self, password: &str, hash: Option<&str>) -> Result<bool, Denial> {
-        let (password, stored) = (password.to_owned(), hash.unwrap_or(NOBODY).to_owned());
-        let fits = self.run(move || {
+    pub(crate) async fn verify(
+        &self,
+        password: &str,
+        hash: Option<&str>,
+    ) -> Result<bool, AuthError> {
+        let (password, stored) = (password.to_owned(), hash.unwrap_or(DUMMY_HASH).to_owned());
+        let matches = self.run(move || {
             let stored = PasswordHash::new(&stored).ok()?;
             let hash = argon2id(
                 &password,
@@ -66,21 +70,21 @@ impl Hasher {
             )?;
             Some(verify_slices_are_equal(&hash, stored.hash?.as_bytes()).is_ok())
         });
-        Ok(fits.await? && hash.is_some())
+        Ok(matches.await? && hash.is_some())
     }
 
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Option<T> + Send + 'static,
-    ) -> Result<T, Denial> {
-        let turn = self.0.clone().acquire_owned().await;
+    ) -> Result<T, AuthError> {
+        let permit = self.0.clone().acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             // The permit is held until the work is done, even if the client no longer waits.
-            let _turn = turn;
+            let _permit = permit;
             work()
         });
         done.await.ok().flatten().ok_or_else(|| {
-            Denial::Unavailable("this broker cannot hash a password now: try again".to_owned())
+            AuthError::Unavailable("this broker cannot hash a password now: try again".to_owned())
         })
     }
 }
@@ -102,12 +106,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_hash_has_the_same_costs_as_the_one_for_unknown_names() {
-        let hasher = Hasher::new();
+        let hasher = PasswordHasher::new();
         let hash = hasher.hash("correct horse").await.expect("a hash");
         let shape = |hash: &str| (hash.rsplitn(3, '$').last().map(str::to_owned), hash.len());
-        assert_eq!(shape(&hash), shape(NOBODY));
-        let by_the_library = Argon2::default().verify_password(b"correct horse", hash.as_str());
-        assert_eq!(by_the_library, Ok(()));
+        assert_eq!(shape(&hash), shape(DUMMY_HASH));
+        let library_result = Argon2::default().verify_password(b"correct horse", hash.as_str());
+        assert_eq!(library_result, Ok(()));
         assert_eq!(hasher.verify("correct horse", Some(&hash)).await, Ok(true));
         assert_eq!(hasher.verify("correct horse ", Some(&hash)).await, Ok(false));
         assert_eq!(hasher.verify("correct horse", None).await, Ok(false));

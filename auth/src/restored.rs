@@ -40,7 +40,7 @@ impl Directory {
                     AccountKind::User => RestoredAccess::Password,
                 });
             }
-            if account.rights != other.rights {
+            if account.grants != other.grants {
                 add(RestoredAccess::Permissions(*kind));
             }
         }

@@ -13,12 +13,12 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use aklight_common::atomic_file::sync_folder;
+use aklight_common::atomic_file::sync_parent_dir;
 use aws_lc_rs::{hkdf, hmac};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
-/// The name of the secret file in a broker's data folder. `--cluster-secret-file` overrides it.
+/// The name of the secret file in a broker's data directory. `--cluster-secret-file` overrides it.
 pub const SECRET_FILE: &str = "cluster.secret";
 
 const SALT: &[u8] = b"aklight cluster secret 1";
@@ -26,7 +26,7 @@ const SALT: &[u8] = b"aklight cluster secret 1";
 /// The length of a key's secret in bytes. 30 bytes are 40 characters in base64, the length of a secret of AWS.
 const KEY_SECRET_BYTES: usize = 30;
 
-/// The length of a secret's id in bytes. The id only has to tell two secrets apart.
+/// The length of a secret's id in bytes. The id only has to distinguish two secrets.
 const ID_BYTES: usize = 9;
 
 /// Why a file of secrets cannot be used.
@@ -40,8 +40,8 @@ pub enum SecretError {
         /// The error of the operating system.
         cause: io::Error,
     },
-    /// Every user of the machine may read or change the file.
-    #[error("{0}: other users of this machine can read or change the secret: run chmod 600 {0}", path.display())]
+    /// Every user of the host may read or change the file.
+    #[error("{0}: other users of this host can read or change the secret: run chmod 600 {0}", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -63,13 +63,13 @@ pub(crate) struct Secret {
     bytes: [u8; 32],
     /// The public name of the secret. Tokens signed with this secret carry it in the JWT header field `kid`.
     pub(crate) id: String,
-    for_keys: hmac::Key,
+    hmac_key: hmac::Key,
 }
 
 impl Secret {
     fn new(bytes: [u8; 32]) -> Self {
         let id = URL_SAFE_NO_PAD.encode(&derive(&bytes, "id")[..ID_BYTES]);
-        Self { id, for_keys: hmac::Key::new(hmac::HMAC_SHA256, &derive(&bytes, "keys")), bytes }
+        Self { id, hmac_key: hmac::Key::new(hmac::HMAC_SHA256, &derive(&bytes, "keys")), bytes }
     }
 
     /// Returns 32 bytes for the purpose that `label` names. They reveal nothing about the bytes of another label.
@@ -78,14 +78,14 @@ impl Secret {
     }
 
     /// Derives the secret that a browser must present together with the token of the session `id`.
-    pub(crate) fn of_session(&self, id: &str) -> String {
+    pub(crate) fn session_secret(&self, id: &str) -> String {
         URL_SAFE_NO_PAD.encode(self.derive(&format!("session {id}")))
     }
 
     /// Derives the secret part of the client key `id` from this cluster secret.
-    pub(crate) fn of_key(&self, id: &str, generation: u64) -> String {
+    pub(crate) fn key_secret(&self, id: &str, generation: u64) -> String {
         // The generation has a fixed length, so two different pairs never give the same input.
-        let tag = hmac::sign(&self.for_keys, &[&generation.to_be_bytes(), id.as_bytes()].concat());
+        let tag = hmac::sign(&self.hmac_key, &[&generation.to_be_bytes(), id.as_bytes()].concat());
         URL_SAFE_NO_PAD.encode(&tag.as_ref()[..KEY_SECRET_BYTES])
     }
 }
@@ -125,18 +125,18 @@ impl Secrets {
         self.0.iter().map(|secret| STANDARD.encode(secret.bytes) + "\n").collect()
     }
 
-    /// Reads a file of secrets. Returns `None` if the file does not exist. The file's group may have the right to read
+    /// Reads a file of secrets. Returns `None` if the file does not exist. The file's group may be allowed to read
     /// it, because orchestrators share secrets with a container in that way.
     ///
     /// # Errors
-    /// When the file cannot be read, is open to all users, or does not hold secrets.
+    /// When the file cannot be read, is accessible to all users, or does not hold secrets.
     pub fn read(path: &Path) -> Result<Option<Self>, SecretError> {
-        let failed = |cause| SecretError::Io { path: path.to_owned(), cause };
+        let io_error = |cause| SecretError::Io { path: path.to_owned(), cause };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(failed)?,
+            read => read.map_err(io_error)?,
         };
-        if fs::metadata(path).map_err(failed)?.permissions().mode() & 0o006 != 0 {
+        if fs::metadata(path).map_err(io_error)?.permissions().mode() & 0o006 != 0 {
             return Err(SecretError::Exposed { path: path.to_owned() });
         }
         let secrets = std::str::from_utf8(&bytes).ok().and_then(Self::parse);
@@ -152,9 +152,9 @@ impl Secrets {
         if let Some(secrets) = Self::read(path)? {
             return Ok(secrets);
         }
-        let failed = |cause| SecretError::Io { path: path.to_owned(), cause };
-        create(path, &Self::random().text()).map_err(failed)?;
-        Self::read(path)?.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))
+        let io_error = |cause| SecretError::Io { path: path.to_owned(), cause };
+        create(path, &Self::random().text()).map_err(io_error)?;
+        Self::read(path)?.ok_or_else(|| io_error(io::ErrorKind::NotFound.into()))
     }
 
     /// Returns the public ids of the secrets, the current one first.
@@ -165,7 +165,7 @@ impl Secrets {
     /// Returns a key as `id.secret`. The keys that exist from the first start have the generation 0.
     #[must_use]
     pub fn key(&self, id: &str, generation: u64) -> String {
-        format!("{id}.{}", self.current().of_key(id, generation))
+        format!("{id}.{}", self.current().key_secret(id, generation))
     }
 
     pub(crate) fn current(&self) -> &Secret {
@@ -179,18 +179,19 @@ impl Secrets {
 
 /// Creates a file with its whole content, unless it exists. A crash leaves either no file or a complete one.
 fn create(path: &Path, text: &str) -> io::Result<()> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
-    let beside = path.with_added_extension(format!("{:x}.new", u64::from_be_bytes(random_bytes())));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let temp_path =
+        path.with_added_extension(format!("{:x}.new", u64::from_be_bytes(random_bytes())));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     // Unlike a rename, a link fails if another process has created the file in the meantime.
     let linked = (file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::hard_link(&beside, path));
-    fs::remove_file(&beside)?;
+        .and_then(|()| fs::hard_link(&temp_path, path));
+    fs::remove_file(&temp_path)?;
     match linked {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => sync_folder(path),
+        _ => sync_parent_dir(path),
     }
 }
 
@@ -246,16 +247,16 @@ mod tests {
     }
 
     #[test]
-    fn processes_that_create_the_file_together_get_one_secret() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("new").join(SECRET_FILE);
+    fn concurrent_creators_get_the_same_secret() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("new").join(SECRET_FILE);
         let all: Vec<_> = std::thread::scope(|scope| {
             let threads = [(); 8].map(|()| scope.spawn(|| Secrets::read_or_create(&path)));
             threads.map(|thread| thread.join().expect("no panic").expect("created")).into()
         });
         assert!(all.iter().all(|secrets| *secrets == all[0]));
         assert_eq!(fs::metadata(&path).expect("a file").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(folder.path().join("new")).expect("listed").count(), 1);
+        assert_eq!(fs::read_dir(dir.path().join("new")).expect("listed").count(), 1);
         assert!(!format!("{:?}", all[0]).contains(all[0].text().trim()));
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("changed");

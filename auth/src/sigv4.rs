@@ -14,7 +14,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::denial::Denial;
+use crate::error::AuthError;
 
 /// The scheme of the header `Authorization` in a signed request.
 pub const SIGV4_SCHEME: &str = "AWS4-HMAC-SHA256";
@@ -52,7 +52,7 @@ pub struct Signature {
     /// The time of signing, in Unix seconds.
     time: u64,
     /// The texts that the client may have signed. There are three, because clients encode the query in different ways.
-    texts: [String; 3],
+    strings_to_sign: [String; 3],
     hex: String,
 }
 
@@ -61,9 +61,9 @@ impl Signature {
     ///
     /// # Errors
     /// When the header is malformed, or the signature does not cover the host and the body.
-    pub fn parse(fields: &str, request: &SignedRequest<'_>) -> Result<Self, Denial> {
+    pub fn parse(fields: &str, request: &SignedRequest<'_>) -> Result<Self, AuthError> {
         let malformed = || {
-            Denial::unauthorized(
+            AuthError::unauthorized(
                 "a signed request needs X-Amz-Date, and Credential, SignedHeaders and Signature in Authorization",
             )
         };
@@ -72,10 +72,10 @@ impl Signature {
             all.find(|(found, _)| *found == name).map(|(_, value)| value).ok_or_else(malformed)
         };
         let (id, scope) = field("Credential")?.split_once('/').ok_or_else(malformed)?;
-        let stamp = request.header("x-amz-date");
-        let time = seconds(&stamp).ok_or_else(malformed)?;
+        let timestamp = request.header("x-amz-date");
+        let time = parse_timestamp(&timestamp).ok_or_else(malformed)?;
         let service = match scope.split('/').collect::<Vec<_>>()[..] {
-            [date, _, service, "aws4_request"] if stamp.get(..8) == Some(date) => service,
+            [date, _, service, "aws4_request"] if timestamp.get(..8) == Some(date) => service,
             _ => return Err(malformed()),
         };
         let names = field("SignedHeaders")?;
@@ -83,11 +83,11 @@ impl Signature {
         if !names.split(';').is_sorted_by(|one, next| one < next)
             || names.split(';').all(|name| name != "host")
         {
-            return Err(Denial::unauthorized("SignedHeaders must be sorted, and include host"));
+            return Err(AuthError::unauthorized("SignedHeaders must be sorted, and include host"));
         }
         // `x-amz-target` names the action of an SQS request. If it were unsigned, an attacker could change the action.
         if !request.header(TARGET).is_empty() && names.split(';').all(|name| name != TARGET) {
-            return Err(Denial::unauthorized("SignedHeaders must include x-amz-target"));
+            return Err(AuthError::unauthorized("SignedHeaders must include x-amz-target"));
         }
         let headers: String =
             names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
@@ -95,35 +95,35 @@ impl Signature {
             (request.method, request.path_for(service), request.body_hash()?);
         // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
         // these forms have the same meaning, so all are accepted.
-        let with_bars = |text: &str| text.replace("%7C", "|");
-        let texts = [encoded_again, str::to_owned, with_bars].map(|form| {
+        let decode_pipes = |text: &str| text.replace("%7C", "|");
+        let strings_to_sign = [canonical_encode, str::to_owned, decode_pipes].map(|form| {
             let query = request.sorted_query(form);
             let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}");
-            format!("{SIGV4_SCHEME}\n{stamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
+            format!("{SIGV4_SCHEME}\n{timestamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
         });
         let hex = field("Signature")?.to_owned();
-        Ok(Self { id: id.to_owned(), scope: scope.to_owned(), time, texts, hex })
+        Ok(Self { id: id.to_owned(), scope: scope.to_owned(), time, strings_to_sign, hex })
     }
 
     /// Checks that the request was signed at about `now` (Unix seconds).
-    pub(crate) fn check_time(&self, now: u64) -> Result<(), Denial> {
+    pub(crate) fn check_time(&self, now: u64) -> Result<(), AuthError> {
         if self.time.abs_diff(now) <= TOLERANCE_SECONDS {
             return Ok(());
         }
-        Err(Denial::Unauthorized(format!(
+        Err(AuthError::Unauthorized(format!(
             "the time of the signature is more than {} minutes from the broker's time: set the clocks, and sign again",
             TOLERANCE_SECONDS / 60
         )))
     }
 
     /// Whether the request was signed with this secret.
-    pub(crate) fn fits(&self, secret: &str) -> bool {
+    pub(crate) fn verify(&self, secret: &str) -> bool {
         let sign = |key: &[u8], text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
         };
         let first = format!("AWS4{secret}").into_bytes();
         let key = self.scope.split('/').fold(first, |key, part| sign(&key, part));
-        self.texts.iter().any(|text| {
+        self.strings_to_sign.iter().any(|text| {
             verify_slices_are_equal(hex(&sign(&key, text)).as_bytes(), self.hex.as_bytes()).is_ok()
         })
     }
@@ -139,7 +139,7 @@ impl SignedRequest<'_> {
     }
 
     /// Returns the canonical path. It is encoded a second time for every service but S3. Unlike AWS, this function does
-    /// not remove `..` and `//`, because the signature would then also fit the path of another topic.
+    /// not remove `..` and `//`, because the signature would then also match the path of another topic.
     fn path_for(&self, service: &str) -> String {
         match service {
             "s3" => self.path.to_owned(),
@@ -156,11 +156,11 @@ impl SignedRequest<'_> {
     }
 
     /// Returns the hash of the body that was received. The hash that the client states in a header is not used.
-    fn body_hash(&self) -> Result<String, Denial> {
+    fn body_hash(&self) -> Result<String, AuthError> {
         match (self.header("x-amz-content-sha256") == UNSIGNED, self.body) {
             (false, body) => Ok(sha256(body)),
             (true, []) => Ok(UNSIGNED.to_owned()),
-            (true, _) => Err(Denial::Unauthorized(format!(
+            (true, _) => Err(AuthError::Unauthorized(format!(
                 "the signature must cover the body: do not send {UNSIGNED}"
             ))),
         }
@@ -168,14 +168,14 @@ impl SignedRequest<'_> {
 }
 
 /// Returns the canonical form of a name or value of a query. A `+` means a space, as in the HTTP handlers.
-fn encoded_again(text: &str) -> String {
+fn canonical_encode(text: &str) -> String {
     let plain: Vec<_> = percent_decode_str(&text.replace('+', " ")).collect();
     percent_encode(&plain, IN_QUERY).to_string()
 }
 
 /// Converts a time such as `20261226T023000Z` to Unix seconds.
-fn seconds(stamp: &str) -> Option<u64> {
-    let time = DateTime::strptime("%Y%m%dT%H%M%SZ", stamp).ok()?;
+fn parse_timestamp(timestamp: &str) -> Option<u64> {
+    let time = DateTime::strptime("%Y%m%dT%H%M%SZ", timestamp).ok()?;
     Offset::UTC.to_timestamp(time).ok()?.as_second().try_into().ok()
 }
 
@@ -234,7 +234,11 @@ mod tests {
     ];
 
     /// Parses the signature of a request in which all headers are signed.
-    fn parse(request: &SignedRequest<'_>, service: &str, hex: &str) -> Result<Signature, Denial> {
+    fn parse(
+        request: &SignedRequest<'_>,
+        service: &str,
+        hex: &str,
+    ) -> Result<Signature, AuthError> {
         let names: Vec<_> = request.headers.iter().map(|(name, _)| *name).collect();
         let fields = format!(
             "Credential=producer/20261226/eu-west-1/{service}/aws4_request, SignedHeaders={}, Signature={hex}",
@@ -244,13 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn what_botocore_signs_fits_until_any_part_is_changed() {
+    fn botocore_signatures_verify_until_any_part_is_changed() {
         for (request, service, hex) in SIGNED {
-            let fits = |request, secret| parse(&request, service, hex).expect(service).fits(secret);
-            assert!(fits(SignedRequest { ..request }, SECRET), "{service}");
-            assert!(!fits(SignedRequest { ..request }, "another secret"), "{service}");
-            let elsewhere = |header| if header == HOST { ("host", "other") } else { header };
-            let headers: Vec<_> = request.headers.iter().copied().map(elsewhere).collect();
+            let verify =
+                |request, secret| parse(&request, service, hex).expect(service).verify(secret);
+            assert!(verify(SignedRequest { ..request }, SECRET), "{service}");
+            assert!(!verify(SignedRequest { ..request }, "another secret"), "{service}");
+            let other_host = |header| if header == HOST { ("host", "other") } else { header };
+            let headers: Vec<_> = request.headers.iter().copied().map(other_host).collect();
             let path = format!("/x/..{}", request.path);
             for changed in [
                 SignedRequest { method: "DELETE", ..request },
@@ -259,7 +264,7 @@ mod tests {
                 SignedRequest { headers: &headers, ..request },
                 SignedRequest { body: b"43", ..request },
             ] {
-                assert!(!parse(&changed, service, hex).expect(service).fits(SECRET), "{service}");
+                assert!(!parse(&changed, service, hex).expect(service).verify(SECRET), "{service}");
             }
         }
     }

@@ -1,8 +1,7 @@
 //! Signed tokens: JWTs (RFC 7519) with EdDSA (RFC 8037). The header's `kid` names the cluster's secret.
 //!
-//! A token says who its holder is. It does not say what the holder may do, because rights can change while a token is
-//! valid. The claim `aud` marks a token as an access token, a session or a login link, so that none can pass as
-//! another.
+//! A token identifies an account. It carries no permissions, because they can change while a token is valid. The claim
+//! `aud` marks a token as an access token, a session or a login link, so that none can be used as another.
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::account::ROOT;
-use crate::denial::Denial;
+use crate::error::AuthError;
 use crate::secret::{Secret, Secrets, random_id};
 
 /// How long an access token is valid, in seconds.
@@ -21,7 +20,7 @@ pub const ACCESS_SECONDS: u64 = 15 * 60;
 /// How long a login link is valid, in seconds.
 pub const LINK_SECONDS: u64 = 3600;
 
-/// How long a browser stays logged in, in seconds. A page on a wall screen then needs a login once a month.
+/// How long a browser stays logged in, in seconds. A dashboard on a status display then needs a login once a month.
 pub const SESSION_SECONDS: u64 = 30 * 24 * 3600;
 
 const ISSUER: &str = "aklight";
@@ -31,13 +30,13 @@ const TOKEN_BYTES_MAX: usize = 1024;
 
 /// What a token is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum TokenPurpose {
     Access,
     Session,
     Link,
 }
 
-impl Purpose {
+impl TokenPurpose {
     const fn audience(self) -> &'static str {
         match self {
             Self::Access => "aklight",
@@ -72,7 +71,7 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    pub(crate) fn new(purpose: Purpose, name: &str, generation: u64, now: u64) -> Self {
+    pub(crate) fn new(purpose: TokenPurpose, name: &str, generation: u64, now: u64) -> Self {
         Self {
             iss: ISSUER.to_owned(),
             aud: purpose.audience().to_owned(),
@@ -96,11 +95,11 @@ impl Claims {
     /// Verifies a token. Returns its claims, and the id of the secret that signed it.
     pub(crate) fn verify(
         token: &str,
-        purpose: Purpose,
+        purpose: TokenPurpose,
         secrets: &Secrets,
         now: u64,
-    ) -> Result<(Self, String), Denial> {
-        let invalid = || Denial::unauthorized("the token is not a valid token of this cluster");
+    ) -> Result<(Self, String), AuthError> {
+        let invalid = || AuthError::unauthorized("the token is not a valid token of this cluster");
         if token.len() > TOKEN_BYTES_MAX {
             return Err(invalid());
         }
@@ -111,7 +110,7 @@ impl Claims {
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER]);
         validation.set_audience(&[purpose.audience()]);
-        // Expiry is checked below against `now`, because the library would use the machine's clock.
+        // Expiry is checked below against `now`, because the library would use the system clock.
         validation.validate_exp = false;
         let key = DecodingKey::from_ed_der(key_pair(secret).public_key().as_ref());
         let claims: Self =
@@ -123,11 +122,11 @@ impl Claims {
     }
 }
 
-pub(crate) fn expired(purpose: Purpose) -> Denial {
-    Denial::unauthorized(match purpose {
-        Purpose::Access => "the token has expired: get a new one",
-        Purpose::Session => "the session has expired: log in again",
-        Purpose::Link => "the link has expired: `aklight login-link` prints a new one",
+pub(crate) fn expired(purpose: TokenPurpose) -> AuthError {
+    AuthError::unauthorized(match purpose {
+        TokenPurpose::Access => "the token has expired: get a new one",
+        TokenPurpose::Session => "the session has expired: log in again",
+        TokenPurpose::Link => "the link has expired: `aklight login-link` prints a new one",
     })
 }
 
@@ -148,10 +147,11 @@ impl Secrets {
     }
 
     /// Returns a link that logs a browser in as `root`, once and within an hour of `now` (Unix seconds). `url` is the
-    /// address of the page. The token follows the `#`, because a browser does not send that part to a server or proxy.
+    /// address of the web UI. The token follows the `#`, because a browser does not send that part to a server or
+    /// proxy.
     #[must_use]
     pub fn login_link(&self, url: &str, now: u64) -> String {
-        link(url, &Claims::new(Purpose::Link, ROOT, 0, now).sign(self))
+        link(url, &Claims::new(TokenPurpose::Link, ROOT, 0, now).sign(self))
     }
 }
 

@@ -1,10 +1,9 @@
 //! The agents that the bench compares: AKLight's producer, collectd and node_exporter. An agent is a
-//! program that measures its own machine once a second.
+//! program that measures its own host once a second.
 //!
-//! Each agent measures only the host, so the producer does not use a container engine. The producer sends
-//! its values to a broker of its own. collectd writes CSV files. A client asks node_exporter for all
-//! metrics each second. The measured cost of an agent covers all its processes, but not the broker and not
-//! the client that asks for metrics.
+//! Each agent measures only the host, so the producer does not use a container engine. The producer sends its values to
+//! a dedicated broker. collectd writes CSV files. node_exporter is scraped each second. The measured cost of an agent
+//! covers all its processes, but not the broker or the scraper.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -23,30 +22,30 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::peers::aklight::{Aklight, without_own_settings};
-use crate::peers::{Safety, Way as _};
-use crate::port::Port;
-use crate::programs::on_path;
-use crate::server::{Fleet, spawn};
-use crate::usage::{disk_bytes, tree};
-use crate::wire::Wire;
+use crate::connection::Connection;
+use crate::port::ReservedPort;
+use crate::programs::find_in_path;
+use crate::server::{ServerGroup, spawn};
+use crate::systems::aklight::{Aklight, clear_aklight_env};
+use crate::systems::{Durability, SystemDriver as _};
+use crate::usage::{disk_bytes, process_tree};
 
-/// How often each monitoring agent, such as collectd, measures the machine.
-const EVERY: Duration = Duration::from_secs(1);
+/// How often each monitoring agent, such as collectd, measures the host.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The plugins that collectd loads. `csv` writes the values, and the others measure them. AKLight's
 /// producer has equivalents of `cpu`, `memory`, `disk`, `interface` and `df`, but not of `load` and
 /// `processes`.
 const PLUGINS: [&str; 8] = ["cpu", "memory", "load", "disk", "interface", "df", "processes", "csv"];
 
-/// A monitoring program that measures the machine: AKLight's producer, or a program that it is compared with.
+/// A monitoring program that measures the host: AKLight's producer, or a program that it is compared with.
 #[derive(Debug, Clone)]
 pub enum Agent {
     /// `aklight producer`, which sends to a broker.
     Producer(Aklight),
     /// collectd, which writes files.
     Collectd,
-    /// Prometheus's node_exporter, which a client asks for metrics.
+    /// Prometheus's node_exporter, which is scraped.
     NodeExporter,
 }
 
@@ -69,8 +68,8 @@ impl Agent {
     pub fn program(&self) -> Option<PathBuf> {
         match self {
             Self::Producer(aklight) => aklight.program(),
-            Self::Collectd => on_path("collectd"),
-            Self::NodeExporter => on_path("prometheus-node-exporter"),
+            Self::Collectd => find_in_path("collectd"),
+            Self::NodeExporter => find_in_path("prometheus-node-exporter"),
         }
     }
 
@@ -78,35 +77,35 @@ impl Agent {
     ///
     /// # Errors
     /// When one of its programs does not start.
-    pub fn start(&self) -> anyhow::Result<Running<'_>> {
+    pub fn start(&self) -> anyhow::Result<RunningAgent<'_>> {
         let program = self.program().context("its program is not installed")?;
-        let dir = TempDir::with_prefix("aklight-bench-agent-").context("creating a folder")?;
+        let dir = TempDir::with_prefix("aklight-bench-agent-").context("creating a directory")?;
         let mut command = Command::new(program);
-        let port = Port::reserve()?;
+        let port = ReservedPort::reserve()?;
         let output = match self {
             Self::Producer(aklight) => {
-                let broker = Fleet::start(aklight, Safety::Synced, false, 1)?;
-                without_own_settings(&mut command);
+                let broker = ServerGroup::start(aklight, Durability::Synced, false, 1)?;
+                clear_aklight_env(&mut command);
                 command.args(["producer", "--id", "bench", "--docker", "off", "--interval", "1s"]);
                 command.arg("--brokers").arg(broker.address(0).to_string());
                 command.arg("--spool-dir").arg(dir.path().join("spool"));
-                Output::Broker(broker)
+                AgentOutput::Broker(broker)
             }
             Self::Collectd => {
                 let config = dir.path().join("collectd.conf");
                 fs::write(&config, collectd_config(dir.path()))?;
                 command.arg("-f").arg("-C").arg(config);
-                Output::Folder(dir.path().join("csv"))
+                AgentOutput::Directory(dir.path().join("csv"))
             }
             Self::NodeExporter => {
                 let address = port.address;
                 command.arg(format!("--web.listen-address={address}"));
-                Output::Asked(Asking::start(address))
+                AgentOutput::Scraped(Scraper::start(address))
             }
         };
         let log = File::create(dir.path().join("agent.log"))?;
         let child = spawn(command, log).with_context(|| format!("starting {}", self.name()))?;
-        Ok(Running { child, output, dir, _port: port })
+        Ok(RunningAgent { child, output, dir, _port: port })
     }
 }
 
@@ -117,29 +116,29 @@ fn collectd_config(dir: &Path) -> String {
         "Hostname \"bench\"\nFQDNLookup false\nBaseDir \"{dir}\"\nPIDFile \"{dir}/pid\"\n\
          TypesDB \"/usr/share/collectd/types.db\"\nInterval {}\n{plugins}\
          <Plugin csv>\n  DataDir \"{dir}/csv\"\n</Plugin>\n",
-        EVERY.as_secs()
+        SAMPLE_INTERVAL.as_secs()
     )
 }
 
 /// A running agent.
-pub struct Running<'a> {
+pub struct RunningAgent<'a> {
     child: Child,
-    output: Output<'a>,
+    output: AgentOutput<'a>,
     dir: TempDir,
-    _port: Port,
+    _port: ReservedPort,
 }
 
 /// Where an agent's measurements go.
-enum Output<'a> {
-    Broker(Fleet<'a>),
-    Folder(PathBuf),
-    Asked(Asking),
+enum AgentOutput<'a> {
+    Broker(ServerGroup<'a>),
+    Directory(PathBuf),
+    Scraped(Scraper),
 }
 
-impl Running<'_> {
+impl RunningAgent<'_> {
     /// Returns the ids of all processes of the agent.
     pub fn pids(&self) -> Vec<u32> {
-        tree(self.child.id())
+        process_tree(self.child.id())
     }
 
     /// Checks that the monitoring agent runs and has produced output. A failed agent would seem to use no resources.
@@ -148,27 +147,30 @@ impl Running<'_> {
     /// When the agent has ended or has produced no output.
     pub fn check(&mut self) -> anyhow::Result<()> {
         let log = || fs::read_to_string(self.dir.path().join("agent.log")).unwrap_or_default();
-        let ended = self.child.try_wait()?;
-        ensure!(ended.is_none(), "it ended with {ended:?}; its log:\n{}", log());
-        let is_at_work = match &self.output {
-            Output::Broker(broker) => {
+        let status = self.child.try_wait()?;
+        ensure!(status.is_none(), "it ended with {status:?}; its log:\n{}", log());
+        let has_output = match &self.output {
+            AgentOutput::Broker(broker) => {
                 let mut is_empty = true;
-                Wire::connect(broker.address(0))?.ask(b"TOPICS|metrics/#\n", |bytes| {
-                    let Some(end) = memmem::rfind(bytes, b"END|") else { return Ok(None) };
-                    is_empty = bytes[end..] == *b"END|0\n";
-                    Ok(bytes.ends_with(b"\n").then_some(bytes.len()))
-                })?;
+                Connection::connect(broker.address(0))?.round_trip(
+                    b"TOPICS|metrics/#\n",
+                    |bytes| {
+                        let Some(end) = memmem::rfind(bytes, b"END|") else { return Ok(None) };
+                        is_empty = bytes[end..] == *b"END|0\n";
+                        Ok(bytes.ends_with(b"\n").then_some(bytes.len()))
+                    },
+                )?;
                 !is_empty
             }
-            Output::Folder(folder) => disk_bytes(folder) > 0,
-            Output::Asked(asking) => asking.bytes.load(Ordering::Relaxed) > 0,
+            AgentOutput::Directory(dir) => disk_bytes(dir) > 0,
+            AgentOutput::Scraped(scraper) => scraper.bytes.load(Ordering::Relaxed) > 0,
         };
-        ensure!(is_at_work, "it produced no output; its log:\n{}", log());
+        ensure!(has_output, "it produced no output; its log:\n{}", log());
         Ok(())
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningAgent<'_> {
     fn drop(&mut self) {
         for pid in self.pids() {
             if let Ok(pid) = i32::try_from(pid) {
@@ -179,23 +181,23 @@ impl Drop for Running<'_> {
     }
 }
 
-/// A client that asks for all metrics each second, as Prometheus would.
-struct Asking {
+/// Scrapes the agent each second, as Prometheus would.
+struct Scraper {
     bytes: Arc<AtomicU64>,
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Asking {
+impl Scraper {
     fn start(address: SocketAddr) -> Self {
         let bytes = Arc::new(AtomicU64::new(0));
         let (stop, stopped) = channel();
-        let answered = Arc::clone(&bytes);
+        let received_bytes = Arc::clone(&bytes);
         let thread = thread::spawn(move || {
-            while stopped.recv_timeout(EVERY) == Err(RecvTimeoutError::Timeout) {
-                // Errors are ignored here: `Running::check` fails if no bytes were received.
-                if let Ok(length) = ask(address) {
-                    answered.fetch_add(length, Ordering::Relaxed);
+            while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                // Errors are ignored here: `RunningAgent::check` fails if no bytes were received.
+                if let Ok(length) = scrape(address) {
+                    received_bytes.fetch_add(length, Ordering::Relaxed);
                 }
             }
         });
@@ -203,7 +205,7 @@ impl Asking {
     }
 }
 
-impl Drop for Asking {
+impl Drop for Scraper {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -212,11 +214,11 @@ impl Drop for Asking {
     }
 }
 
-fn ask(address: SocketAddr) -> std::io::Result<u64> {
+fn scrape(address: SocketAddr) -> std::io::Result<u64> {
     let mut socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(EVERY))?;
+    socket.set_read_timeout(Some(SAMPLE_INTERVAL))?;
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer)?;
-    Ok(answer.len() as u64)
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response)?;
+    Ok(response.len() as u64)
 }

@@ -14,12 +14,12 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::peers::Safety;
-use crate::peers::aklight::Aklight;
 use crate::programs;
-use crate::server::Fleet;
-use crate::valgrind::{Counted, Tool, ended_well};
-use crate::work::float;
+use crate::server::ServerGroup;
+use crate::systems::Durability;
+use crate::systems::aklight::Aklight;
+use crate::valgrind::{ValgrindDriver, ValgrindTool, ensure_success};
+use crate::workloads::float;
 
 /// The maximum number of instructions that a record may cost the broker and the client together.
 pub const INSTRUCTIONS_MAX: f64 = 1_500.0;
@@ -28,7 +28,7 @@ pub const INSTRUCTIONS_MAX: f64 = 1_500.0;
 pub const ALLOCATIONS_MAX: f64 = 0.01;
 
 /// A workload whose instructions and allocations are counted under valgrind.
-struct Work {
+struct CountedWorkload {
     /// The short name of this work. It is used in the names of valgrind's output files.
     key: &'static str,
     title: &'static str,
@@ -39,26 +39,31 @@ struct Work {
     is_reading: bool,
 }
 
-const WORKS: [Work; 4] = [
-    Work { key: "own", title: "send, one ACK per record", flags: &["--own"], is_reading: false },
-    Work {
+const WORKLOADS: [CountedWorkload; 4] = [
+    CountedWorkload {
+        key: "own",
+        title: "send, one ACK per record",
+        flags: &["--own"],
+        is_reading: false,
+    },
+    CountedWorkload {
         key: "cumulative",
         title: "send, one ACKS for many records",
         flags: &["--cumulative"],
         is_reading: false,
     },
-    Work {
+    CountedWorkload {
         key: "push",
         title: "send, one ACKS for many records, and push to a subscriber",
         flags: &["--cumulative", "--follow"],
         is_reading: false,
     },
-    Work { key: "read", title: "read back", flags: &["--cumulative"], is_reading: true },
+    CountedWorkload { key: "read", title: "read back", flags: &["--cumulative"], is_reading: true },
 ];
 
 /// The cost of one record, either in the broker or in the client.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Spent {
+pub struct ResourceCost {
     /// The number of CPU instructions.
     pub instructions: f64,
     /// The number of memory allocations.
@@ -67,16 +72,16 @@ pub struct Spent {
 
 /// What one record costs the broker and the client in one workload, such as sending or reading back.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
+pub struct WorkloadCost {
     /// The title of the measured workload.
     pub title: &'static str,
     /// The instructions and allocations per record in the broker.
-    pub server: Spent,
+    pub server: ResourceCost,
     /// The cost on the side of the client, which is the bench.
-    pub client: Spent,
+    pub client: ResourceCost,
 }
 
-impl fmt::Display for Cost {
+impl fmt::Display for WorkloadCost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { title, server, client } = self;
         write!(
@@ -88,74 +93,88 @@ impl fmt::Display for Cost {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum MeasuredSide {
     Server,
     Client,
 }
 
-/// Runs each workload with `records` records under valgrind, and passes its cost to `tell` as soon as it is known. The
-/// output of valgrind stays in `dir`.
+/// Runs each workload with `records` records under valgrind, and passes its cost to `on_cost` as soon as it is known.
+/// The output of valgrind stays in `dir`.
 ///
 /// # Errors
-/// When the broker or the client fails, or valgrind is not on this machine.
+/// When the broker or the client fails, or valgrind is not on this host.
 pub fn measure(
     aklight: &Path,
     records: u64,
     dir: &Path,
-    tell: &mut dyn FnMut(&Cost),
-) -> anyhow::Result<Vec<Cost>> {
+    on_cost: &mut dyn FnMut(&WorkloadCost),
+) -> anyhow::Result<Vec<WorkloadCost>> {
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    // The path must be absolute, because the broker runs in a folder of its own.
-    let stage = Stage { aklight, records, dir: &dir.canonicalize()? };
+    // The path must be absolute, because the broker runs in a directory of its own.
+    let runner = CountRunner { aklight, records, dir: &dir.canonicalize()? };
     let mut costs = Vec::new();
-    for work in &WORKS {
-        let (server, client) = (stage.spent(work, Side::Server)?, stage.spent(work, Side::Client)?);
-        let cost = Cost { title: work.title, server, client };
-        tell(&cost);
+    for workload in &WORKLOADS {
+        let (server, client) = (
+            runner.cost_per_record(workload, MeasuredSide::Server)?,
+            runner.cost_per_record(workload, MeasuredSide::Client)?,
+        );
+        let cost = WorkloadCost { title: workload.title, server, client };
+        on_cost(&cost);
         costs.push(cost);
     }
     Ok(costs)
 }
 
-struct Stage<'a> {
+struct CountRunner<'a> {
     aklight: &'a Path,
     records: u64,
     dir: &'a Path,
 }
 
-impl Stage<'_> {
-    fn spent(&self, work: &Work, side: Side) -> anyhow::Result<Spent> {
-        let spent = |tool| -> anyhow::Result<f64> {
-            let once = self.total(work, side, tool, 1)?;
-            let twice = self.total(work, side, tool, 2)?;
+impl CountRunner<'_> {
+    fn cost_per_record(
+        &self,
+        workload: &CountedWorkload,
+        side: MeasuredSide,
+    ) -> anyhow::Result<ResourceCost> {
+        let per_record = |tool| -> anyhow::Result<f64> {
+            let once = self.total(workload, side, tool, 1)?;
+            let twice = self.total(workload, side, tool, 2)?;
             // `once` and `twice` are the counts for doing the work once and twice. If the work costs nothing per
             // record, noise can make `once` the higher one, so the subtraction saturates.
             Ok(float(twice.saturating_sub(once)) / float(self.records))
         };
-        let (instructions, allocations) = (spent(Tool::Instructions)?, spent(Tool::Allocations)?);
-        Ok(Spent { instructions, allocations })
+        let (instructions, allocations) =
+            (per_record(ValgrindTool::Instructions)?, per_record(ValgrindTool::Allocations)?);
+        Ok(ResourceCost { instructions, allocations })
     }
 
     /// Returns how many instructions or allocations the broker or the client needs to do the work `times` times.
-    fn total(&self, work: &Work, side: Side, tool: Tool, times: u64) -> anyhow::Result<u64> {
-        let name = format!("{}-{side:?}-{tool:?}-{times}.log", work.key).to_lowercase();
+    fn total(
+        &self,
+        workload: &CountedWorkload,
+        side: MeasuredSide,
+        tool: ValgrindTool,
+        times: u64,
+    ) -> anyhow::Result<u64> {
+        let name = format!("{}-{side:?}-{tool:?}-{times}.log", workload.key).to_lowercase();
         let log = self.dir.join(name);
-        let server = Counted {
+        let server = ValgrindDriver {
             inner: Aklight::new(self.aklight),
-            tool: (side == Side::Server).then(|| (tool, log.clone())),
+            tool: (side == MeasuredSide::Server).then(|| (tool, log.clone())),
         };
-        let mut fleet = Fleet::start(&server, Safety::Cached, false, 1)?;
-        let mut client = Command::new(programs::own()?);
-        client.args(["load", "--broker", &fleet.address(0).to_string()]).args(work.flags);
-        let (sends, reads) = if work.is_reading { (1, times) } else { (times, 0) };
+        let mut servers = ServerGroup::start(&server, Durability::Cached, false, 1)?;
+        let mut client = Command::new(programs::current_program()?);
+        client.args(["load", "--broker", &servers.address(0).to_string()]).args(workload.flags);
+        let (sends, reads) = if workload.is_reading { (1, times) } else { (times, 0) };
         client.args(["--records", &(sends * self.records).to_string()]);
         client.args(["--read", &reads.to_string()]);
-        if side == Side::Client {
-            client = tool.around(&client, &log)?;
+        if side == MeasuredSide::Client {
+            client = tool.wrap(&client, &log)?;
         }
-        let done = client.stdout(Stdio::null()).status().context("starting the client")?;
-        ended_well("the client", done, &log)?;
-        ended_well("the broker", fleet.end(0)?, &log)?;
+        let status = client.stdout(Stdio::null()).status().context("starting the client")?;
+        ensure_success("the client", status, &log)?;
+        ensure_success("the broker", servers.stop(0)?, &log)?;
         tool.total(&log)
     }
 }

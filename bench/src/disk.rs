@@ -1,7 +1,7 @@
 //! Measures how long a sync takes on an otherwise idle disk. This is the disk on which the measured
 //! servers store their data.
 //!
-//! A folder on an in-memory file system is refused, because syncs would cost nothing there and all results
+//! A directory on an in-memory file system is refused, because syncs would cost nothing there and all results
 //! would be wrong.
 
 use std::io::Write as _;
@@ -11,8 +11,8 @@ use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use serde::Serialize;
 
 use crate::clock::now_ns;
-use crate::drive::histogram;
-use crate::work::float;
+use crate::sender::histogram;
+use crate::workloads::float;
 
 /// The data that is appended to the test file before each measured sync.
 const APPEND: [u8; 4_096] = [b'x'; 4_096];
@@ -23,32 +23,32 @@ const APPENDS: usize = 500;
 
 /// How long `fdatasync` takes after an append of 4 KiB, in microseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Sync {
+pub struct SyncLatency {
     /// The median.
     pub p50_us: f64,
     /// The 99th percentile.
     pub p99_us: f64,
 }
 
-/// Measures syncs in the temporary folder, where the servers will have their folders.
+/// Measures syncs in the temporary directory, where the servers will have their directories.
 ///
 /// # Errors
-/// When that folder is in memory, or cannot be written to.
-pub fn measure() -> anyhow::Result<Sync> {
-    let mut file = tempfile::tempfile().context("creating a file in the temporary folder")?;
+/// When that directory is in memory, or cannot be written to.
+pub fn measure() -> anyhow::Result<SyncLatency> {
+    let mut file = tempfile::tempfile().context("creating a file in the temporary directory")?;
     let kind = fstatfs(&file).context("reading the file system type")?.filesystem_type();
     ensure!(
         kind != TMPFS_MAGIC,
-        "the temporary folder is in memory, where a sync costs nothing: set TMPDIR to a folder on \
+        "the temporary directory is in memory, where a sync costs nothing: set TMPDIR to a directory on \
          a disk"
     );
-    let mut took = histogram()?;
+    let mut latencies = histogram()?;
     for _ in 0..APPENDS {
         file.write_all(&APPEND)?;
         let begin_ns = now_ns();
         file.sync_data()?;
-        took.saturating_record(now_ns() - begin_ns);
+        latencies.saturating_record(now_ns() - begin_ns);
     }
-    let at = |quantile| float(took.value_at_quantile(quantile)) / 1e3;
-    Ok(Sync { p50_us: at(0.5), p99_us: at(0.99) })
+    let at = |quantile| float(latencies.value_at_quantile(quantile)) / 1e3;
+    Ok(SyncLatency { p50_us: at(0.5), p99_us: at(0.99) })
 }

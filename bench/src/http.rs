@@ -1,50 +1,55 @@
-//! Parses the two kinds of HTTP/1.1 answers that the bench reads: a body of a known length, and server-sent events in
+//! Parses the two kinds of HTTP/1.1 responses that the bench reads: a body of a known length, and server-sent events in
 //! chunks (RFC 9112, section 7.1). Any status other than 200 is an error.
 
 use anyhow::{Context, bail, ensure};
 use memchr::memmem;
 
-use crate::load::number_of;
+use crate::load::record_number;
 
-/// Returns the header of an answer in lower case, including the final empty line, or `None` if it is incomplete.
-fn head(bytes: &[u8]) -> anyhow::Result<Option<String>> {
+/// Returns the header of a response in lower case, including the final empty line, or `None` if it is incomplete.
+fn parse_head(bytes: &[u8]) -> anyhow::Result<Option<String>> {
     let Some(end) = memmem::find(bytes, b"\r\n\r\n") else { return Ok(None) };
-    ensure!(bytes.starts_with(b"HTTP/1.1 200 "), "the broker answers {}", bytes.escape_ascii());
+    ensure!(
+        bytes.starts_with(b"HTTP/1.1 200 "),
+        "the broker responded with {}",
+        bytes.escape_ascii()
+    );
     Ok(Some(str::from_utf8(&bytes[..end + 4])?.to_ascii_lowercase()))
 }
 
-/// Parses the first answer. Returns its body and its whole length, or `None` if it is incomplete.
+/// Parses the first response. Returns its body and its whole length, or `None` if it is incomplete.
 ///
 /// # Errors
-/// When the status is not 200, or the answer has no length.
-pub fn answer(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
-    let Some(head) = head(bytes)? else { return Ok(None) };
+/// When the status is not 200, or the response has no length.
+pub fn parse_response(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
+    let Some(head) = parse_head(bytes)? else { return Ok(None) };
     let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
-    let end = head.len() + length.context("an answer without a length")?.trim().parse::<usize>()?;
+    let end =
+        head.len() + length.context("a response without a length")?.trim().parse::<usize>()?;
     Ok(bytes.get(head.len()..end).map(|body| (body, end)))
 }
 
 /// The parser of one stream of AKLight's server-sent events.
 #[derive(Debug, Default)]
-pub struct Events {
+pub struct SseParser {
     has_head: bool,
     /// Whether the event `hello` has arrived. From then on, the stream misses no new record.
-    pub has_begun: bool,
+    pub is_subscribed: bool,
     // The received bytes that do not form a complete HTTP chunk yet.
     chunked: Vec<u8>,
     // The decoded chunk data that does not form a complete event yet.
     text: Vec<u8>,
 }
 
-impl Events {
+impl SseParser {
     /// Parses the next bytes of the connection, and passes the serial number of each record to `sink`.
     ///
     /// # Errors
     /// When the status is not 200, or the stream ends or reports a gap.
-    pub fn take(&mut self, bytes: &[u8], sink: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
+    pub fn parse(&mut self, bytes: &[u8], sink: &mut dyn FnMut(u64)) -> anyhow::Result<()> {
         self.chunked.extend_from_slice(bytes);
         if !self.has_head {
-            let Some(head) = head(&self.chunked)? else { return Ok(()) };
+            let Some(head) = parse_head(&self.chunked)? else { return Ok(()) };
             self.chunked.drain(..head.len());
             self.has_head = true;
         }
@@ -61,7 +66,7 @@ impl Events {
             let mut lines = event.split(|byte| *byte == b'\n');
             match lines.find_map(|line| line.strip_prefix(b"event: ")) {
                 None => sink(number(event).context("a record that was never sent")?),
-                Some(b"hello") => self.has_begun = true,
+                Some(b"hello") => self.is_subscribed = true,
                 Some(b"alive") => {}
                 Some(_) => bail!("the broker sent {}", event.escape_ascii()),
             }
@@ -74,7 +79,7 @@ impl Events {
 
 fn number(event: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"\"data\":\"";
-    number_of(&event[memmem::find(event, FIELD)? + FIELD.len()..])
+    record_number(&event[memmem::find(event, FIELD)? + FIELD.len()..])
 }
 
 #[cfg(test)]
@@ -82,23 +87,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_complete_with_its_last_byte() {
-        let said = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-        for end in 0..said.len() {
-            assert_eq!(answer(&said[..end]).expect("understood"), None);
+    fn a_response_is_complete_with_its_last_byte() {
+        let input = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+        for end in 0..input.len() {
+            assert_eq!(parse_response(&input[..end]).expect("parsed"), None);
         }
-        assert_eq!(answer(said).expect("understood"), Some((&b"{}"[..], said.len())));
-        assert!(answer(b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").is_err());
+        assert_eq!(parse_response(input).expect("parsed"), Some((&b"{}"[..], input.len())));
+        assert!(parse_response(b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").is_err());
     }
 
     fn numbers(chunks: &[&str], step: usize) -> anyhow::Result<Vec<u64>> {
-        let mut said = String::from("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
-        said.extend(chunks.iter().map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())));
-        let (mut events, mut found) = (Events::default(), Vec::new());
-        for piece in said.as_bytes().chunks(step) {
-            events.take(piece, &mut |number| found.push(number))?;
+        let mut input = String::from("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
+        input.extend(chunks.iter().map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())));
+        let (mut events, mut found) = (SseParser::default(), Vec::new());
+        for piece in input.as_bytes().chunks(step) {
+            events.parse(piece, &mut |number| found.push(number))?;
         }
-        assert!(events.has_begun);
+        assert!(events.is_subscribed);
         Ok(found)
     }
 
@@ -109,7 +114,7 @@ mod tests {
         let second = "00000001\"}\n\nid: 0:2\ndata: {\"data\":\"0000000000000002\"}\n\n";
         for step in [1_000, 7, 1] {
             let found = numbers(&[HELLO, "id: 0:1\ndata: {\"data\":\"00000000", second], step);
-            assert_eq!(found.expect("understood"), [1, 2]);
+            assert_eq!(found.expect("parsed"), [1, 2]);
         }
     }
 

@@ -1,8 +1,8 @@
 //! The topics and payloads that the bench sends. They are the same for every system that it measures.
 //!
-//! Topics are `metrics/docker/web{0..}/{cpu,mem,net,disk}`. They are used in turn, so record `n` belongs to
+//! Topics are `metrics/docker/web{0..}/{cpu,mem,net,disk}`. They are used round-robin, so record `n` belongs to
 //! topic `n mod topics`. A payload begins with the record's number in sixteen hexadecimal digits. This
-//! number tells a reader which record it has received, and when the record was scheduled to be sent. The
+//! number identifies the record, and with it the time at which it was scheduled to be sent. The
 //! rest is text that looks like metrics. Its digits vary, so that it compresses only as well as real data.
 //!
 //! All data is generated before a measurement begins, so sending a record copies bytes and allocates
@@ -17,7 +17,7 @@ pub const NUMBER_BYTES: usize = 16;
 const KINDS: [&str; 4] = ["cpu", "mem", "net", "disk"];
 
 /// The size of the text that payloads are cut from. It is larger than the window of lz4 (64 KiB), so that a server that
-/// compresses does not find the same text again. It is smaller than a processor's cache, because otherwise the bench
+/// compresses does not find the same text again. It is smaller than a CPU's cache, because otherwise the bench
 /// would measure its own memory accesses.
 const TEXT_BYTES: usize = 256 << 10;
 
@@ -63,7 +63,7 @@ impl Load {
     ///
     /// # Errors
     /// When `payload_bytes` is too small to hold the record's serial number.
-    pub fn named(name: &str, payload_bytes: usize) -> anyhow::Result<Self> {
+    pub fn with_topic(name: &str, payload_bytes: usize) -> anyhow::Result<Self> {
         Ok(Self { names: name.into(), ends: vec![name.len()], ..Self::new(1, payload_bytes)? })
     }
 
@@ -80,7 +80,7 @@ impl Load {
 
     /// Returns the index of the topic that record `n` belongs to.
     #[inline]
-    pub fn topic_of(&self, n: u64) -> usize {
+    pub fn topic_index(&self, n: u64) -> usize {
         usize::try_from(n % self.ends.len() as u64).unwrap_or(0)
     }
 
@@ -100,7 +100,7 @@ impl Load {
 
 /// Returns the record number in a payload, or `None` if the payload does not begin with one.
 #[inline]
-pub fn number_of(payload: &[u8]) -> Option<u64> {
+pub fn record_number(payload: &[u8]) -> Option<u64> {
     let digits = payload.get(..NUMBER_BYTES)?;
     let mut number = 0;
     for digit in digits {
@@ -130,13 +130,13 @@ fn text(bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes + 32);
     // The generator is xorshift64. Its seed is fixed, so that every run has the same text. The seed must not
     // be 0.
-    let mut dice = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut rng = 0x9e37_79b9_7f4a_7c15_u64;
     while out.len() < bytes {
-        dice ^= dice << 13;
-        dice ^= dice >> 7;
-        dice ^= dice << 17;
-        let name = NAMES[usize::try_from(dice >> 32).unwrap_or(0) % NAMES.len()];
-        out.extend_from_slice(format!("{name}={} ", dice % 100_000).as_bytes());
+        rng ^= rng << 13;
+        rng ^= rng >> 7;
+        rng ^= rng << 17;
+        let name = NAMES[usize::try_from(rng >> 32).unwrap_or(0) % NAMES.len()];
+        out.extend_from_slice(format!("{name}={} ", rng % 100_000).as_bytes());
     }
     out.truncate(bytes);
     out
@@ -147,20 +147,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_tells_its_number() {
+    fn a_payload_contains_its_record_number() {
         let load = Load::new(1_000, 100).expect("a load");
         for n in [0, 1, 999, 1_000_000, u64::MAX] {
             let mut payload = Vec::new();
             load.payload(n, &mut payload);
             assert_eq!(payload.len(), 100);
-            assert_eq!(number_of(&payload), Some(n));
+            assert_eq!(record_number(&payload), Some(n));
             assert!(payload.iter().all(|byte| (b' '..=b'~').contains(byte)));
             assert!(!payload.iter().any(|byte| b"|\\\r\n".contains(byte)));
         }
     }
 
     #[test]
-    fn topics_are_those_of_the_limits() {
+    fn topics_are_named_like_container_metrics() {
         let load = Load::new(1_000, 16).expect("a load");
         assert_eq!(load.topics(), 1_000);
         assert_eq!(load.topic(0), b"metrics/docker/web0/cpu");
@@ -168,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_payload_has_no_number() {
-        assert_eq!(number_of(b"short"), None);
-        assert_eq!(number_of(b"0123456789abcdeg"), None);
+    fn an_invalid_payload_has_no_record_number() {
+        assert_eq!(record_number(b"short"), None);
+        assert_eq!(record_number(b"0123456789abcdeg"), None);
     }
 }

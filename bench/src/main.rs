@@ -5,25 +5,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aklight_bench::agents::{self, Agent};
-use aklight_bench::counts::{self, Cost};
+use aklight_bench::counts::{self, WorkloadCost};
 use aklight_bench::disk;
-use aklight_bench::drive::{Sender, pipelined};
 use aklight_bench::load::Load;
-use aklight_bench::peers::aklight::{Acks, AklightPublisher, Fetching, Subscription};
-use aklight_bench::peers::{self, Feed, Safety, Share, Way};
-use aklight_bench::plan::{Systems, run_row};
+use aklight_bench::plan::{SystemSet, run_row};
 use aklight_bench::programs;
-use aklight_bench::receive::Receiver;
+use aklight_bench::receiver::Receiver;
 use aklight_bench::report;
-use aklight_bench::rows::{QUEUE_ROWS, ROWS, Row};
-use aklight_bench::sizes::Sizes;
-use aklight_bench::tail::{self, Plan};
-use aklight_bench::work::crowd::Crowd;
-use aklight_bench::work::float;
+use aklight_bench::rows::{QUEUE_ROWS, ROWS, ReportRow};
+use aklight_bench::sender::{Sender, pipelined};
+use aklight_bench::sizes::WorkloadSizes;
+use aklight_bench::systems::aklight::{AckMode, AklightPublisher, Fetcher, Subscription};
+use aklight_bench::systems::{self, Durability, LoadShard, ReadCodec, SystemDriver};
+use aklight_bench::tail::{self, TailConfig};
+use aklight_bench::workloads::float;
+use aklight_bench::workloads::pubsub::PubSubClients;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
-/// Compare AKLight with its peers on this machine, or put load on a running broker
+/// Compare AKLight with similar systems on this host, or put load on a running broker
 #[derive(Parser)]
 #[command(version, about)]
 struct Cli {
@@ -37,11 +37,11 @@ enum Command {
     Load(LoadArgs),
     /// Count with valgrind how many instructions and allocations a record costs the broker and its client
     Instructions(CountArgs),
-    /// Measure AKLight and its peers in five minutes
+    /// Measure AKLight and similar systems in five minutes
     Quick(RunArgs),
-    /// Measure AKLight and its peers with large sizes, and how costs scale; takes a night
+    /// Measure AKLight and similar systems with large sizes, and how costs scale; takes a night
     Full(RunArgs),
-    /// Measure work queues beside those of the peers, server-sent events and SQS, in three minutes
+    /// Measure work queues (compared with similar systems), server-sent events and SQS, in three minutes
     Queue(QueueArgs),
     /// Measure latency for minutes at half of AKLight's highest rate, while retention deletes segments and a subscriber
     /// pauses
@@ -58,7 +58,7 @@ struct RunArgs {
     #[arg(long, value_delimiter = ',')]
     systems: Vec<String>,
 
-    /// Start AKLight with --closed: clients log in with keys, and brokers speak TLS to each other
+    /// Start AKLight with --closed: clients authenticate with keys, and brokers use TLS between each other
     #[arg(long)]
     closed: bool,
 
@@ -70,7 +70,7 @@ struct RunArgs {
     #[arg(long)]
     instructions: bool,
 
-    /// Folder for the report
+    /// Directory for the report
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     out: PathBuf,
 
@@ -108,7 +108,7 @@ struct TailArgs {
     #[arg(long)]
     retention_mib: Option<u64>,
 
-    /// Folder for the report
+    /// Directory for the report
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     out: PathBuf,
 
@@ -139,7 +139,7 @@ struct LoadArgs {
     #[arg(long)]
     cumulative: bool,
 
-    /// Number of topics, which are used in turn
+    /// Number of topics, which are used round-robin
     #[arg(long, default_value_t = 1_000)]
     topics: usize,
 
@@ -162,11 +162,11 @@ struct LoadArgs {
 
 #[derive(Args)]
 struct CountArgs {
-    /// Number of records in each piece of work
+    /// Number of records in each workload
     #[arg(long, default_value_t = COUNTED_RECORDS)]
     records: u64,
 
-    /// Folder for the output of valgrind
+    /// Directory for the output of valgrind
     #[arg(long, value_name = "DIR", default_value = "target/bench/counts")]
     out: PathBuf,
 
@@ -183,11 +183,15 @@ fn main() -> anyhow::Result<()> {
     match Cli::parse().command {
         Command::Load(args) => load(&args),
         Command::Instructions(args) => instructions(&args),
-        Command::Quick(args) => run(ROWS, &Sizes::QUICK, &args),
-        Command::Full(args) => run(ROWS, &Sizes::FULL, &args),
+        Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
+        Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
         Command::Queue(args) => {
             ensure!(!args.run.closed, "the bench has no key for queues: leave out --closed");
-            run(QUEUE_ROWS, if args.full { &Sizes::FULL } else { &Sizes::QUICK }, &args.run)
+            run(
+                QUEUE_ROWS,
+                if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK },
+                &args.run,
+            )
         }
         Command::Tail(args) => run_tail(&args),
     }
@@ -202,14 +206,14 @@ fn run_tail(args: &TailArgs) -> anyhow::Result<()> {
     )]
     let seconds = (args.minutes * 60.0) as u64;
     ensure!(seconds >= 10, "the run must last at least ten seconds: --minutes 0.2");
-    let plan = Plan {
+    let plan = TailConfig {
         seconds,
         rate: args.rate,
-        safety: if args.cached { Safety::Cached } else { Safety::Synced },
+        durability: if args.cached { Durability::Cached } else { Durability::Synced },
         retention_bytes: args.retention_mib.map(|mib| mib << 20),
-        topics: Sizes::QUICK.topics,
-        payload_bytes: Sizes::QUICK.payload_bytes,
-        window: Sizes::QUICK.window,
+        topics: WorkloadSizes::QUICK.topics,
+        payload_bytes: WorkloadSizes::QUICK.payload_bytes,
+        window: WorkloadSizes::QUICK.window,
     };
     let sync = disk::measure()?;
     let tail = tail::run(&program, plan)?;
@@ -220,18 +224,19 @@ fn run_tail(args: &TailArgs) -> anyhow::Result<()> {
 
 fn load(args: &LoadArgs) -> anyhow::Result<()> {
     let load = Arc::new(Load::new(args.topics, args.size)?);
-    let acks = if args.cumulative { Acks::Cumulative } else { Acks::Own };
+    let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
     let senders = (0..args.connections).map(|first| {
-        let share = Share { first, step: args.connections };
+        let share = LoadShard { first, step: args.connections };
         let publisher = AklightPublisher::new(&load, share, acks);
         Sender::connect(args.broker, Box::new(publisher))
     });
     let mut senders = senders.collect::<anyhow::Result<Vec<_>>>()?;
-    let reader = |feed: Box<dyn Feed>| Receiver::connect(args.broker, feed);
+    let reader = |feed: Box<dyn ReadCodec>| Receiver::connect(args.broker, feed);
     if args.follow {
         let follower = reader(Box::<Subscription>::default())?;
         let sender = senders.pop().context("there is one connection")?;
-        Crowd::of(sender, vec![follower], args.window)?.run(args.records, f64::INFINITY)?;
+        PubSubClients::new(sender, vec![follower], args.window)?
+            .run(args.records, f64::INFINITY)?;
         println!("the subscriber received each of {} records", args.records);
     } else {
         let sent = pipelined(&mut senders, args.records, args.window, f64::INFINITY)?;
@@ -245,45 +250,49 @@ fn load(args: &LoadArgs) -> anyhow::Result<()> {
         );
     }
     for _ in 0..args.read {
-        reader(Box::new(Fetching::new(b"metrics/#".to_vec())))?.until(args.records)?;
+        reader(Box::new(Fetcher::new(b"metrics/#".to_vec())))?.read_until(args.records)?;
     }
     Ok(())
 }
 
 fn instructions(args: &CountArgs) -> anyhow::Result<()> {
-    let costs = counted(args.aklight.as_deref(), args.records, &args.out)?;
+    let costs = measure_costs(args.aklight.as_deref(), args.records, &args.out)?;
     print!("{}", report::costs::table(&costs));
     Ok(())
 }
 
-fn counted(aklight: Option<&Path>, records: u64, out: &Path) -> anyhow::Result<Vec<Cost>> {
+fn measure_costs(
+    aklight: Option<&Path>,
+    records: u64,
+    out: &Path,
+) -> anyhow::Result<Vec<WorkloadCost>> {
     let aklight = programs::aklight(aklight)?;
     counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
 }
 
-fn run(rows: &'static [Row], sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()> {
+fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> anyhow::Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
-    let all = peers::all(&program, args.closed);
+    let all = systems::all(&program, args.closed);
     let agents = agents::all(&program);
-    let begins = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
+    let has_prefix = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
     let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
-    let is_asked = |name: &str| has_row(name) && (args.systems.is_empty() || begins(name));
-    let ways: Vec<&dyn Way> =
-        all.iter().map(AsRef::as_ref).filter(|way| is_asked(way.name())).collect();
-    let agents: Vec<&Agent> = agents.iter().filter(|agent| is_asked(agent.name())).collect();
-    let systems = Systems { ways, agents };
-    let known = |key: &String| rows.iter().any(|row| row.key == key);
-    if let Some(unknown) = args.only.iter().find(|key| !known(key)) {
+    let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
+    let drivers: Vec<&dyn SystemDriver> =
+        all.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
+    let agents: Vec<&Agent> = agents.iter().filter(|agent| is_selected(agent.name())).collect();
+    let systems = SystemSet { drivers, agents };
+    let is_known = |key: &String| rows.iter().any(|row| row.key == key);
+    if let Some(unknown) = args.only.iter().find(|key| !is_known(key)) {
         let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
         bail!("there is no row {unknown}; the rows are {}", keys.join(", "));
     }
     let sync = disk::measure()?;
     let mut outcomes = Vec::new();
-    let is_asked = |row: &&Row| match args.only.as_slice() {
+    let is_selected = |row: &&ReportRow| match args.only.as_slice() {
         [] => sizes.is_full || !row.is_full_only,
         only => only.iter().any(|key| key == row.key),
     };
-    for row in rows.iter().filter(is_asked) {
+    for row in rows.iter().filter(is_selected) {
         eprintln!("{}", row.title);
         run_row(row, &systems, sizes, args.rounds.unwrap_or(sizes.rounds), &mut |outcome| {
             eprintln!("  {outcome}");
@@ -294,7 +303,7 @@ fn run(rows: &'static [Row], sizes: &Sizes, args: &RunArgs) -> anyhow::Result<()
     }
     if args.instructions {
         let dir = args.out.join("counts");
-        let costs = counted(Some(&program), COUNTED_RECORDS, &dir)?;
+        let costs = measure_costs(Some(&program), COUNTED_RECORDS, &dir)?;
         report::write(&args.out, &systems, sizes, sync, &outcomes, &costs)?;
     }
     eprintln!("{}", args.out.join("report.md").display());

@@ -12,42 +12,43 @@
 use anyhow::{Context, ensure};
 
 use crate::load::Load;
-use crate::peers::{Found, Way};
+use crate::systems::{ReceivedRecord, SystemDriver};
 
 /// The maximum number of partitions of a server.
 const PARTITIONS_MAX: usize = 1 << 10;
 
 /// For each partition, the last record that a subscriber received: its offset, and the serial number from its payload.
 #[derive(Debug, Default)]
-pub struct Order {
+pub struct OrderChecker {
     last: Vec<Option<(u64, u64)>>,
 }
 
-impl Order {
+impl OrderChecker {
     /// Checks the next record.
     ///
     /// # Errors
     /// When the record has the wrong topic, or does not follow the last one of its partition.
     pub fn check(
         &mut self,
-        way: &dyn Way,
+        driver: &dyn SystemDriver,
         load: &Load,
         number: u64,
-        record: Found<'_>,
+        record: ReceivedRecord<'_>,
     ) -> anyhow::Result<()> {
-        let (place, topic) = way.place(record.head).context("a record without its offset")?;
-        let due = load.topic(load.topic_of(number));
-        ensure!(topic == due, "record {number} came with topic {}", topic.escape_ascii());
-        let partition = usize::try_from(place.partition)?;
+        let (position, topic) =
+            driver.parse_position(record.head).context("a record without its offset")?;
+        let expected = load.topic(load.topic_index(number));
+        ensure!(topic == expected, "record {number} came with topic {}", topic.escape_ascii());
+        let partition = usize::try_from(position.partition)?;
         ensure!(partition < PARTITIONS_MAX, "there is no partition {partition}");
         if self.last.len() <= partition {
             self.last.resize(partition + 1, None);
         }
         if let Some((offset, before)) = self.last[partition] {
-            let is_next = place.offset == offset + 1 && number > before;
-            ensure!(is_next, "record {number} at {place:?} came after offset {offset}");
+            let is_next = position.offset == offset + 1 && number > before;
+            ensure!(is_next, "record {number} at {position:?} came after offset {offset}");
         }
-        self.last[partition] = Some((place.offset, number));
+        self.last[partition] = Some((position.offset, number));
         Ok(())
     }
 }
@@ -57,14 +58,14 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::peers::aklight::Aklight;
+    use crate::systems::aklight::Aklight;
 
-    fn check(came: &[(u64, &str)]) -> anyhow::Result<()> {
-        let (way, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
-        let mut order = Order::default();
-        came.iter().try_for_each(|(number, head)| {
-            let record = Found { payload: b"", head: head.as_bytes() };
-            order.check(&way, &load, *number, record)
+    fn check(records: &[(u64, &str)]) -> anyhow::Result<()> {
+        let (driver, load) = (Aklight::new(Path::new("aklight")), Load::new(4, 16)?);
+        let mut checker = OrderChecker::default();
+        records.iter().try_for_each(|(number, head)| {
+            let record = ReceivedRecord { payload: b"", head: head.as_bytes() };
+            checker.check(&driver, &load, *number, record)
         })
     }
 
@@ -72,12 +73,12 @@ mod tests {
     const SECOND: (u64, &str) = (2, "MESSAGE|metrics/docker/web0/net|8|0|");
 
     #[test]
-    fn partitions_go_on_one_by_one() {
+    fn offsets_are_consecutive_per_partition() {
         check(&[FIRST, (1, "MESSAGE|metrics/docker/web0/mem|3|1|k"), SECOND]).expect("in order");
     }
 
     #[test]
-    fn what_comes_twice_or_late_or_under_another_name_is_refused() {
+    fn duplicate_reordered_and_misrouted_records_are_rejected() {
         assert!(check(&[FIRST, FIRST]).is_err());
         assert!(check(&[SECOND, FIRST]).is_err());
         assert!(check(&[FIRST, (2, "MESSAGE|metrics/docker/web0/net|9|0|")]).is_err());

@@ -2,8 +2,8 @@
 
 mod chart;
 pub mod costs;
+mod host;
 mod line;
-mod machine;
 mod number;
 mod results;
 mod svg;
@@ -16,90 +16,92 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::counts::Cost;
-use crate::disk::Sync;
-use crate::plan::{Outcome, Systems};
+use crate::counts::WorkloadCost;
+use crate::disk::SyncLatency;
+use crate::plan::{RoundResult, SystemSet};
 use crate::rows;
-use crate::sizes::Sizes;
-use crate::tail::Tail;
-use machine::Machine;
-use results::Results;
+use crate::sizes::WorkloadSizes;
+use crate::tail::TailResults;
+use host::HostInfo;
+use results::ResultSet;
 
 /// All results of a run, stored for later comparisons.
 #[derive(Serialize)]
-struct Raw<'a> {
-    machine: &'a Machine,
-    sizes: &'a Sizes,
-    systems: Vec<System>,
-    outcomes: &'a [Outcome],
-    costs: &'a [Cost],
+struct RawResults<'a> {
+    #[serde(rename = "machine")]
+    host: &'a HostInfo,
+    sizes: &'a WorkloadSizes,
+    systems: Vec<SystemInfo>,
+    outcomes: &'a [RoundResult],
+    costs: &'a [WorkloadCost],
 }
 
 /// A system as the report describes it: its name, what it does, and its version.
 #[derive(Serialize)]
-struct System {
+struct SystemInfo {
     name: &'static str,
-    about: &'static str,
-    // `None` if the system's program is not on this machine.
+    #[serde(rename = "about")]
+    description: &'static str,
+    // `None` if the system's program is not on this host.
     version: Option<String>,
 }
 
-/// Writes the report of a run into a folder, which is created if it is missing.
+/// Writes the report of a run into a directory, which is created if it is missing.
 ///
 /// # Errors
-/// When the folder cannot be written to.
+/// When the directory cannot be written to.
 pub fn write(
     dir: &Path,
-    measured: &Systems<'_>,
-    sizes: &Sizes,
-    sync: Sync,
-    outcomes: &[Outcome],
-    costs: &[Cost],
+    measured: &SystemSet<'_>,
+    sizes: &WorkloadSizes,
+    sync: SyncLatency,
+    outcomes: &[RoundResult],
+    costs: &[WorkloadCost],
 ) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    let machine = Machine::here(sync);
+    let host = HostInfo::detect(sync);
     let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
-    let ways = measured.ways.iter().map(|way| System {
-        name: way.name(),
-        about: if way.is_stored() { "stores records" } else { "stores no records" },
-        version: version(way.program()),
+    let drivers = measured.drivers.iter().map(|driver| SystemInfo {
+        name: driver.name(),
+        description: if driver.is_persistent() { "stores records" } else { "stores no records" },
+        version: version(driver.program()),
     });
-    let agents = measured.agents.iter().map(|agent| System {
+    let agents = measured.agents.iter().map(|agent| SystemInfo {
         name: agent.name(),
-        about: "measures the machine",
+        description: "measures the host",
         version: version(agent.program()),
     });
-    let systems: Vec<_> = ways.chain(agents).collect();
-    let results = Results::new(outcomes);
+    let systems: Vec<_> = drivers.chain(agents).collect();
+    let results = ResultSet::new(outcomes);
     let mut charts = Vec::new();
     for row in rows::all().filter(|row| results.has(row.key)) {
         let is_line = row.key.starts_with("scale-");
-        let drawn =
+        let svg =
             if is_line { Some(line::draw(row, &results)) } else { chart::draw(row, &results) };
-        let Some(drawn) = drawn else { continue };
+        let Some(svg) = svg else { continue };
         let name = format!("{}.svg", row.key);
-        save(&dir.join(&name), drawn.as_bytes())?;
+        save(&dir.join(&name), svg.as_bytes())?;
         charts.push((row.title, name));
     }
-    let mut text = table::write(&machine, &systems, sizes, &results, &charts);
+    let mut text = table::write(&host, &systems, sizes, &results, &charts);
     if !costs.is_empty() {
         text += "\n## Instructions and allocations of AKLight\n\n";
         text += &costs::table(costs);
     }
     save(&dir.join("report.md"), text.as_bytes())?;
-    let raw = Raw { machine: &machine, sizes, systems, outcomes, costs };
+    let raw = RawResults { host: &host, sizes, systems, outcomes, costs };
     save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
 }
 
-/// Writes the results of the latency measurement over several minutes (`crate::tail`) into a folder, as `tail.md` and
-/// `tail.svg`.
+/// Writes the results of the latency measurement over several minutes (`crate::tail`) into a directory, as `tail.md`
+/// and `tail.svg`.
 ///
 /// # Errors
-/// When the folder cannot be written to.
-pub fn write_tail(dir: &Path, tail: &Tail, sync: Sync) -> anyhow::Result<()> {
+/// When the directory cannot be written to.
+pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     save(&dir.join("tail.svg"), tail::draw(tail).as_bytes())?;
-    let text = tail::write(tail, &Machine::here(sync), "tail.svg");
+    let text = tail::write(tail, &HostInfo::detect(sync), "tail.svg");
     save(&dir.join("tail.md"), text.as_bytes())
 }
 

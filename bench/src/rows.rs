@@ -13,40 +13,40 @@ mod queue;
 
 pub use queue::QUEUE_ROWS;
 
-use crate::peers::Safety;
-use crate::work::agent::Post;
-use crate::work::{
-    Measure, Stage, agent, failover, fanout, footprint, ingest, kill, live, readback, scaling,
-    single, slow,
+use crate::systems::Durability;
+use crate::workloads::agent::AgentContext;
+use crate::workloads::{
+    Measurement, WorkloadContext, agent, failover, fanout, footprint, ingest, kill, live, readback,
+    scaling, single, slow,
 };
 
 /// A row of the report: one kind of work, which is measured with several systems.
-pub struct Row {
+pub struct ReportRow {
     /// The row's name on the command line.
     pub key: &'static str,
     /// The row's name in the report.
     pub title: &'static str,
     /// Whether records must be on the disk before they are acknowledged, or only in the page cache.
-    pub safety: Safety,
+    pub durability: Durability,
     /// Whether servers are configured for low latency and not for high throughput.
-    pub is_prompt: bool,
+    pub low_latency: bool,
     /// Whether the row takes too long for the quick run.
     pub is_full_only: bool,
     /// The names of the systems that are measured in this row.
     pub systems: &'static [&'static str],
     /// The function that runs one round of the measurement.
-    pub work: Work,
+    pub workload: Workload,
     /// The target values that AKLight should reach in this row of the report.
     pub goals: &'static [Goal],
 }
 
 /// The function that runs one round of the measurement for a row of the report, and returns the measured figures.
 #[derive(Clone, Copy)]
-pub enum Work {
+pub enum Workload {
     /// Measures servers under a load.
-    Servers(fn(&mut Stage<'_>) -> anyhow::Result<Vec<Measure>>),
+    Servers(fn(&mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>),
     /// Measures monitoring agents, such as collectd. They need no load.
-    Agents(fn(&mut Post<'_>) -> anyhow::Result<Vec<Measure>>),
+    Agents(fn(&mut AgentContext<'_>) -> anyhow::Result<Vec<Measurement>>),
 }
 
 /// A target value for one of AKLight's measured results.
@@ -56,39 +56,48 @@ pub struct Goal {
     /// The name of the measured value that the goal applies to, such as `records`.
     pub measure: &'static str,
     /// The value to reach.
-    pub target: Target,
+    pub target: GoalTarget,
 }
 
 /// The value of a goal: a minimum if more is better, and a maximum if less is better.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Target {
+pub enum GoalTarget {
     /// A multiple of the best result of any other system in the same row of the report.
     Best(f64),
     /// A multiple of the result of the named system.
     Times(f64, &'static str),
     /// An absolute value that does not depend on the results of other systems.
-    Figure(f64),
+    Absolute(f64),
 }
 
-const fn goal(system: &'static str, measure: &'static str, target: Target) -> Goal {
+const fn goal(system: &'static str, measure: &'static str, target: GoalTarget) -> Goal {
     Goal { system, measure, target }
 }
 
 const fn row(
     key: &'static str,
     title: &'static str,
-    safety: Safety,
+    durability: Durability,
     systems: &'static [&'static str],
-    work: fn(&mut Stage<'_>) -> anyhow::Result<Vec<Measure>>,
+    workload: fn(&mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>>,
     goals: &'static [Goal],
-) -> Row {
-    let work = Work::Servers(work);
-    Row { key, title, safety, is_prompt: false, is_full_only: false, systems, work, goals }
+) -> ReportRow {
+    let workload = Workload::Servers(workload);
+    ReportRow {
+        key,
+        title,
+        durability,
+        low_latency: false,
+        is_full_only: false,
+        systems,
+        workload,
+        goals,
+    }
 }
 
-impl Row {
-    const fn prompt(self) -> Self {
-        Self { is_prompt: true, ..self }
+impl ReportRow {
+    const fn with_low_latency(self) -> Self {
+        Self { low_latency: true, ..self }
     }
 
     const fn full_only(self) -> Self {
@@ -96,7 +105,7 @@ impl Row {
     }
 }
 
-const OWN: &str = "aklight";
+const AKLIGHT: &str = "aklight";
 const CUMULATIVE: &str = "aklight cumulative";
 const ONE_PARTITION: &str = "aklight one partition";
 const MQTT: &str = "aklight mqtt qos 1";
@@ -113,196 +122,220 @@ const COLLECTD: &str = "collectd";
 const NODE_EXPORTER: &str = "node exporter";
 
 /// The names of the systems that can push records to subscribers.
-const LIVE: &[&str] = &[OWN, MQTT, KAFKA, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
+const LIVE: &[&str] = &[AKLIGHT, MQTT, KAFKA, STREAM, PUBSUB, JETSTREAM, CORE, QOS_0, QOS_1];
 
 /// Returns the rows of all scenarios, in the order of the report.
-pub fn all() -> impl Iterator<Item = &'static Row> {
+pub fn all() -> impl Iterator<Item = &'static ReportRow> {
     ROWS.iter().chain(QUEUE_ROWS)
 }
 
 /// The rows of the runs `quick` and `full`.
-pub const ROWS: &[Row] = &[
+pub const ROWS: &[ReportRow] = &[
     row(
         "ingest-synced",
         "ingest, fsync before ACK",
-        Safety::Synced,
-        &[OWN, CUMULATIVE, MQTT, KAFKA, STREAMS],
-        ingest::alone,
+        Durability::Synced,
+        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS],
+        ingest::single_server,
         &[
-            goal(OWN, "records", Target::Times(12.0, STREAMS)),
+            goal(AKLIGHT, "records", GoalTarget::Times(12.0, STREAMS)),
             // The goal is 3 times the rate of Iggy (another message broker) with fsync. Iggy reaches 6 times
             // the rate of Redis with `appendfsync always`, so the goal is 18 times the rate of Redis.
-            goal(CUMULATIVE, "records", Target::Times(18.0, STREAMS)),
+            goal(CUMULATIVE, "records", GoalTarget::Times(18.0, STREAMS)),
         ],
     ),
     row(
         "ingest-cached",
         "ingest, page cache",
-        Safety::Cached,
-        &[OWN, CUMULATIVE, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
-        ingest::alone,
+        Durability::Cached,
+        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
+        ingest::single_server,
         &[
             // The goal is 1.5 times the rate of Iggy (another message broker) in write-through mode. Iggy reaches 6.2
             // times the rate of Redis (`STREAMS`), so the goal is 1.5 × 6.2 = 9.3 times the rate of Redis.
-            goal(OWN, "records", Target::Times(9.3, STREAMS)),
-            goal(CUMULATIVE, "records", Target::Times(15.0, STREAMS)),
+            goal(AKLIGHT, "records", GoalTarget::Times(9.3, STREAMS)),
+            goal(CUMULATIVE, "records", GoalTarget::Times(15.0, STREAMS)),
         ],
     ),
     row(
         "single-cached",
         "one record in flight, page cache",
-        Safety::Cached,
-        &[OWN, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
-        single::alone,
-        &[goal(OWN, "p50", Target::Best(0.95)), goal(OWN, "p99", Target::Best(1.0))],
+        Durability::Cached,
+        &[AKLIGHT, MQTT, KAFKA, STREAMS, JETSTREAM, QOS_1],
+        single::single_server,
+        &[
+            goal(AKLIGHT, "p50", GoalTarget::Best(0.95)),
+            goal(AKLIGHT, "p99", GoalTarget::Best(1.0)),
+        ],
     ),
     row(
         "single-synced",
         "one record in flight, fsync",
-        Safety::Synced,
-        &[OWN, STREAMS],
-        single::alone,
+        Durability::Synced,
+        &[AKLIGHT, STREAMS],
+        single::single_server,
         &[
-            goal(OWN, "p50", Target::Times(1.0, STREAMS)),
-            goal(OWN, "p99", Target::Times(1.0, STREAMS)),
+            goal(AKLIGHT, "p50", GoalTarget::Times(1.0, STREAMS)),
+            goal(AKLIGHT, "p99", GoalTarget::Times(1.0, STREAMS)),
         ],
     ),
     row(
         "read-all",
         "read everything back",
-        Safety::Cached,
-        &[OWN, KAFKA, STREAMS, JETSTREAM],
+        Durability::Cached,
+        &[AKLIGHT, KAFKA, STREAMS, JETSTREAM],
         readback::all,
         // The goal is to be 1.5 times as fast as Iggy, another message broker. With 10,000 records in each poll, Iggy
         // is 5.1 times as fast as Redis. So the goal is 7.6 times the rate of Redis (`STREAMS`).
-        &[goal(OWN, "records", Target::Times(7.6, STREAMS))],
+        &[goal(AKLIGHT, "records", GoalTarget::Times(7.6, STREAMS))],
     ),
     row(
         "read-topic",
         "read one topic of 1,000",
-        Safety::Cached,
-        &[OWN, STREAMS, JETSTREAM],
+        Durability::Cached,
+        &[AKLIGHT, STREAMS, JETSTREAM],
         readback::topic,
-        &[goal(OWN, "time", Target::Figure(2.5))],
+        &[goal(AKLIGHT, "time", GoalTarget::Absolute(2.5))],
     ),
     row(
         "read-quarter",
         "read a quarter of the records by wildcard",
-        Safety::Cached,
-        &[OWN, JETSTREAM],
+        Durability::Cached,
+        &[AKLIGHT, JETSTREAM],
         readback::quarter,
-        &[goal(OWN, "records", Target::Times(10.0, JETSTREAM))],
+        &[goal(AKLIGHT, "records", GoalTarget::Times(10.0, JETSTREAM))],
     ),
     row(
         "live",
         "live at 10,000/s",
-        Safety::Cached,
+        Durability::Cached,
         LIVE,
-        live::one,
+        live::one_subscriber,
         &[
-            goal(OWN, "p50", Target::Times(1.0, PUBSUB)),
-            goal(OWN, "p99", Target::Times(1.0, PUBSUB)),
+            goal(AKLIGHT, "p50", GoalTarget::Times(1.0, PUBSUB)),
+            goal(AKLIGHT, "p99", GoalTarget::Times(1.0, PUBSUB)),
         ],
     )
-    .prompt(),
-    row("live-synced", "live at 10,000/s, fsync", Safety::Synced, &[OWN, STREAM], live::one, &[])
-        .prompt(),
+    .with_low_latency(),
+    row(
+        "live-synced",
+        "live at 10,000/s, fsync",
+        Durability::Synced,
+        &[AKLIGHT, STREAM],
+        live::one_subscriber,
+        &[],
+    )
+    .with_low_latency(),
     row(
         "fanout-10",
         "one producer, 10 subscribers",
-        Safety::Cached,
+        Durability::Cached,
         LIVE,
-        fanout::ten,
-        &[goal(OWN, "deliveries", Target::Times(1.5, PUBSUB))],
+        fanout::ten_subscribers,
+        &[goal(AKLIGHT, "deliveries", GoalTarget::Times(1.5, PUBSUB))],
     ),
-    row("fanout-100", "one producer, 100 subscribers", Safety::Cached, LIVE, fanout::hundred, &[])
-        .full_only(),
+    row(
+        "fanout-100",
+        "one producer, 100 subscribers",
+        Durability::Cached,
+        LIVE,
+        fanout::hundred_subscribers,
+        &[],
+    )
+    .full_only(),
     row(
         "slow-reader",
         "9 of 10 subscribers, one stops reading",
-        Safety::Cached,
-        &[OWN, STREAM, PUBSUB, JETSTREAM, CORE],
+        Durability::Cached,
+        &[AKLIGHT, STREAM, PUBSUB, JETSTREAM, CORE],
         slow::one_stops,
         &[],
     ),
     row(
         "footprint",
         "memory, disk, start",
-        Safety::Cached,
-        &[OWN, STREAMS, JETSTREAM, QOS_1],
+        Durability::Cached,
+        &[AKLIGHT, STREAMS, JETSTREAM, QOS_1],
         footprint::server,
         &[
-            goal(OWN, "start", Target::Figure(15.0)),
-            goal(OWN, "memory idle", Target::Figure(24.0)),
-            goal(OWN, "memory after", Target::Figure(32.0)),
-            goal(OWN, "disk a record", Target::Figure(132.0)),
-            goal(OWN, "back after kill", Target::Figure(30.0)),
+            goal(AKLIGHT, "start", GoalTarget::Absolute(15.0)),
+            goal(AKLIGHT, "memory idle", GoalTarget::Absolute(24.0)),
+            goal(AKLIGHT, "memory after", GoalTarget::Absolute(32.0)),
+            goal(AKLIGHT, "disk a record", GoalTarget::Absolute(132.0)),
+            goal(AKLIGHT, "back after kill", GoalTarget::Absolute(30.0)),
         ],
     ),
     row(
         "kill-synced",
         "kill -9 in the middle of ingest, fsync before ACK",
-        Safety::Synced,
-        &[OWN, CUMULATIVE, STREAMS],
-        kill::midway,
-        &[goal(OWN, "lost", Target::Figure(0.0)), goal(CUMULATIVE, "lost", Target::Figure(0.0))],
+        Durability::Synced,
+        &[AKLIGHT, CUMULATIVE, STREAMS],
+        kill::during_ingest,
+        &[
+            goal(AKLIGHT, "lost", GoalTarget::Absolute(0.0)),
+            goal(CUMULATIVE, "lost", GoalTarget::Absolute(0.0)),
+        ],
     ),
     row(
         "kill-cached",
         "kill -9 in the middle of ingest, page cache",
-        Safety::Cached,
-        &[OWN, CUMULATIVE, STREAMS],
-        kill::midway,
-        &[goal(OWN, "lost", Target::Figure(0.0)), goal(CUMULATIVE, "lost", Target::Figure(0.0))],
+        Durability::Cached,
+        &[AKLIGHT, CUMULATIVE, STREAMS],
+        kill::during_ingest,
+        &[
+            goal(AKLIGHT, "lost", GoalTarget::Absolute(0.0)),
+            goal(CUMULATIVE, "lost", GoalTarget::Absolute(0.0)),
+        ],
     ),
     // In the rows with three brokers, AKLight syncs each record before the acknowledgement. NATS 2.9 cannot do that.
     row(
         "cluster",
         "three brokers, fsync, pipelined",
-        Safety::Synced,
-        &[OWN, CUMULATIVE, JETSTREAM],
+        Durability::Synced,
+        &[AKLIGHT, CUMULATIVE, JETSTREAM],
         ingest::cluster,
-        &[goal(OWN, "records", Target::Times(10.0, JETSTREAM))],
+        &[goal(AKLIGHT, "records", GoalTarget::Times(10.0, JETSTREAM))],
     ),
     row(
         "cluster-single",
         "three brokers, fsync, one record in flight",
-        Safety::Synced,
-        &[OWN, JETSTREAM],
+        Durability::Synced,
+        &[AKLIGHT, JETSTREAM],
         single::cluster,
-        &[goal(OWN, "p50", Target::Times(1.5, JETSTREAM))],
+        &[goal(AKLIGHT, "p50", GoalTarget::Times(1.5, JETSTREAM))],
     ),
     row(
         "failover",
         "time without ACKs after kill -9 of a leader",
-        Safety::Synced,
+        Durability::Synced,
         &[ONE_PARTITION, JETSTREAM],
-        failover::silence,
-        &[goal(ONE_PARTITION, "silence", Target::Times(0.2, JETSTREAM))],
+        failover::downtime,
+        &[goal(ONE_PARTITION, "silence", GoalTarget::Times(0.2, JETSTREAM))],
     ),
-    Row {
+    ReportRow {
         key: "agent",
         title: "measuring the host each second",
-        safety: Safety::Synced,
-        is_prompt: false,
+        durability: Durability::Synced,
+        low_latency: false,
         is_full_only: false,
         systems: &[PRODUCER, COLLECTD, NODE_EXPORTER],
-        work: Work::Agents(agent::cost),
+        workload: Workload::Agents(agent::cost),
         goals: &[
-            goal(PRODUCER, "CPU", Target::Times(0.3, COLLECTD)),
-            goal(PRODUCER, "memory, PSS", Target::Figure(12.0)),
+            goal(PRODUCER, "CPU", GoalTarget::Times(0.3, COLLECTD)),
+            goal(PRODUCER, "memory, PSS", GoalTarget::Absolute(12.0)),
         ],
     },
-    row("scale-sizes", "bytes of a record", Safety::Cached, &[CUMULATIVE], scaling::sizes, &[])
+    row("scale-sizes", "bytes of a record", Durability::Cached, &[CUMULATIVE], scaling::sizes, &[])
         .full_only(),
     row(
         "scale-connections",
         "connections",
-        Safety::Cached,
+        Durability::Cached,
         &[CUMULATIVE],
         scaling::connections,
         &[],
     )
     .full_only(),
-    row("scale-topics", "topics", Safety::Cached, &[CUMULATIVE], scaling::topics, &[]).full_only(),
+    row("scale-topics", "topics", Durability::Cached, &[CUMULATIVE], scaling::topics, &[])
+        .full_only(),
 ];

@@ -1,7 +1,7 @@
-//! The servers that are measured: child processes on the loopback interface, each in a folder of its own.
+//! The servers that are measured: child processes on the loopback interface, each in a directory of its own.
 //!
-//! A server listens on a reserved port. It counts as started when it answers its first request. To end a server, the
-//! bench sends a signal to its process id. If the bench dies, the kernel kills its servers.
+//! A server listens on a reserved port. It counts as started when it responds to its first request. To stop a server,
+//! the bench sends a signal to its process id. If the bench dies, the kernel kills its servers.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -18,68 +18,69 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use crate::clock::{now_ns, seconds_since};
-use crate::peers::{Member, Safety, Setup, Way};
-use crate::port::Port;
-use crate::usage::{Cpu, Memory, disk_bytes};
-use crate::wire::Wire;
+use crate::connection::Connection;
+use crate::port::ReservedPort;
+use crate::systems::{Durability, ServerAddresses, ServerConfig, SystemDriver};
+use crate::usage::{CpuTime, MemoryUsage, disk_bytes};
 
 /// How long to wait between two attempts to reach a starting server. The pause is short enough to distinguish a
 /// startup time of 5 ms from one of 6 ms.
-const ASK_EVERY: Duration = Duration::from_micros(200);
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// The maximum time that a server may take to start. It is long, because a server may read its whole log
-/// before it answers.
+/// before it responds.
 const START_SECONDS_MAX: f64 = 60.0;
 
 /// The maximum time that a server may take to shut down. It is long, because AKLight gives its clients five
 /// seconds to read their replies, and everything takes longer under valgrind.
-const END_SECONDS_MAX: f64 = 60.0;
+const STOP_SECONDS_MAX: f64 = 60.0;
 
 /// A single server, or the servers of one cluster.
-pub struct Fleet<'a> {
-    way: &'a dyn Way,
+pub struct ServerGroup<'a> {
+    driver: &'a dyn SystemDriver,
     program: PathBuf,
-    safety: Safety,
-    is_prompt: bool,
+    durability: Durability,
+    low_latency: bool,
     /// How long the first start of all servers took, in seconds.
     pub started_seconds: f64,
     dir: TempDir,
-    members: Vec<Member>,
+    members: Vec<ServerAddresses>,
     children: Vec<Option<Child>>,
     companions: Vec<Child>,
-    _ports: Vec<Port>,
+    _ports: Vec<ReservedPort>,
 }
 
-impl<'a> Fleet<'a> {
-    /// Starts `count` servers with empty folders. Then prepares them to receive records, for example by
+impl<'a> ServerGroup<'a> {
+    /// Starts `count` servers with empty directories. Then prepares them to receive records, for example by
     /// creating a stream.
     ///
     /// # Errors
     /// When the program is missing or does not start.
     pub fn start(
-        way: &'a dyn Way,
-        safety: Safety,
-        is_prompt: bool,
+        driver: &'a dyn SystemDriver,
+        durability: Durability,
+        low_latency: bool,
         count: usize,
     ) -> anyhow::Result<Self> {
-        let program = way
+        let program = driver
             .program()
-            .with_context(|| format!("{}: its server is not installed", way.name()))?;
-        let dir = TempDir::with_prefix("aklight-bench-").context("creating a folder")?;
-        let ports = (0..3 * count).map(|_| Port::reserve()).collect::<Result<Vec<_>, _>>()?;
-        let member = |of: &[Port]| Member {
-            clients: of[0].address,
-            peers: of[1].address,
-            service: of[2].address,
+            .with_context(|| format!("{}: its server is not installed", driver.name()))?;
+        let dir = TempDir::with_prefix("aklight-bench-").context("creating a directory")?;
+        let ports =
+            (0..3 * count).map(|_| ReservedPort::reserve()).collect::<Result<Vec<_>, _>>()?;
+        let member = |ports: &[ReservedPort]| ServerAddresses {
+            clients: ports[0].address,
+            peers: ports[1].address,
+            service: ports[2].address,
         };
         let members = ports.chunks(3).map(member).collect();
         let children = (0..count).map(|_| None).collect();
         let started_seconds = 0.0;
-        let mut fleet = Self {
-            way,
+        let mut servers = Self {
+            driver,
             program,
-            safety,
-            is_prompt,
+            durability,
+            low_latency,
             started_seconds,
             dir,
             members,
@@ -89,22 +90,23 @@ impl<'a> Fleet<'a> {
         };
         let begin_ns = now_ns();
         for number in 0..count {
-            if let Some(command) = way.companion(fleet.members[number]) {
-                let log = File::create(fleet.dir.path().join(format!("companion-{number}.log")))?;
-                fleet.companions.push(spawn(command, log).context("starting a companion")?);
+            if let Some(command) = driver.companion(servers.members[number]) {
+                let log = File::create(servers.dir.path().join(format!("companion-{number}.log")))?;
+                servers.companions.push(spawn(command, log).context("starting a companion")?);
             }
-            fleet.spawn(number)?;
+            servers.spawn(number)?;
         }
         for number in 0..count {
-            fleet.await_greeting(number)?;
+            servers.await_ready(number)?;
         }
-        fleet.started_seconds = seconds_since(begin_ns);
-        way.prepare(fleet.address(0), count)
-            .with_context(|| format!("preparing {}", way.name()))?;
-        Ok(fleet)
+        servers.started_seconds = seconds_since(begin_ns);
+        driver
+            .prepare(servers.address(0), count)
+            .with_context(|| format!("preparing {}", driver.name()))?;
+        Ok(servers)
     }
 
-    /// Starts a killed server again with the same folder and address, and waits until it is ready. Returns how many
+    /// Starts a killed server again with the same directory and address, and waits until it is ready. Returns how many
     /// seconds that took.
     ///
     /// # Errors
@@ -112,7 +114,7 @@ impl<'a> Fleet<'a> {
     pub fn restart(&mut self, number: usize) -> anyhow::Result<f64> {
         let begin_ns = now_ns();
         self.spawn(number)?;
-        self.await_greeting(number)?;
+        self.await_ready(number)?;
         Ok(seconds_since(begin_ns))
     }
 
@@ -131,7 +133,7 @@ impl<'a> Fleet<'a> {
     ///
     /// # Errors
     /// When it was not running, or does not end.
-    pub fn end(&mut self, number: usize) -> anyhow::Result<ExitStatus> {
+    pub fn stop(&mut self, number: usize) -> anyhow::Result<ExitStatus> {
         let child = self.children[number].as_mut().context("the server is not running")?;
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
         let begin_ns = now_ns();
@@ -140,8 +142,12 @@ impl<'a> Fleet<'a> {
                 self.children[number] = None;
                 return Ok(status);
             }
-            ensure!(seconds_since(begin_ns) < END_SECONDS_MAX, "{} does not end", self.way.name());
-            sleep(ASK_EVERY);
+            ensure!(
+                seconds_since(begin_ns) < STOP_SECONDS_MAX,
+                "{} does not stop",
+                self.driver.name()
+            );
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -155,14 +161,14 @@ impl<'a> Fleet<'a> {
         self.members[number].service
     }
 
-    /// Returns the processor time that all servers have used so far.
-    pub fn cpu(&self) -> Cpu {
-        Cpu::of(&self.pids())
+    /// Returns the CPU time that all servers have used so far.
+    pub fn cpu(&self) -> CpuTime {
+        CpuTime::from_pids(&self.pids())
     }
 
     /// Returns the memory of all servers together.
-    pub fn memory(&self) -> Memory {
-        Memory::of(&self.pids())
+    pub fn memory(&self) -> MemoryUsage {
+        MemoryUsage::from_pids(&self.pids())
     }
 
     /// Returns the number of bytes that all servers together use on the disk.
@@ -179,7 +185,7 @@ impl<'a> Fleet<'a> {
         self.children.iter().flatten().map(Child::id).collect()
     }
 
-    /// Returns the folder in which a server stores its records.
+    /// Returns the directory in which a server stores its records.
     pub fn data_dir(&self, number: usize) -> PathBuf {
         self.dir.path().join(format!("server-{number}"))
     }
@@ -192,15 +198,15 @@ impl<'a> Fleet<'a> {
         let dir = self.data_dir(number);
         fs::create_dir_all(&dir)?;
         let members = if self.members.len() > 1 { self.members.as_slice() } else { &[] };
-        let setup = Setup {
+        let config = ServerConfig {
             dir: &dir,
             own: self.members[number],
-            safety: self.safety,
-            is_prompt: self.is_prompt,
+            durability: self.durability,
+            low_latency: self.low_latency,
             members,
             number,
         };
-        let mut command = self.way.command(&self.program, &setup)?;
+        let mut command = self.driver.command(&self.program, &config)?;
         let log = File::create(self.log_path(number))?;
         command.current_dir(&dir);
         let child =
@@ -209,28 +215,29 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
-    fn await_greeting(&mut self, number: usize) -> anyhow::Result<()> {
+    fn await_ready(&mut self, number: usize) -> anyhow::Result<()> {
         let begin_ns = now_ns();
         loop {
-            let said =
-                Wire::connect(self.address(number)).and_then(|mut wire| self.way.greet(&mut wire));
-            let Err(error) = said else { return Ok(()) };
+            let result = Connection::connect(self.address(number))
+                .and_then(|mut conn| self.driver.handshake(&mut conn));
+            let Err(error) = result else { return Ok(()) };
             let child = self.children[number].as_mut().context("the server was not started")?;
             if let Some(status) = child.try_wait()? {
                 let log = fs::read_to_string(self.log_path(number)).unwrap_or_default();
-                bail!("{} ended with {status}; its log:\n{log}", self.way.name());
+                bail!("{} ended with {status}; its log:\n{log}", self.driver.name());
             }
             if seconds_since(begin_ns) > START_SECONDS_MAX {
-                return Err(error).with_context(|| format!("{} does not answer", self.way.name()));
+                return Err(error)
+                    .with_context(|| format!("{} does not respond", self.driver.name()));
             }
-            sleep(ASK_EVERY);
+            sleep(POLL_INTERVAL);
         }
     }
 }
 
-impl Drop for Fleet<'_> {
+impl Drop for ServerGroup<'_> {
     fn drop(&mut self) {
-        // SIGKILL is safe here, because the data is deleted with its folder anyway.
+        // SIGKILL is safe here, because the data is deleted with its directory anyway.
         for mut child in self.children.drain(..).flatten().chain(self.companions.drain(..)) {
             if let Ok(pid) = i32::try_from(child.id()) {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

@@ -4,8 +4,8 @@ use serde::Serialize;
 
 /// The amount of work for each system.
 #[derive(Debug, Clone, Serialize)]
-pub struct Sizes {
-    /// The number of topics, which are used in turn.
+pub struct WorkloadSizes {
+    /// The number of topics, which are used round-robin.
     pub topics: usize,
     /// The size of a payload.
     pub payload_bytes: usize,
@@ -40,7 +40,7 @@ pub struct Sizes {
     pub rounds: u32,
 }
 
-impl Sizes {
+impl WorkloadSizes {
     /// The quick run: five minutes on two cores.
     pub const QUICK: Self = Self {
         topics: 1_000,

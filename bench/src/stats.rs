@@ -1,7 +1,7 @@
 //! Computes medians and spreads of measured figures, and ratios between two systems.
 //!
 //! A ratio is computed within each round, from two figures that were measured a few seconds apart. The result is the
-//! median of these ratios. This removes the drift of the machine's speed, which a ratio of two medians would contain.
+//! median of these ratios. This removes the drift of the host's speed, which a ratio of two medians would contain.
 
 /// The median, minimum and maximum of a figure over all rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -14,9 +14,9 @@ pub struct Spread {
     pub max: f64,
 }
 
-/// Returns the median, minimum and maximum of `figures`, or `None` for an empty list.
-pub fn spread(figures: &[f64]) -> Option<Spread> {
-    let mut sorted = figures.to_vec();
+/// Returns the median, minimum and maximum of `values`, or `None` for an empty list.
+pub fn spread(values: &[f64]) -> Option<Spread> {
+    let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let (min, max) = (*sorted.first()?, *sorted.last()?);
     let middle = sorted.len() / 2;
@@ -32,9 +32,9 @@ pub fn spread(figures: &[f64]) -> Option<Spread> {
 /// and figure. A round is skipped if `other` has no positive figure for it.
 pub fn ratios(own: &[(u32, f64)], other: &[(u32, f64)]) -> Vec<f64> {
     own.iter()
-        .filter_map(|(round, figure)| {
+        .filter_map(|(round, value)| {
             let (_, base) = other.iter().find(|(of, _)| of == round)?;
-            (*base > 0.0).then(|| figure / base)
+            (*base > 0.0).then(|| value / base)
         })
         .collect()
 }
@@ -44,15 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_middle_of_an_odd_and_of_an_even_number() {
+    fn median_of_odd_and_even_counts() {
         assert_eq!(spread(&[]), None);
         assert_eq!(spread(&[3.0, 1.0, 9.0]), Some(Spread { median: 3.0, min: 1.0, max: 9.0 }));
         assert_eq!(spread(&[4.0, 2.0]), Some(Spread { median: 3.0, min: 2.0, max: 4.0 }));
     }
 
     #[test]
-    fn a_ratio_is_of_one_round() {
-        // Each pair is a round and its result. The results halve with each round, as on a machine that slows down. This
+    fn ratios_are_computed_within_a_round() {
+        // Each pair is a round and its result. The results halve with each round, as on a host that slows down. This
         // must not affect the ratios, because only results of the same round are compared.
         let own = [(0, 400.0), (1, 200.0), (2, 100.0)];
         let other = [(0, 200.0), (1, 100.0), (3, 1.0)];

@@ -1,8 +1,8 @@
-//! Measures the processor time, memory and disk space of processes.
+//! Measures the CPU time, memory and disk space of processes.
 //!
-//! The processor time of a server is read from two sources. `/proc/PID/task/*/schedstat` is exact to the nanosecond,
+//! The CPU time of a server is read from two sources. `/proc/PID/task/*/schedstat` is exact to the nanosecond,
 //! but does not include threads that have ended. `/proc/PID/stat` includes them, but counts in hundredths of a second.
-//! The time that a server used between two moments is computed from each source, and the larger result counts.
+//! The time that a server used between two points in time is computed from each source, and the larger result counts.
 
 use std::path::Path;
 use std::{fs, io};
@@ -11,27 +11,27 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Processor time that a process has used so far.
+/// CPU time that a process has used so far.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Cpu {
+pub struct CpuTime {
     threads_ns: u64,
     process_ns: u64,
 }
 
-impl Cpu {
-    /// Returns the processor time of the processes together. Processes that have ended count as zero.
-    pub fn of(pids: &[u32]) -> Self {
-        let each = pids.iter().map(|pid| Self {
+impl CpuTime {
+    /// Returns the CPU time of the processes together. Processes that have ended count as zero.
+    pub fn from_pids(pids: &[u32]) -> Self {
+        let times = pids.iter().map(|pid| Self {
             threads_ns: threads_ns(*pid).unwrap_or(0),
             process_ns: process_ns(*pid).unwrap_or(0),
         });
-        each.fold(Self::default(), |sum, one| Self {
+        times.fold(Self::default(), |sum, one| Self {
             threads_ns: sum.threads_ns + one.threads_ns,
             process_ns: sum.process_ns + one.process_ns,
         })
     }
 
-    /// Returns the seconds of processor time used since an earlier measurement.
+    /// Returns the seconds of CPU time used since an earlier measurement.
     pub fn seconds_since(&self, before: &Self) -> f64 {
         let threads = self.threads_ns.saturating_sub(before.threads_ns);
         let process = self.process_ns.saturating_sub(before.process_ns);
@@ -39,7 +39,7 @@ impl Cpu {
     }
 }
 
-/// Returns the seconds of processor time that the bench itself has used.
+/// Returns the seconds of CPU time that the bench itself has used.
 pub fn own_cpu_seconds() -> f64 {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return 0.0 };
     let us = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
@@ -63,28 +63,28 @@ fn process_ns(pid: u32) -> Option<u64> {
     let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
-    let a_second = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?;
-    Some((user + system) * crate::clock::SECOND_NS / a_second)
+    let ticks_per_second = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?;
+    Some((user + system) * crate::clock::SECOND_NS / ticks_per_second)
 }
 
 /// The current and the maximum memory of a process, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Memory {
+pub struct MemoryUsage {
     /// The current resident memory.
-    pub now: u64,
+    pub resident: u64,
     /// The maximum resident memory since the start of the process.
     pub peak: u64,
     /// The part of the current resident memory that is not mapped from files: mainly the heap.
     pub anonymous: u64,
 }
 
-impl Memory {
+impl MemoryUsage {
     /// Returns the memory of the processes together. Processes that have ended count as zero.
-    pub fn of(pids: &[u32]) -> Self {
+    pub fn from_pids(pids: &[u32]) -> Self {
         pids.iter().fold(Self::default(), |sum, pid| {
             let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             Self {
-                now: sum.now + kilobytes(&text, "VmRSS:"),
+                resident: sum.resident + kilobytes(&text, "VmRSS:"),
                 peak: sum.peak + kilobytes(&text, "VmHWM:"),
                 anonymous: sum.anonymous + kilobytes(&text, "RssAnon:"),
             }
@@ -96,21 +96,21 @@ impl Memory {
 /// divided among the processes that use it. A sum of resident memory would count such a page several times,
 /// and processes forked from the same parent share many pages.
 pub fn proportional_bytes(pids: &[u32]) -> u64 {
-    let of = |pid: &u32| {
+    let pss_bytes = |pid: &u32| {
         let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
         kilobytes(&text, "Pss:")
     };
-    pids.iter().map(of).sum()
+    pids.iter().map(pss_bytes).sum()
 }
 
 /// Returns the ids of a process and of all its descendants.
-pub fn tree(root: u32) -> Vec<u32> {
+pub fn process_tree(root: u32) -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok);
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let parents: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
     let (mut found, mut at) = (vec![root], 0);
-    while let Some(of) = found.get(at).copied() {
-        found.extend(parents.iter().filter(|(_, parent)| *parent == of).map(|(pid, _)| *pid));
+    while let Some(current) = found.get(at).copied() {
+        found.extend(parents.iter().filter(|(_, parent)| *parent == current).map(|(pid, _)| *pid));
         at += 1;
     }
     found
@@ -130,13 +130,13 @@ fn first_number(text: &str) -> Option<u64> {
     text.split_whitespace().next()?.parse().ok()
 }
 
-/// Returns the disk usage of the files in a folder, as `du` counts it, including preallocated space.
-pub fn disk_bytes(folder: &Path) -> u64 {
+/// Returns the disk usage of the files in a directory, as `du` counts it, including preallocated space.
+pub fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let sizes = entries.filter_map(Result::ok).map(|entry| match entry.metadata() {
-        Ok(about) if about.is_dir() => disk_bytes(&entry.path()),
-        Ok(about) => about.blocks() * 512,
+        Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     });
     sizes.sum()
@@ -147,25 +147,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_has_its_children() {
+    fn a_process_tree_contains_the_children() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("a child");
-        let found = tree(std::process::id());
+        let found = process_tree(std::process::id());
         child.kill().and_then(|()| child.wait()).expect("it ends");
         assert_eq!(found[0], std::process::id());
         assert!(found.contains(&child.id()));
         let own = [std::process::id()];
         // The range is wide, because other tests use memory in this process at the same time.
-        assert!((1..2 * Memory::of(&own).now).contains(&proportional_bytes(&own)));
+        assert!((1..2 * MemoryUsage::from_pids(&own).resident).contains(&proportional_bytes(&own)));
     }
 
     #[test]
-    fn this_process_uses_something() {
+    fn own_cpu_time_and_memory_are_positive() {
         let own = [std::process::id()];
-        let before = Cpu::of(&own);
+        let before = CpuTime::from_pids(&own);
         let begin = crate::clock::now_ns();
         while crate::clock::seconds_since(begin) < 0.05 {}
-        assert!(Cpu::of(&own).seconds_since(&before) > 0.01);
-        assert!(Memory::of(&own).peak >= Memory::of(&own).now / 2);
+        assert!(CpuTime::from_pids(&own).seconds_since(&before) > 0.01);
+        assert!(MemoryUsage::from_pids(&own).peak >= MemoryUsage::from_pids(&own).resident / 2);
         assert!(own_cpu_seconds() > 0.0);
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a process under valgrind and reads the counts that valgrind prints at the end.
 //!
-//! Most virtual machines have no hardware counters for instructions. valgrind needs none, because it simulates a
-//! processor that runs the program. The program is then about fifty times slower, but the counts are exact. The
+//! Most VMs have no hardware counters for instructions. valgrind needs none, because it simulates a
+//! CPU that runs the program. The program is then about fifty times slower, but the counts are exact. The
 //! kernel's work for the program is not counted.
 
 use std::fs;
@@ -12,49 +12,51 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 
+use crate::connection::Connection;
 use crate::load::Load;
-use crate::peers::{Feed, Publisher, Setup, Share, Wanted, Way};
-use crate::programs::on_path;
-use crate::wire::Wire;
+use crate::programs::find_in_path;
+use crate::systems::{
+    LoadShard, PublishCodec, ReadCodec, ReadSelection, ServerConfig, SystemDriver,
+};
 
 /// What valgrind counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tool {
+pub enum ValgrindTool {
     /// Instructions, counted by callgrind.
     Instructions,
     /// Heap allocations, including reallocations, counted by memcheck.
     Allocations,
 }
 
-impl Tool {
+impl ValgrindTool {
     /// Returns a command that runs `command` under valgrind. valgrind writes its messages to `log`. callgrind writes
-    /// its profile to the same folder.
+    /// its profile to the same directory.
     ///
     /// # Errors
-    /// When valgrind is not on this machine.
-    pub fn around(self, command: &Command, log: &Path) -> anyhow::Result<Command> {
-        let valgrind = on_path("valgrind").context("valgrind is not installed")?;
-        let mut counted = Command::new(valgrind);
+    /// When valgrind is not on this host.
+    pub fn wrap(self, command: &Command, log: &Path) -> anyhow::Result<Command> {
+        let valgrind = find_in_path("valgrind").context("valgrind is not installed")?;
+        let mut wrapped = Command::new(valgrind);
         match self {
             Self::Instructions => {
                 let profile = log.with_extension("callgrind");
-                counted.arg("--tool=callgrind");
-                counted.arg(format!("--callgrind-out-file={}", profile.display()));
+                wrapped.arg("--tool=callgrind");
+                wrapped.arg(format!("--callgrind-out-file={}", profile.display()));
             }
             // memcheck is used only to count allocations. Its checks are disabled, because they take most of its time.
             Self::Allocations => {
-                counted.args(["--tool=memcheck", "--undef-value-errors=no", "--leak-check=no"]);
+                wrapped.args(["--tool=memcheck", "--undef-value-errors=no", "--leak-check=no"]);
             }
         }
-        counted.arg(format!("--log-file={}", log.display()));
-        counted.arg(command.get_program()).args(command.get_args());
+        wrapped.arg(format!("--log-file={}", log.display()));
+        wrapped.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => counted.env(name, value),
-                None => counted.env_remove(name),
+                Some(value) => wrapped.env(name, value),
+                None => wrapped.env_remove(name),
             };
         }
-        Ok(counted)
+        Ok(wrapped)
     }
 
     /// Returns the number of instructions or allocations that valgrind counted for a process that has ended.
@@ -72,8 +74,8 @@ impl Tool {
             Self::Instructions => "Collected : ",
             Self::Allocations => "total heap usage: ",
         };
-        let behind = text.lines().find_map(|line| Some(line.split_once(mark)?.1))?;
-        behind.split(' ').next()?.replace(',', "").parse().ok()
+        let rest = text.lines().find_map(|line| Some(line.split_once(mark)?.1))?;
+        rest.split(' ').next()?.replace(',', "").parse().ok()
     }
 }
 
@@ -81,68 +83,68 @@ impl Tool {
 ///
 /// # Errors
 /// When the process failed.
-pub fn ended_well(what: &str, status: ExitStatus, log: &Path) -> anyhow::Result<()> {
-    let said = || fs::read_to_string(log).unwrap_or_default();
-    ensure!(status.success(), "{what} ended with {status}; valgrind's log:\n{}", said());
+pub fn ensure_success(what: &str, status: ExitStatus, log: &Path) -> anyhow::Result<()> {
+    let log_text = || fs::read_to_string(log).unwrap_or_default();
+    ensure!(status.success(), "{what} ended with {status}; valgrind's log:\n{}", log_text());
     Ok(())
 }
 
 /// A system whose server runs under valgrind if `tool` is set.
-pub struct Counted<W> {
+pub struct ValgrindDriver<W> {
     /// The system whose server is started.
     pub inner: W,
     /// The tool, and the path of valgrind's log.
-    pub tool: Option<(Tool, PathBuf)>,
+    pub tool: Option<(ValgrindTool, PathBuf)>,
 }
 
-impl<W: Way> Way for Counted<W> {
+impl<W: SystemDriver> SystemDriver for ValgrindDriver<W> {
     fn name(&self) -> &'static str {
         self.inner.name()
     }
 
-    fn is_stored(&self) -> bool {
-        self.inner.is_stored()
+    fn is_persistent(&self) -> bool {
+        self.inner.is_persistent()
     }
 
     fn program(&self) -> Option<PathBuf> {
         self.inner.program()
     }
 
-    fn command(&self, program: &Path, setup: &Setup<'_>) -> anyhow::Result<Command> {
-        let command = self.inner.command(program, setup)?;
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
+        let command = self.inner.command(program, config)?;
         match &self.tool {
-            Some((tool, log)) => tool.around(&command, log),
+            Some((tool, log)) => tool.wrap(&command, log),
             None => Ok(command),
         }
     }
 
-    fn greet(&self, wire: &mut Wire) -> anyhow::Result<()> {
-        self.inner.greet(wire)
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        self.inner.handshake(conn)
     }
 
     fn prepare(&self, server: SocketAddr, replicas: usize) -> anyhow::Result<()> {
         self.inner.prepare(server, replicas)
     }
 
-    fn publisher(&self, load: &Arc<Load>, share: Share) -> Box<dyn Publisher> {
-        self.inner.publisher(load, share)
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+        self.inner.publisher(load, shard)
     }
 
-    fn feed(&self, load: &Arc<Load>, wanted: Wanted) -> Option<Box<dyn Feed>> {
-        self.inner.feed(load, wanted)
+    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+        self.inner.read_codec(load, selection)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Tool;
+    use super::ValgrindTool;
 
     #[test]
-    fn what_valgrind_says_is_understood() {
+    fn valgrind_output_is_parsed() {
         let instructions = "==7== Events    : Ir\n==7== Collected : 123456789\n";
-        assert_eq!(Tool::Instructions.find(instructions), Some(123_456_789));
+        assert_eq!(ValgrindTool::Instructions.find(instructions), Some(123_456_789));
         let heap = "==7==   total heap usage: 1,027 allocs, 1,020 frees, 9,876 bytes allocated\n";
-        assert_eq!(Tool::Allocations.find(heap), Some(1_027));
-        assert_eq!(Tool::Allocations.find(instructions), None);
+        assert_eq!(ValgrindTool::Allocations.find(heap), Some(1_027));
+        assert_eq!(ValgrindTool::Allocations.find(instructions), None);
     }
 }

@@ -13,23 +13,23 @@ use std::sync::{Arc, OnceLock};
 use std::thread::spawn;
 
 use aklight_bench::agents::Agent;
-use aklight_bench::drive::{Sender, Sent, pipelined};
 use aklight_bench::load::Load;
-use aklight_bench::peers::aklight::{Aklight, Kind};
-use aklight_bench::peers::doors::{Door, Protocol};
-use aklight_bench::peers::{Safety, Share, Wanted, Way};
-use aklight_bench::plan::{Outcome, Systems, run_row};
-use aklight_bench::receive::Receiver;
+use aklight_bench::plan::{RoundResult, SystemSet, run_row};
+use aklight_bench::receiver::Receiver;
 use aklight_bench::rows;
-use aklight_bench::server::Fleet;
-use aklight_bench::sizes::Sizes;
-use aklight_bench::tail::{self, Plan};
+use aklight_bench::sender::{SendStats, Sender, pipelined};
+use aklight_bench::server::ServerGroup;
+use aklight_bench::sizes::WorkloadSizes;
+use aklight_bench::systems::aklight::{Aklight, AklightMode};
+use aklight_bench::systems::listeners::{AklightListener, Protocol};
+use aklight_bench::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
+use aklight_bench::tail::{self, TailConfig};
 
 /// The number of records in each test: several times the limit on unacknowledged records, and few enough for a debug
 /// build of the broker.
 const RECORDS: u64 = 3_000;
 
-const SIZES: Sizes = Sizes {
+const SIZES: WorkloadSizes = WorkloadSizes {
     topics: 8,
     window: 256,
     ingest_records: RECORDS,
@@ -41,7 +41,7 @@ const SIZES: Sizes = Sizes {
     waiting_messages: RECORDS,
     sse_clients: 20,
     sse_seconds: 1,
-    ..Sizes::QUICK
+    ..WorkloadSizes::QUICK
 };
 
 fn program() -> &'static Path {
@@ -59,17 +59,19 @@ fn program() -> &'static Path {
     })
 }
 
-fn aklight(kind: Kind) -> Aklight {
+fn aklight(kind: AklightMode) -> Aklight {
     Aklight { kind, ..Aklight::new(program()) }
 }
 
 /// Runs the benchmark `key` (a row of the report) once against AKLight, and returns the results.
-fn outcomes(key: &str) -> Vec<Outcome> {
+fn outcomes(key: &str) -> Vec<RoundResult> {
     let row = rows::all().find(|row| row.key == key).expect("a row of that name");
-    let (own, cumulative) = (aklight(Kind::Own), aklight(Kind::Cumulative));
-    let agent = Agent::Producer(aklight(Kind::Own));
-    let [mqtt, kafka] = [Protocol::Mqtt, Protocol::Kafka].map(|it| Door::new(program(), it));
-    let systems = Systems { ways: vec![&own, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
+    let (own, cumulative) = (aklight(AklightMode::PerRecord), aklight(AklightMode::Cumulative));
+    let agent = Agent::Producer(aklight(AklightMode::PerRecord));
+    let [mqtt, kafka] =
+        [Protocol::Mqtt, Protocol::Kafka].map(|it| AklightListener::new(program(), it));
+    let systems =
+        SystemSet { drivers: vec![&own, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
     let mut outcomes = Vec::new();
     run_row(row, &systems, &SIZES, 1, &mut |outcome| outcomes.push(outcome)).expect("it runs");
     assert!(!outcomes.is_empty(), "{key} is nothing for AKLight");
@@ -79,32 +81,32 @@ fn outcomes(key: &str) -> Vec<Outcome> {
     outcomes
 }
 
-fn figure(outcome: &Outcome, name: &str) -> f64 {
-    let found = outcome.measures.iter().find(|measure| measure.name == name);
+fn value(outcome: &RoundResult, name: &str) -> f64 {
+    let found = outcome.measurements.iter().find(|measure| measure.name == name);
     found.unwrap_or_else(|| panic!("no {name} of {}", outcome.system)).value
 }
 
 #[test]
 fn what_is_sent_is_acknowledged_and_read_again() {
-    for kind in [Kind::Own, Kind::Cumulative] {
-        let (way, load) = (aklight(kind), Arc::new(Load::new(8, 100).expect("a load")));
-        let fleet = Fleet::start(&way, Safety::Synced, false, 1).expect("a broker");
-        let publisher = way.publisher(&load, Share::WHOLE);
-        let sender = Sender::connect(fleet.address(0), publisher).expect("connected");
+    for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
+        let (driver, load) = (aklight(kind), Arc::new(Load::new(8, 100).expect("a load")));
+        let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
+        let publisher = driver.publisher(&load, LoadShard::ALL);
+        let sender = Sender::connect(servers.address(0), publisher).expect("connected");
         let sent = pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
         assert_eq!(sent.records, RECORDS);
-        let feed = way.feed(&load, Wanted::All).expect("a feed");
-        let mut receiver = Receiver::connect(fleet.address(0), feed).expect("connected");
-        receiver.until_over(&mut |_, _| {}).expect("read");
+        let codec = driver.read_codec(&load, ReadSelection::All).expect("a feed");
+        let mut receiver = Receiver::connect(servers.address(0), codec).expect("connected");
+        receiver.read_to_end(&mut |_, _| {}).expect("read");
         assert_eq!(receiver.records, RECORDS, "{kind:?}");
         assert_eq!(receiver.sum, RECORDS * (RECORDS - 1) / 2, "{kind:?}");
     }
 }
 
 #[test]
-fn records_go_in() {
+fn records_are_ingested() {
     for outcome in outcomes("ingest-cached") {
-        assert!(figure(&outcome, "records") > 0.0);
+        assert!(value(&outcome, "records") > 0.0);
     }
 }
 
@@ -118,14 +120,14 @@ fn all_and_some_are_read_back() {
 #[test]
 fn records_are_followed_live() {
     let live = &outcomes("live")[0];
-    assert!(figure(live, "p50") > 0.0 && figure(live, "max") >= figure(live, "p99"));
+    assert!(value(live, "p50") > 0.0 && value(live, "max") >= value(live, "p99"));
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_by_kills() {
     for row in ["kill-synced", "kill-cached"] {
         for outcome in outcomes(row) {
-            let of = |name| figure(&outcome, name);
+            let of = |name| value(&outcome, name);
             assert!(of("lost") == 0.0, "{row}, {}: {} lost", outcome.system, of("lost"));
             // The server is killed three times, and at least 750 more records (a quarter of 3,000) are acknowledged
             // before each kill.
@@ -136,20 +138,20 @@ fn nothing_acknowledged_is_lost_by_kills() {
 }
 
 #[test]
-fn a_slow_subscriber_is_brought_what_it_missed() {
+fn a_slow_subscriber_catches_up() {
     let slow = &outcomes("slow-reader")[0];
-    assert!(figure(slow, "slow one missed") == 0.0 && figure(slow, "slow one cut off") == 0.0);
-    assert!(figure(slow, "deliveries") > 0.0);
+    assert!(value(slow, "slow one missed") == 0.0 && value(slow, "slow one cut off") == 0.0);
+    assert!(value(slow, "deliveries") > 0.0);
 }
 
 #[test]
-fn the_producer_is_measured_at_its_work() {
+fn the_producer_is_measured_as_an_agent() {
     let agent = &outcomes("agent")[0];
-    assert!(figure(agent, "memory, PSS") > 0.1 && figure(agent, "CPU") > 0.0);
+    assert!(value(agent, "memory, PSS") > 0.1 && value(agent, "CPU") > 0.0);
 }
 
 #[test]
-fn a_queue_hands_out_what_was_sent() {
+fn a_queue_delivers_what_was_sent() {
     for (row, name) in [
         ("queue-send", "messages"),
         ("queue-receive", "messages"),
@@ -157,47 +159,47 @@ fn a_queue_hands_out_what_was_sent() {
         ("queue-single", "p50"),
         ("queue-memory-groups", "memory"),
     ] {
-        assert!(figure(&outcomes(row)[0], name) > 0.0, "{row}");
+        assert!(value(&outcomes(row)[0], name) > 0.0, "{row}");
     }
 }
 
 #[test]
 fn every_client_gets_every_event() {
-    assert!(figure(&outcomes("sse")[0], "late, p50") > 0.0);
+    assert!(value(&outcomes("sse")[0], "late, p50") > 0.0);
 }
 
 #[test]
-fn sqs_hands_out_what_was_sent() {
-    assert!(figure(&outcomes("sqs")[0], "requests a core") > 0.0);
+fn sqs_delivers_what_was_sent() {
+    assert!(value(&outcomes("sqs")[0], "requests a core") > 0.0);
 }
 
 #[test]
-fn a_tail_has_every_record() {
-    let plan = Plan {
+fn the_tail_latency_run_receives_every_record() {
+    let config = TailConfig {
         seconds: 5,
         rate: Some(2_000),
-        safety: Safety::Synced,
+        durability: Durability::Synced,
         retention_bytes: Some(1 << 30),
         topics: 8,
         payload_bytes: 100,
         window: 256,
     };
-    let tail = tail::run(program(), plan).expect("it comes to its end");
+    let tail = tail::run(program(), config).expect("the run completes");
     assert_eq!((tail.records, tail.acks.len(), tail.deliveries.len()), (10_000, 10_000, 10_000));
-    assert!(tail.pause_seconds == 1 && tail.behind > 0 && !tail.seconds.is_empty());
+    assert!(tail.pause_seconds == 1 && tail.lag > 0 && !tail.seconds.is_empty());
 }
 
 /// Starts a fake server that acknowledges each PRODUCE. Request `n`, counted from 0, is acknowledged with the offset
 /// `offset(n)`.
-fn fake(offset: fn(u64) -> u64) -> SocketAddr {
+fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");
     spawn(move || {
-        let (mut socket, _) = listener.accept().expect("somebody comes");
-        let lines = BufReader::new(socket.try_clone().expect("a copy")).lines();
-        for (turn, line) in (0..).zip(lines.map_while(Result::ok)) {
+        let (mut socket, _) = listener.accept().expect("a client connects");
+        let lines = BufReader::new(socket.try_clone().expect("a clone")).lines();
+        for (index, line) in (0..).zip(lines.map_while(Result::ok)) {
             let topic = line.split('|').nth(1).expect("a topic");
-            if writeln!(socket, "ACK|{topic}|{}|0", offset(turn)).is_err() {
+            if writeln!(socket, "ACK|{topic}|{}|0", offset(index)).is_err() {
                 return;
             }
         }
@@ -205,17 +207,17 @@ fn fake(offset: fn(u64) -> u64) -> SocketAddr {
     address
 }
 
-fn send_to(server: SocketAddr) -> anyhow::Result<Sent> {
+fn send_to(server: SocketAddr) -> anyhow::Result<SendStats> {
     let load = Arc::new(Load::new(8, 100)?);
-    let publisher = Aklight::new(Path::new("none")).publisher(&load, Share::WHOLE);
+    let publisher = Aklight::new(Path::new("none")).publisher(&load, LoadShard::ALL);
     pipelined(&mut [Sender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
 }
 
 #[test]
 fn one_wrong_offset_is_an_error() {
-    let right = send_to(fake(|turn| turn)).expect("nothing is wrong");
-    assert_eq!(right.records, 1_000);
-    let wrong = send_to(fake(|turn| if turn == 700 { 7 } else { turn }));
-    let said = format!("{:#}", wrong.expect_err("offset 7 came twice"));
-    assert!(said.contains("offset 7 of partition 0, but 700 was due"), "{said}");
+    let valid = send_to(fake_server(|index| index)).expect("nothing is wrong");
+    assert_eq!(valid.records, 1_000);
+    let invalid = send_to(fake_server(|index| if index == 700 { 7 } else { index }));
+    let message = format!("{:#}", invalid.expect_err("offset 7 came twice"));
+    assert!(message.contains("offset 7 of partition 0, but 700 was expected"), "{message}");
 }

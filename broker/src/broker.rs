@@ -12,16 +12,16 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aklight_auth::Gate;
+use aklight_auth::Authenticator;
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_common::private;
-use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED, EXIT_USAGE};
+use aklight_common::file_mode;
+use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
-use aklight_store::events::Events;
+use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
-    Addresses, Door, Ending, Environment, Faults, Node, NodeError, Opened, Store, StoreConfig,
-    Telemetry, data_dir, history,
+    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, NodeError, PeerRpcHandler,
+    SharedPeerRpcHandler, ShutdownReason, Store, StoreConfig, Telemetry, data_dir, history,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::join;
@@ -33,24 +33,24 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::auth_mode::{AuthConfigError, AuthMode, web_ui_url};
 use crate::config::{BrokerArgs, BrokerConfig, Limits, host_of};
-use crate::doors::framed::Port;
-use crate::doors::kafka::{self, KafkaDoor};
-use crate::doors::line::{self, LineDoor};
-use crate::doors::mqtt::{self, MqttDoor};
+use crate::doors::framed::Listener;
+use crate::doors::kafka::{self, KafkaServer};
+use crate::doors::line::{self, LineServer};
+use crate::doors::mqtt::{self, MqttServer};
 use crate::doors::{http, peer};
-use crate::memory;
-use crate::opening::{Opening, OpeningError, page_url};
+use crate::malloc_trim;
 use crate::runtime;
-use crate::tls::{Acceptor, CertificateError, Keeper};
+use crate::tls::{Acceptor, CertificateError, CertificateReloader};
 
 /// The number of file descriptors reserved for the logs' small files, listeners, connections to other
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.
 const OTHER_FILES: u64 = 256;
 
-/// How long a shutdown waits for the HTTP server to stop. The shutdown then waits equally long for the server that
-/// other brokers connect to. The time is short, because containers are killed if they do not stop in time.
-const DRAIN: Duration = Duration::from_secs(5);
+/// How long a shutdown waits for the HTTP server to stop, and then for the peer server. The time is short, because
+/// containers are killed if they do not stop in time.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections that the kernel queues until the broker accepts them. It equals the
 /// default limit of open connections. So even if all clients reconnect at once after a restart, none has to
@@ -74,7 +74,7 @@ pub enum StartError {
     },
     /// The broker has no usable secret.
     #[error(transparent)]
-    Opening(#[from] OpeningError),
+    Auth(#[from] AuthConfigError),
     /// The broker's certificate cannot be used.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
@@ -86,10 +86,10 @@ pub enum StartError {
 /// A running broker that accepts clients.
 pub struct Broker {
     node: Node,
-    events: Arc<Events>,
+    events: Arc<EventLog>,
     stopping: CancellationToken,
-    serving: JoinHandle<()>,
-    admin: JoinHandle<io::Result<()>>,
+    client_servers: JoinHandle<()>,
+    http_server: JoinHandle<io::Result<()>>,
     peers: Option<JoinHandle<io::Result<()>>>,
     _background: [AbortOnDropHandle<()>; 2],
 }
@@ -109,118 +109,128 @@ impl Broker {
         let http_listener = listen("--listen-http", config.listen_http)?;
         let peer_listener =
             config.listen_peer.map(|address| listen("--listen-peer", address)).transpose()?;
-        let guests = Guests::listen(&config)?;
-        let (address, http_address) = (bound(&listener), bound(&http_listener));
-        let advertised = advertise(config.advertise.as_deref(), address);
-        let addresses = Addresses {
-            http: beside(&advertised, http_address),
+        let protocols = ProtocolListeners::listen(&config)?;
+        let (address, http_address) = (bound_address(&listener), bound_address(&http_listener));
+        let advertised = advertised_address(config.advertise.as_deref(), address);
+        let addresses = AdvertisedAddresses {
+            http: advertised_http_address(&advertised, http_address),
             client: advertised,
-            kafka: guests.advertised.clone(),
+            kafka: protocols.advertised.clone(),
         };
         let events = telemetry.events.clone();
-        let opening = Opening::decide(&config, &addresses.client, clock.clone())?;
-        let keeper = Keeper::new(opening.sources.clone(), opening.gate.clone(), clock.clone())?;
-        let acceptor = keeper.acceptor(config.http.requires_tls);
-        let tls = keeper.peers(config.security.insecure);
-        let keeping = AbortOnDropHandle::new(tokio::spawn(keeper.keep(events.clone())));
-        opening.announce(&config, address, &events);
-        let page = page_url(&config, http_address, &addresses.http);
+        let auth_mode = AuthMode::from_config(&config, &addresses.client, clock.clone())?;
+        let reloader = CertificateReloader::new(
+            auth_mode.sources.clone(),
+            auth_mode.authenticator.clone(),
+            clock.clone(),
+        )?;
+        let acceptor = reloader.acceptor(config.http.requires_tls);
+        let tls = reloader.peers(config.security.insecure);
+        let reload_task = AbortOnDropHandle::new(tokio::spawn(reloader.run(events.clone())));
+        auth_mode.log_mode(&config, address, &events);
+        let ui_url = web_ui_url(&config, http_address, &addresses.http);
         let stopping = CancellationToken::new();
         let store = Arc::new(OnceLock::new());
-        let http_door = http::HttpDoor::new(
+        let http_handler = http::HttpServer::new(
             store.clone(),
             telemetry.clone(),
             config.http.clone(),
             clock.clone(),
             stopping.clone(),
-            opening.gate.clone(),
+            auth_mode.authenticator.clone(),
         );
-        let admin = http::serve(http_listener, acceptor.clone(), http_door.clone(), clock.clone());
-        let admin = tokio::spawn(admin.map(Ok));
-        let faults = Arc::new(Faults::new(config.allow_faults));
-        let door = Arc::new(Door::new(config.store.broker, faults));
+        let http_server =
+            http::serve(http_listener, acceptor.clone(), http_handler.clone(), clock.clone());
+        let http_server = tokio::spawn(http_server.map(Ok));
+        let faults = Arc::new(FaultInjector::new(config.allow_faults));
+        let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
         let peers = peer_listener.map(|listener| {
-            let opened = Arc::new(Opened(door.clone()));
+            let rpc_handler = Arc::new(SharedPeerRpcHandler(handler.clone()));
             tokio::spawn(peer::serve(
                 listener,
                 tls.clone(),
-                opened,
+                rpc_handler,
                 clock.clone(),
                 stopping.clone(),
             ))
         });
         let transport: Arc<dyn PeerTransport> = if peers.is_some() {
-            Arc::new(peer::GrpcTransport::with(tls))
+            Arc::new(peer::GrpcTransport::with_tls(tls))
         } else {
             Arc::new(NoPeers)
         };
-        let environment = environment(clock.clone(), transport, opening.gate.clone());
+        let environment = environment(clock.clone(), transport, auth_mode.authenticator.clone());
         let config = match disk_bytes(&config.store.data_dir) {
-            Ok(bytes) => config.on_disk_of(bytes),
+            Ok(bytes) => config.with_disk_size(bytes),
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
             Err(_) => config,
         };
         let BrokerConfig { store: config, limits, client_keys_dir, .. } = config;
-        let (id, folder) = (config.broker, config.data_dir.display().to_string());
+        let (id, dir) = (config.broker, config.data_dir.display().to_string());
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
         // Starting the node may take long, because the node reads the logs. Meanwhile, a separate task refuses clients.
-        let turning_away = AbortOnDropHandle::new(tokio::spawn(line::turn_away(listener.clone())));
-        let node = Node::start(config, addresses, environment, door, telemetry).await?;
-        drop(turning_away);
+        let reject_task =
+            AbortOnDropHandle::new(tokio::spawn(line::reject_while_starting(listener.clone())));
+        let node = Node::start(config, addresses, environment, handler, telemetry).await?;
+        drop(reject_task);
         let partitions = node.store().partitions();
-        let others = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
-        let connections_max = allow_files(limits.connections_max, guests.doors(), others, &events);
-        http_door.allow_messaging(spare_files((connections_max * guests.doors()) as u64 + others));
+        let reserved = OTHER_FILES + http::CONNECTIONS_MAX as u64 + segments * partitions as u64;
+        let connections_max =
+            raise_file_limit(limits.connections_max, protocols.protocol_count(), reserved, &events);
+        http_handler.set_messaging_fd_budget(spare_files(
+            (connections_max * protocols.protocol_count()) as u64 + reserved,
+        ));
         let limits = Limits { connections_max, ..limits };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
-        tokio::spawn(history::keep(node.store().clone()));
+        tokio::spawn(history::run_downsampler(node.store().clone()));
         node.start_maintenance(RealDisk::shared(), client_keys_dir);
-        let door = LineDoor::new(node.store().clone(), limits, clock.clone());
-        let guests = guests.serve(node.store(), limits, &acceptor, &clock);
-        let lines = line::serve(listener, acceptor, door, limits.connections_max, clock.clone());
-        let serving = tokio::spawn(join(lines, guests).map(drop));
+        let handler = LineServer::new(node.store().clone(), limits, clock.clone());
+        let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
+        let line_server =
+            line::serve(listener, acceptor, handler, limits.connections_max, clock.clone());
+        let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
         events.info(
             "start",
             format!(
-                "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {folder}"
+                "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {dir}"
             ),
         );
-        opening.invite(&page, clock.wall_ms() / 1000);
-        let returning = AbortOnDropHandle::new(tokio::spawn(memory::return_unused()));
+        auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
+        let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc_trim::trim_periodically()));
         Ok(Self {
             node,
             events,
             stopping,
-            serving,
-            admin,
+            client_servers,
+            http_server,
             peers,
-            _background: [keeping, returning],
+            _background: [reload_task, trim_task],
         })
     }
 
     /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
     pub async fn shutdown(self) {
         let events = self.events;
-        events.info("stop", "shutting down: sending the answers that are due");
+        events.info("stop", "shutting down: sending pending responses");
         self.node.store().stopping().cancel();
-        if let Err(error) = self.serving.await {
+        if let Err(error) = self.client_servers.await {
             tracing::error!(%error, "the server for clients failed");
         }
         self.node.save_disk_error().await;
         self.node.shutdown().await;
         self.stopping.cancel();
-        end("HTTP", self.admin).await;
+        join_server("HTTP", self.http_server).await;
         if let Some(peers) = self.peers {
-            end("other brokers", peers).await;
+            join_server("peers", peers).await;
         }
         events.info("stop", "the broker has stopped, and all data is on disk");
     }
 }
 
 /// The listeners for the clients of Kafka and MQTT.
-struct Guests {
+struct ProtocolListeners {
     kafka: Vec<TcpListener>,
     /// For each listener in `kafka`, the address that the broker advertises to clients.
     advertised: Vec<String>,
@@ -228,29 +238,29 @@ struct Guests {
     keep_alive_max: u16,
 }
 
-impl Guests {
+impl ProtocolListeners {
     fn listen(config: &BrokerConfig) -> Result<Self, StartError> {
         let all = |flag, addresses: &[SocketAddr]| {
             addresses.iter().map(|address| listen(flag, *address)).collect::<Result<Vec<_>, _>>()
         };
-        let kafka = all("--kafka-listen", &config.doors.kafka)?;
-        let mut advertised = config.doors.kafka_advertise.clone();
+        let kafka = all("--kafka-listen", &config.listeners.kafka)?;
+        let mut advertised = config.listeners.kafka_advertise.clone();
         if advertised.is_empty() {
             // A listener on loopback advertises its own address, because clients cannot reach it through the host of
             // --advertise.
             let address = |bound: SocketAddr| match config.advertise.as_deref().map(host_of) {
                 Some(host) if !bound.ip().is_loopback() => format!("{host}:{}", bound.port()),
-                _ => advertise(None, bound),
+                _ => advertised_address(None, bound),
             };
-            advertised = kafka.iter().map(bound).map(address).collect();
+            advertised = kafka.iter().map(bound_address).map(address).collect();
         }
-        let mqtt = all("--mqtt-listen", &config.doors.mqtt)?;
-        Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.doors.mqtt_keep_alive_max })
+        let mqtt = all("--mqtt-listen", &config.listeners.mqtt)?;
+        Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.listeners.mqtt_keep_alive_max })
     }
 
     /// Returns the number of protocols that `--max-connections` applies to: the line protocol, plus Kafka and MQTT if
     /// they are enabled.
-    fn doors(&self) -> usize {
+    fn protocol_count(&self) -> usize {
         1 + usize::from(!self.kafka.is_empty()) + usize::from(!self.mqtt.is_empty())
     }
 
@@ -263,46 +273,52 @@ impl Guests {
         clock: &SharedClock,
     ) -> impl Future<Output = ()> + use<> {
         let Self { kafka, advertised, mqtt, keep_alive_max } = self;
-        for (listener, told) in kafka.iter().zip(&advertised) {
-            let text =
-                format!("Kafka clients connect to {}, and are told to use {told}", bound(listener));
+        for (listener, address) in kafka.iter().zip(&advertised) {
+            let text = format!(
+                "Kafka clients connect to {} (advertised as {address})",
+                bound_address(listener)
+            );
             store.events().info("start", text);
         }
         for listener in &mqtt {
-            store.events().info("start", format!("MQTT clients connect to {}", bound(listener)));
+            store
+                .events()
+                .info("start", format!("MQTT clients connect to {}", bound_address(listener)));
         }
-        let port = |listeners| Port {
+        let listener_for = |listeners| Listener {
             listeners,
             acceptor: acceptor.clone(),
             connections_max: limits.connections_max,
             clock: clock.clone(),
         };
-        let kafka = kafka::serve(port(kafka), KafkaDoor::new(store.clone(), limits, advertised));
-        let mqtt = mqtt::serve(port(mqtt), MqttDoor::new(store.clone(), limits, keep_alive_max));
+        let kafka =
+            kafka::serve(listener_for(kafka), KafkaServer::new(store.clone(), limits, advertised));
+        let mqtt =
+            mqtt::serve(listener_for(mqtt), MqttServer::new(store.clone(), limits, keep_alive_max));
         join(kafka, mqtt).map(drop)
     }
 }
 
-/// Returns an environment with the real disk and the given clock, network and authentication gate.
+/// Returns an environment with the real disk and the given clock, network and authenticator.
 fn environment(
     clock: SharedClock,
     transport: Arc<dyn PeerTransport>,
-    gate: Arc<Gate>,
-) -> Environment {
+    authenticator: Arc<Authenticator>,
+) -> NodeEnvironment {
     let open_log = Arc::new({
         let clock = clock.clone();
         move |dir: &Path, options: LogOptions| {
             Log::open(RealDisk::shared(), dir, options, clock.clone())
         }
     });
-    Environment { disk: RealDisk::shared(), open_log, clock, transport, gate }
+    NodeEnvironment { disk: RealDisk::shared(), open_log, clock, transport, authenticator }
 }
 
-async fn end(whom: &str, mut task: JoinHandle<io::Result<()>>) {
-    match timeout(DRAIN, &mut task).await {
+async fn join_server(name: &str, mut task: JoinHandle<io::Result<()>>) {
+    match timeout(DRAIN_TIMEOUT, &mut task).await {
         Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(error))) => tracing::error!(%error, "the server for {whom} failed"),
-        Ok(Err(error)) => tracing::error!(%error, "the server for {whom} failed"),
+        Ok(Ok(Err(error))) => tracing::error!(%error, "the server for {name} failed"),
+        Ok(Err(error)) => tracing::error!(%error, "the server for {name} failed"),
         // A task that does not end in time is aborted, so that it does not block the shutdown.
         Err(_) => task.abort(),
     }
@@ -315,13 +331,13 @@ async fn end(whom: &str, mut task: JoinHandle<io::Result<()>>) {
 pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
     let config = match args.resolve() {
         Ok(config) => config,
-        Err(mistakes) => {
-            eprintln!("error: {mistakes}");
+        Err(errors) => {
+            eprintln!("error: {errors}");
             return Ok(ExitCode::from(EXIT_USAGE));
         }
     };
-    private::keep();
-    private::close(&config.store.data_dir, data_dir::is_ours);
+    file_mode::set_private_umask();
+    file_mode::restrict(&config.store.data_dir, data_dir::is_expected_entry);
     runtime::start()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -333,15 +349,15 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
             let starting = Broker::start(config.clone(), clock.clone(), telemetry.clone());
             let broker = tokio::select! {
                 started = starting => started?,
-                _ = terminate.recv() => return Ok(ExitCode::from(EXIT_DONE)),
+                _ = terminate.recv() => return Ok(ExitCode::from(EXIT_SUCCESS)),
                 _ = interrupt.recv() => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
             };
-            let mut ending = broker.node.store().ending();
-            let mut why = None;
+            let mut shutdown_reason = broker.node.store().shutdown_reason();
+            let mut reason = None;
             let code = tokio::select! {
-                _ = terminate.recv() => Some(EXIT_DONE),
+                _ = terminate.recv() => Some(EXIT_SUCCESS),
                 _ = interrupt.recv() => Some(EXIT_INTERRUPTED),
-                Ok(ending) = ending.wait_for(Option::is_some) => { why = *ending; None }
+                Ok(shutdown_reason) = shutdown_reason.wait_for(Option::is_some) => { reason = *shutdown_reason; None }
             };
             // A second signal ends the program at once. This is safe, because acknowledged records are already written
             // to the log files.
@@ -350,9 +366,9 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
-            match (code, why) {
+            match (code, reason) {
                 (Some(code), _) => return Ok(ExitCode::from(code)),
-                (None, Some(Ending::Removed)) => anyhow::bail!(
+                (None, Some(ShutdownReason::Removed)) => anyhow::bail!(
                     "broker {} was removed from its cluster and has ended: its --data-dir is no longer needed; to join again, it needs a new number (aklight cluster add)",
                     config.store.broker
                 ),
@@ -383,17 +399,17 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-fn bound(listener: &TcpListener) -> SocketAddr {
+fn bound_address(listener: &TcpListener) -> SocketAddr {
     listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
-/// Returns the address that clients are told to connect to. Its host is the value of `--advertise`. Without
+/// Returns the address advertised to clients. Its host is the value of `--advertise`. Without
 /// that flag, the host is the address that the broker listens on. If the broker listens on all addresses,
-/// the name of this machine is used instead.
-fn advertise(named: Option<&str>, bound: SocketAddr) -> String {
-    match named {
-        Some(named) if named.contains(':') => named.to_owned(),
-        Some(named) => format!("{named}:{}", bound.port()),
+/// the name of this host is used instead.
+fn advertised_address(configured: Option<&str>, bound: SocketAddr) -> String {
+    match configured {
+        Some(configured) if configured.contains(':') => configured.to_owned(),
+        Some(configured) => format!("{configured}:{}", bound.port()),
         None if bound.ip().is_unspecified() => {
             let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
             format!("{}:{}", host.as_deref().unwrap_or("localhost"), bound.port())
@@ -402,8 +418,8 @@ fn advertise(named: Option<&str>, bound: SocketAddr) -> String {
     }
 }
 
-/// Returns the HTTP address that the broker announces. It has the same host as the address for clients.
-fn beside(advertised: &str, http: SocketAddr) -> String {
+/// Returns the advertised HTTP address. It has the same host as the address for clients.
+fn advertised_http_address(advertised: &str, http: SocketAddr) -> String {
     let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
     format!("{host}:{}", http.port())
 }
@@ -428,21 +444,26 @@ fn spare_files(needed: u64) -> usize {
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
 /// connections that the system allows for each protocol. `doors` is the number of protocols.
-fn allow_files(connections: usize, doors: usize, others: u64, events: &Events) -> usize {
-    let wanted = (connections * doors) as u64 + others;
+fn raise_file_limit(
+    connections: usize,
+    protocols: usize,
+    reserved: u64,
+    events: &EventLog,
+) -> usize {
+    let required = (connections * protocols) as u64 + reserved;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return connections };
-    if soft >= wanted {
+    if soft >= required {
         return connections;
     }
-    let raised = wanted.min(hard);
+    let raised = required.min(hard);
     let soft = setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised);
-    if soft >= wanted {
+    if soft >= required {
         return connections;
     }
-    // `others` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
+    // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
     // most half of the limit on open files is reserved for it.
     let allowed =
-        usize::try_from(soft - others.min(soft / 2)).map_or(1, |files| files / doors).max(1);
+        usize::try_from(soft - reserved.min(soft / 2)).map_or(1, |files| files / protocols).max(1);
     events.warn(
         "limits",
         format!("the system allows {soft} open files, so this broker accepts at most {allowed} connections for each protocol instead of {connections}: raise `ulimit -n`"),

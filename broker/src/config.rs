@@ -1,7 +1,7 @@
-//! The broker's settings, both as the user typed them and in validated form. Validation reports all mistakes
+//! The broker's settings, both as the user typed them and in validated form. Validation reports all errors
 //! at once.
 
-mod doors;
+mod listeners;
 mod peers;
 mod security;
 
@@ -18,9 +18,9 @@ use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
 use clap::{Args, ValueEnum};
 
-use doors::address;
-pub use doors::{DoorArgs, DoorConfig};
-use peers::{peers_in, port_of};
+use listeners::parse_address;
+pub use listeners::{ListenerArgs, ListenerConfig};
+use peers::{parse_peers, peer_port};
 pub(crate) use security::host_of;
 pub use security::{SecurityArgs, TlsMode};
 
@@ -32,10 +32,10 @@ const LINE_BYTES_MIN: usize = 1024;
 
 /// The highest value of `--max-line`, in bytes. A single line may use only a small part of the memory that
 /// is available for requests.
-const LINE_BYTES_HIGHEST: usize = 64 << 20;
+const LINE_BYTES_LIMIT: usize = 64 << 20;
 
 /// The highest value of `--max-connections`. It is close to Linux's default upper limit on a process's open files.
-const CONNECTIONS_HIGHEST: usize = 1_000_000;
+const CONNECTIONS_LIMIT: usize = 1_000_000;
 
 /// The default of `--max-series`. A series takes about a kilobyte of memory, with its 30-day rollup.
 const SERIES_MAX: usize = 100_000;
@@ -64,7 +64,7 @@ pub enum MetricNames {
 /// Settings of the broker. A flag takes precedence over its environment variable, and that over --config FILE.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerArgs {
-    /// This broker's number in its cluster, from 1
+    /// This broker's id in its cluster, from 1
     #[arg(long, env = "AKLIGHT_NODE_ID", default_value_t = 1, value_name = "N")]
     pub node_id: u64,
 
@@ -74,11 +74,11 @@ pub struct BrokerArgs {
     pub data_dir: PathBuf,
 
     /// Where clients connect (line protocol); port 0 lets the system choose one. With 0.0.0.0:7000, other
-    /// machines can connect, and all clients need a key or a login
+    /// hosts can connect, and all clients need a key or a login
     #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "ADDR")]
     pub listen: String,
 
-    /// Where HTTP is served: the web page, /metrics, /livez, /readyz and all else [default: the host of --listen, and
+    /// Where HTTP is served: the web UI, /metrics, /livez, /readyz and all else [default: the host of --listen, and
     /// its port + 70]
     #[arg(long, env = "AKLIGHT_LISTEN_HTTP", value_name = "ADDR")]
     pub listen_http: Option<String>,
@@ -104,12 +104,11 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_MAX_SOURCE_SERIES", default_value_t = PER_SOURCE_MAX, value_name = "N")]
     pub max_source_series: usize,
 
-    /// The host or host:port at which clients are told to reach this broker [default: the host of --listen, or this
-    /// machine's name]
+    /// The host or host:port advertised to clients [default: the host of --listen, or this host's name]
     #[arg(long, env = "AKLIGHT_ADVERTISE", value_name = "HOST")]
     pub advertise: Option<String>,
 
-    /// All brokers of the cluster, this one included: 1@host:7090,2@host:7090,… [default: this broker alone]
+    /// All brokers of the cluster, this one included: 1@host:7090,2@host:7090,… [default: a single broker]
     #[arg(long, env = "AKLIGHT_PEERS", value_name = "ID@ADDR,…")]
     pub peers: Option<String>,
 
@@ -117,7 +116,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_LISTEN_PEER", value_name = "ADDR")]
     pub listen_peer: Option<String>,
 
-    /// Let `aklight fault` break this broker on purpose: for demonstrations and tests
+    /// Allow `aklight fault` to inject faults into this broker: for demonstrations and tests
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     pub allow_faults: bool,
 
@@ -160,7 +159,8 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_MAX_LINE", default_value_t = LINE_BYTES_MAX, value_name = "BYTES")]
     pub max_line: usize,
 
-    /// Maximum number of connections, for each of the line protocol, Kafka and MQTT; further clients are told to try again
+    /// Maximum number of connections, for each of the line protocol, Kafka and MQTT; further connections are refused
+    /// with a retryable error
     #[arg(long, env = "AKLIGHT_MAX_CONNECTIONS", default_value_t = 4096, value_name = "N")]
     pub max_connections: usize,
 
@@ -183,7 +183,7 @@ pub struct BrokerArgs {
 
     /// Kafka and MQTT.
     #[command(flatten)]
-    pub doors: DoorArgs,
+    pub doors: ListenerArgs,
 
     /// The secret, logins and TLS.
     #[command(flatten)]
@@ -205,10 +205,10 @@ pub struct BrokerConfig {
     pub listen_peer: Option<SocketAddr>,
     /// Whether faults may be injected into this broker.
     pub allow_faults: bool,
-    /// The `host` or `host:port` that clients are told to connect to.
+    /// The `host` or `host:port` advertised to clients.
     pub advertise: Option<String>,
     /// The settings for Kafka and MQTT clients.
-    pub doors: DoorConfig,
+    pub listeners: ListenerConfig,
     /// The directory with the key files of AKLight's own producer and consumer.
     pub client_keys_dir: Option<PathBuf>,
     /// The limits for clients.
@@ -241,7 +241,7 @@ pub struct HttpConfig {
     pub series_max: usize,
     /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
     pub source_series_max: usize,
-    /// The address of the web page as people type it (`--public-url`).
+    /// The external URL of the web UI (`--public-url`).
     pub public_url: Option<String>,
     /// Whether the broker runs with `--insecure`.
     pub is_insecure: bool,
@@ -261,10 +261,10 @@ pub struct Limits {
     /// The maximum number of connections.
     pub connections_max: usize,
     /// How long a client may go without reading any of its pending output. After that, the client is disconnected.
-    pub stalled_max: Duration,
+    pub stall_timeout: Duration,
 }
 
-/// All mistakes in the settings.
+/// All errors in the settings.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct ConfigErrors(pub Vec<String>);
@@ -273,12 +273,12 @@ impl BrokerArgs {
     /// Checks the settings.
     ///
     /// # Errors
-    /// When there are mistakes. The error lists all of them, each with advice on how to correct it.
+    /// When a setting is invalid. The error lists all such settings, each with advice on how to correct it.
     pub fn resolve(&self) -> Result<BrokerConfig, ConfigErrors> {
-        let mut wrong = self.security.mistakes();
-        let mut check = |holds: bool, text: &str| {
-            if !holds {
-                wrong.push(text.to_owned());
+        let mut errors = self.security.validate();
+        let mut check = |is_valid: bool, text: &str| {
+            if !is_valid {
+                errors.push(text.to_owned());
             }
         };
         check(self.node_id > 0, "--node-id must be at least 1");
@@ -287,11 +287,11 @@ impl BrokerArgs {
             "--partitions must be a number from 1 to 256",
         );
         check(
-            (LINE_BYTES_MIN..=LINE_BYTES_HIGHEST).contains(&self.max_line),
+            (LINE_BYTES_MIN..=LINE_BYTES_LIMIT).contains(&self.max_line),
             "--max-line must be a number of bytes from 1024 to 67108864",
         );
         check(
-            (1..=CONNECTIONS_HIGHEST).contains(&self.max_connections),
+            (1..=CONNECTIONS_LIMIT).contains(&self.max_connections),
             "--max-connections must be a number from 1 to 1000000",
         );
         check(
@@ -308,34 +308,36 @@ impl BrokerArgs {
             self.expiry().is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
-        let listen = address("--listen", &self.listen, &mut wrong);
+        let listen = parse_address("--listen", &self.listen, &mut errors);
         let listen_http = match (&self.listen_http, listen) {
-            (Some(http), _) => address("--listen-http", http, &mut wrong),
-            (None, listen) => listen.and_then(|listen| http_beside(listen, &mut wrong)),
+            (Some(http), _) => parse_address("--listen-http", http, &mut errors),
+            (None, listen) => listen.and_then(|listen| default_http_address(listen, &mut errors)),
         };
         let peers = self.peers.as_deref().map_or_else(Vec::new, |text| {
-            peers_in(text, BrokerId(self.node_id)).unwrap_or_else(|text| {
-                wrong.push(text);
+            parse_peers(text, BrokerId(self.node_id)).unwrap_or_else(|text| {
+                errors.push(text);
                 Vec::new()
             })
         });
         let listen_peer = match (&self.listen_peer, listen) {
             // Without `--peers`, the broker opens no port for other brokers.
             _ if peers.is_empty() => None,
-            (Some(peer), _) => address("--listen-peer", peer, &mut wrong),
+            (Some(peer), _) => parse_address("--listen-peer", peer, &mut errors),
             (None, listen) => {
-                let own = peers.iter().find(|peer| peer.id.0 == self.node_id).and_then(port_of);
+                let own = peers.iter().find(|peer| peer.id.0 == self.node_id).and_then(peer_port);
                 let derived = listen.zip(own).map(|(on, port)| SocketAddr::new(on.ip(), port));
-                wrong.extend(derived.and_then(|derived| out_of_reach(derived, &peers)));
+                errors.extend(derived.and_then(|derived| unreachable_peer_error(derived, &peers)));
                 derived
             }
         };
-        let doors = self.doors.resolve(&mut wrong);
+        let listeners = self.doors.resolve(&mut errors);
         match (listen, listen_http) {
-            (Some(listen), Some(listen_http)) if wrong.is_empty() => {
-                Ok(BrokerConfig { listen_peer, doors, ..self.resolved(listen, listen_http, peers) })
-            }
-            _ => Err(ConfigErrors(wrong)),
+            (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
+                listen_peer,
+                listeners,
+                ..self.build_config(listen, listen_http, peers)
+            }),
+            _ => Err(ConfigErrors(errors)),
         }
     }
 
@@ -344,7 +346,7 @@ impl BrokerArgs {
         humantime::parse_duration(&self.consumer_expiry).ok()
     }
 
-    fn resolved(
+    fn build_config(
         &self,
         listen: SocketAddr,
         listen_http: SocketAddr,
@@ -390,13 +392,13 @@ impl BrokerArgs {
             client_keys_dir: self.client_keys_dir.clone(),
             security: self.security.clone(),
             listen_peer: None,
-            doors: DoorConfig::default(),
+            listeners: ListenerConfig::default(),
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
             limits: Limits {
                 line_bytes_max: self.max_line,
                 connections_max: self.max_connections,
-                stalled_max: Duration::from_secs(self.slow_client_seconds),
+                stall_timeout: Duration::from_secs(self.slow_client_seconds),
             },
         }
     }
@@ -404,7 +406,7 @@ impl BrokerArgs {
 
 /// The minimum number of log segments that must fit on the disk. Only closed segments can be compressed and deleted,
 /// so the open segment must be small compared with the disk.
-const SEGMENTS_A_DISK: u64 = 16;
+const MIN_SEGMENTS_PER_DISK: u64 = 16;
 
 /// The minimum size of a log segment in bytes.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -412,12 +414,12 @@ const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 impl BrokerConfig {
     /// Adapts the segment size and the retention limit to the size of the disk.
     #[must_use]
-    pub fn on_disk_of(mut self, disk_bytes: u64) -> Self {
-        let longest = (disk_bytes / SEGMENTS_A_DISK).max(SEGMENT_BYTES_MIN);
+    pub fn with_disk_size(mut self, disk_bytes: u64) -> Self {
+        let longest = (disk_bytes / MIN_SEGMENTS_PER_DISK).max(SEGMENT_BYTES_MIN);
         let StoreConfig { log, retention, .. } = &mut self.store;
         log.segment_bytes = log.segment_bytes.min(longest);
         // The log refuses records when less than `reserve_bytes` of the disk is free. The reserve is raised by the size
-        // of one segment, so that there is always room to write a segment's compressed copy.
+        // of one segment, so that there is always space to write a segment's compressed copy.
         log.reserve_bytes += log.segment_bytes;
         self.store.disk_bytes = retention.bytes.map(|_| disk_bytes);
         self
@@ -433,42 +435,42 @@ impl BrokerArgs {
 }
 
 /// The default HTTP port is the client port plus this number. For example, client port 7000 gives 7070, and
-/// 7001 gives 7071. So brokers on one machine use different HTTP ports.
-pub const HTTP_ABOVE: u16 = 70;
+/// 7001 gives 7071. So brokers on one host use different HTTP ports.
+pub const HTTP_PORT_OFFSET: u16 = 70;
 
 /// Returns the default address for HTTP, which depends on `--listen`. If the port of `--listen` is 0, the port for HTTP
 /// is 0 too, so that the system chooses both.
-fn http_beside(listen: SocketAddr, wrong: &mut Vec<String>) -> Option<SocketAddr> {
+fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<SocketAddr> {
     let port = match listen.port() {
         0 => Some(0),
-        port => port.checked_add(HTTP_ABOVE),
+        port => port.checked_add(HTTP_PORT_OFFSET),
     };
     if port.is_none() {
-        wrong.push(format!(
-            "--listen {listen} leaves no port for HTTP, whose default is {HTTP_ABOVE} higher: set one with --listen-http HOST:PORT"
+        errors.push(format!(
+            "--listen {listen} leaves no port for HTTP, whose default is {HTTP_PORT_OFFSET} higher: set one with --listen-http HOST:PORT"
         ));
     }
     port.map(|port| SocketAddr::new(listen.ip(), port))
 }
 
-/// Returns an error text if some peers are on other machines, but only this machine can connect to `listen_peer`.
-fn out_of_reach(listen_peer: SocketAddr, peers: &[Peer]) -> Option<String> {
-    let elsewhere = peers.iter().find(|peer| !is_local(&peer.address))?;
+/// Returns an error text if some peers are on other hosts, but only this host can connect to `listen_peer`.
+fn unreachable_peer_error(listen_peer: SocketAddr, peers: &[Peer]) -> Option<String> {
+    let remote = peers.iter().find(|peer| !is_local(&peer.address))?;
     is_loopback(listen_peer.ip()).then(|| {
         format!(
-            "--peers names {}@{}, but other machines cannot reach this broker at {listen_peer}: add --listen 0.0.0.0:7000, or --listen-peer 0.0.0.0:{} for brokers only",
-            elsewhere.id, elsewhere.address, listen_peer.port()
+            "--peers names {}@{}, but other hosts cannot reach this broker at {listen_peer}: add --listen 0.0.0.0:7000, or --listen-peer 0.0.0.0:{} for brokers only",
+            remote.id, remote.address, listen_peer.port()
         )
     })
 }
 
 /// Returns whether `host:port` or `host` is `localhost` or a loopback address.
-pub(crate) fn is_local(place: &str) -> bool {
-    let host = host_of(place);
+pub(crate) fn is_local(address: &str) -> bool {
+    let host = host_of(address);
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
 }
 
-/// Returns whether only this machine can connect to the address. Unlike the standard library's `is_loopback`, this also
+/// Returns whether only this host can connect to the address. Unlike the standard library's `is_loopback`, this also
 /// recognizes `::ffff:127.0.0.1`.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
@@ -492,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn http_stands_seventy_above_unless_told() {
+    fn http_port_defaults_to_client_port_plus_70() {
         let port = |flags: &[&str]| resolve(flags).expect("resolves").listen_http.port();
         assert_eq!(port(&[]), 7070);
         assert_eq!(port(&["--listen", "127.0.0.1:7001"]), 7071);
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_named_with_their_numbers() {
+    fn peers_are_parsed_with_their_ids() {
         let peers = |text: &str| {
             resolve(&["--node-id", "2", "--listen", "0.0.0.0:7000", "--peers", text])
                 .map(|config| (config.store.peers.len(), config.listen_peer))
@@ -517,7 +519,7 @@ mod tests {
         // The broker listens on the port of its own entry in --peers, because other brokers connect to that port.
         let own = peers("1@a:7090,2@b:7192").expect("resolves").1;
         assert_eq!(own, Some("0.0.0.0:7192".parse().expect("an address")));
-        for (wrong, said) in [
+        for (input, expected) in [
             ("1@a:7090", "does not contain broker 2"),
             ("2@b:7090,2@c:7090", "twice"),
             ("b:7090", "write ID@HOST:PORT"),
@@ -526,34 +528,34 @@ mod tests {
             ("1@a:7090,2@a:7090", "the same address, a:7090"),
             ("", "is empty"),
         ] {
-            let error = peers(wrong).expect_err(wrong);
-            assert!(error.to_string().contains(said), "{wrong}: {error}");
+            let error = peers(input).expect_err(input);
+            assert!(error.to_string().contains(expected), "{input}: {error}");
         }
     }
 
     #[test]
-    fn only_what_is_asked_for_is_open_to_other_machines() {
-        let open = |flags: &[&str]| {
+    fn only_configured_ports_are_exposed_to_other_hosts() {
+        let exposed = |flags: &[&str]| {
             let config = resolve(flags).expect("resolves");
             let addresses = [Some(config.listen), Some(config.listen_http), config.listen_peer];
             addresses.map(|address| address.is_some_and(|address| !is_loopback(address.ip())))
         };
-        let here = "1@127.0.0.1:7090,2@localhost:7091,3@[::1]:7092";
-        for flags in [&[][..], &["--listen", "[::ffff:127.0.0.1]:7000"], &["--peers", here]] {
-            assert_eq!(open(flags), [false; 3], "{flags:?}");
+        let local = "1@127.0.0.1:7090,2@localhost:7091,3@[::1]:7092";
+        for flags in [&[][..], &["--listen", "[::ffff:127.0.0.1]:7000"], &["--peers", local]] {
+            assert_eq!(exposed(flags), [false; 3], "{flags:?}");
         }
-        assert_eq!(open(&["--listen", "0.0.0.0:7000"]), [true, true, false]);
-        assert_eq!(open(&["--listen-http", "[::]:7070"]), [false, true, false]);
-        let elsewhere = ["--peers", "1@127.0.0.1:7090,2@b:7090"];
-        let error = resolve(&elsewhere).expect_err("broker 2 cannot connect").to_string();
+        assert_eq!(exposed(&["--listen", "0.0.0.0:7000"]), [true, true, false]);
+        assert_eq!(exposed(&["--listen-http", "[::]:7070"]), [false, true, false]);
+        let remote = ["--peers", "1@127.0.0.1:7090,2@b:7090"];
+        let error = resolve(&remote).expect_err("broker 2 cannot connect").to_string();
         assert!(error.contains("2@b:7090") && error.contains("--listen 0.0.0.0:7000"), "{error}");
-        let for_brokers = [&elsewhere[..], &["--listen-peer", "10.0.0.1:7090"]].concat();
-        assert_eq!(open(&for_brokers), [false, false, true]);
+        let for_brokers = [&remote[..], &["--listen-peer", "10.0.0.1:7090"]].concat();
+        assert_eq!(exposed(&for_brokers), [false, false, true]);
     }
 
     #[test]
     fn numbers_of_any_size_are_read_or_refused() {
-        let most = u64::MAX.to_string();
+        let max = u64::MAX.to_string();
         for (flag, is_refused) in [
             ("--node-id", false),
             ("--fsync-interval-ms", false),
@@ -565,14 +567,14 @@ mod tests {
             ("--max-inflight", false),
             ("--slow-client-seconds", false),
         ] {
-            assert_eq!(resolve(&[flag, &most]).is_err(), is_refused, "{flag}");
+            assert_eq!(resolve(&[flag, &max]).is_err(), is_refused, "{flag}");
         }
     }
 
     #[test]
     fn a_small_disk_has_many_segments_and_is_never_filled() {
         let on_disk = |flags: &[&str], mib: u64| {
-            let config = resolve(flags).expect("resolves").on_disk_of(mib << 20).store;
+            let config = resolve(flags).expect("resolves").with_disk_size(mib << 20).store;
             let mib = |bytes: u64| bytes >> 20;
             (
                 mib(config.log.segment_bytes),
@@ -587,24 +589,24 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_security_that_contradict_each_other_are_mistakes() {
-        for (flags, said) in [
+    fn conflicting_security_settings_are_errors() {
+        for (flags, expected) in [
             (&["--closed", "--insecure"][..], "contradict"),
             (&["--tls-cert", "cert.pem"], "give both"),
             (&["--public-url", "mon.example.com"], "--public-url must"),
             (&["--public-url", "https://mon.example.com/#"], "--public-url must"),
         ] {
-            let error = resolve(flags).expect_err(said).to_string();
-            assert!(error.contains(said), "{error}");
+            let error = resolve(flags).expect_err(expected).to_string();
+            assert!(error.contains(expected), "{error}");
         }
         let config = resolve(&["--public-url", "https://mon.example.com:8443/"]).expect("resolves");
         assert_eq!(config.http.hosts, ["mon.example.com"]);
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once() {
+    fn all_errors_are_reported_at_once() {
         let error = resolve(&["--node-id", "0", "--partitions", "0", "--listen", "nowhere"])
-            .expect_err("three mistakes");
+            .expect_err("three errors");
         assert_eq!(error.0.len(), 3, "{error}");
     }
 }

@@ -1,26 +1,26 @@
 //! The AKLight broker: the daemon that serves a [`Store`](aklight_store::Store) to clients and to other brokers.
 //!
 //! ```text
-//! doors/line   the line protocol over TCP    ┐
-//! doors/http   HTTP and the web page         │
-//! doors/kafka  Kafka's protocol              ├─▶ store
-//! doors/mqtt   MQTT                          │
-//! doors/peer   gRPC between brokers          ┘
-//! tls          encrypts all of them
-//! opening      decides whether clients must log in
-//! broker       starts and stops everything, in order
+//! line       the line protocol over TCP    ┐
+//! http       HTTP and the web UI           │
+//! kafka      Kafka's protocol              ├─▶ store
+//! mqtt       MQTT                          │
+//! peer       gRPC between brokers          ┘
+//! tls        encrypts all of them
+//! auth_mode  decides whether authentication is required
+//! broker     starts and stops everything, in order
 //! ```
 
+mod auth_mode;
 mod broker;
 pub mod config;
+pub mod connection_limit;
 pub mod doors;
-mod memory;
-mod opening;
-pub mod places;
+mod malloc_trim;
 mod runtime;
-mod sending;
+mod socket_writer;
 pub mod tls;
 
+pub use auth_mode::AuthConfigError;
 pub use broker::{Broker, StartError, run};
 pub use config::{BrokerArgs, BrokerConfig};
-pub use opening::OpeningError;

@@ -1,4 +1,4 @@
-//! `aklight-broker`: the broker alone, for containers. The same as `aklight broker`.
+//! `aklight-broker`: the standalone broker, for containers. The same as `aklight broker`.
 
 use std::process::ExitCode;
 

@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 
 /// How often a sleeping runtime thread is woken, so that it can take over from a thread that hangs on the disk. Clients
 /// are then delayed by this interval at most.
-const WAKE_EVERY: Duration = Duration::from_millis(500);
+const WAKE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub fn start() -> io::Result<Runtime> {
     let threads = available_parallelism().map_or(2, |cores| cores.get().max(2));
@@ -26,7 +26,7 @@ pub fn start() -> io::Result<Runtime> {
     let handle = runtime.handle().clone();
     Builder::new().name("runtime waker".to_owned()).stack_size(64 << 10).spawn(move || {
         loop {
-            sleep(WAKE_EVERY);
+            sleep(WAKE_INTERVAL);
             // Spawning an empty task wakes one of the runtime's sleeping threads.
             handle.spawn(async {});
         }
@@ -68,12 +68,12 @@ mod tests {
         let runtime = start().expect("it starts");
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
         let address = listener.local_addr().expect("bound");
-        let (disk_answers, disk) = channel();
+        let (unblock_disk, disk) = channel();
         runtime.spawn(serve(listener, disk));
-        let ask = |client: &mut TcpStream, byte: u8| {
+        let echo = |client: &mut TcpStream, byte: u8| {
             client.write_all(&[byte]).expect("sent");
-            let mut answer = [0];
-            client.read_exact(&mut answer).map(|()| answer[0])
+            let mut response = [0];
+            client.read_exact(&mut response).map(|()| response[0])
         };
         let connect = || {
             let client = TcpStream::connect(address).expect("connected");
@@ -81,13 +81,13 @@ mod tests {
             client
         };
         let mut first = connect();
-        assert_eq!(ask(&mut first, b'a').expect("answered"), b'a');
+        assert_eq!(echo(&mut first, b'a').expect("a response"), b'a');
         first.write_all(b"!").expect("sent");
         for _ in 0..3 {
-            assert_eq!(ask(&mut connect(), b'b').expect("answered"), b'b');
+            assert_eq!(echo(&mut connect(), b'b').expect("a response"), b'b');
         }
-        disk_answers.send(()).expect("the first one waits for it");
-        let mut answer = [0];
-        first.read_exact(&mut answer).expect("answered");
+        unblock_disk.send(()).expect("the first one waits for it");
+        let mut response = [0];
+        first.read_exact(&mut response).expect("a response");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests three brokers as one cluster. They form the cluster, and each of them stores and returns
 //! all records. A minority reports that it cannot store records. The cluster can be inspected and
-//! changed over HTTP, and faults can be caused on purpose.
+//! changed over HTTP, and faults can be injected.
 
 mod support;
 
@@ -13,11 +13,11 @@ use support::{BrokerProcess, wait_for, wait_until};
 const SMALL: &[&str] = &["--partitions", "2"];
 
 /// The time within which a broker must refuse a PRODUCE if it cannot reach a majority of brokers. It is about twice the
-/// time that PROTOCOL.md states, because the machine may be busy.
+/// time that PROTOCOL.md states, because the host may be busy.
 const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 
 #[test]
-fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
+fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     let mut cluster = Cluster::planned(3, SMALL);
     cluster.spawn(1);
     let waits = cluster.process(1).wait_for_log("waiting for broker 2");
@@ -27,11 +27,11 @@ fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
     let (status, text) = cluster.get(1, "/cluster");
     assert_eq!(status, 503, "{text}");
     assert!(text.contains("\"error\":\"this broker is starting"), "{text}");
-    // A client of the line protocol must also be told that the broker is starting, instead of waiting without an
-    // answer.
+    // A client of the line protocol must also get an error while the broker is starting, instead of waiting without a
+    // reply.
     let mut nc = cluster.nc(1);
-    let told = nc.line().expect("a line");
-    assert!(told.starts_with("ERR|unavailable|this broker is starting"), "{told}");
+    let lines = nc.line().expect("a line");
+    assert!(lines.starts_with("ERR|unavailable|this broker is starting"), "{lines}");
     assert_eq!(nc.line(), None);
     cluster.spawn(2);
     cluster.spawn(3);
@@ -44,8 +44,8 @@ fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
     for id in cluster.ids() {
         let mut nc = cluster.nc(id);
         for n in 0..10 {
-            let answer = nc.ask(&format!("PRODUCE|from/{id}|key{n}|{n}"));
-            assert!(answer.starts_with("ACK|"), "{answer}");
+            let response = nc.request(&format!("PRODUCE|from/{id}|key{n}|{n}"));
+            assert!(response.starts_with("ACK|"), "{response}");
             stored += 1;
         }
     }
@@ -58,54 +58,54 @@ fn a_cluster_forms_when_all_are_there_and_each_takes_and_tells_the_same() {
         let alive = listing.iter().filter(|l| l.starts_with("BROKER|") && l.ends_with("|alive"));
         assert_eq!(alive.count(), 3, "{listing:?}");
         let leaders = ["partition 0", "partition 1"].map(|group| cluster.agreed_leader(group));
-        let told: Vec<_> = listing.iter().filter(|l| l.starts_with("PARTITION|")).collect();
-        for (line, leader) in told.iter().zip(leaders) {
+        let lines: Vec<_> = listing.iter().filter(|l| l.starts_with("PARTITION|")).collect();
+        for (line, leader) in lines.iter().zip(leaders) {
             assert_eq!(line.split('|').nth(2), Some(leader.to_string().as_str()), "{listing:?}");
         }
     }
 }
 
 #[test]
-fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_returns() {
+fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     let mut cluster = Cluster::start(3, SMALL);
     let mut nc = cluster.nc(3);
-    assert!(nc.ask("PRODUCE|t|k|before").starts_with("ACK|"));
+    assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
     // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
     // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
-        let order = json!({ "group": group, "to": 3 });
-        wait_for("broker 3 leads", || cluster.post(3, "/cluster/transfer-leader", &order).0 == 200);
+        let body = json!({ "group": group, "to": 3 });
+        wait_for("broker 3 leads", || cluster.post(3, "/cluster/transfer-leader", &body).0 == 200);
     }
     assert_eq!(cluster.get(3, "/readyz").0, 200);
     cluster.kill(1);
     cluster.kill(2);
-    wait_for("it says that it is not ready", || cluster.get(3, "/readyz").0 == 503);
+    wait_for("it reports that it is not ready", || cluster.get(3, "/readyz").0 == 503);
     for command in ["PRODUCE|t|k|alone", "PRODUCE|t|other|alone", "REGISTER_CONSUMER|c|1"] {
-        let asked = Instant::now();
+        let started = Instant::now();
         nc.refused(command, "unavailable");
-        assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", asked.elapsed());
+        assert!(started.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", started.elapsed());
     }
     // Twenty records with headers are sent together while there is no majority. The broker must refuse them all
     // quickly, and not wait for a separate timeout for each of them.
-    let asked = Instant::now();
+    let started = Instant::now();
     nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
     for _ in 0..20 {
-        assert!(nc.line().expect("an answer").starts_with("ERR|unavailable|"));
-        assert!(asked.elapsed() < 2 * UNAVAILABLE_WITHIN, "{:?}", asked.elapsed());
+        assert!(nc.line().expect("a reply").starts_with("ERR|unavailable|"));
+        assert!(started.elapsed() < 2 * UNAVAILABLE_WITHIN, "{:?}", started.elapsed());
     }
-    // A client that continues to send without waiting for the answer gets `unavailable` too.
+    // A client that continues to send without waiting for the reply gets `unavailable` too.
     let mut steady = cluster.nc(3);
     let pace = Some(Duration::from_millis(300));
     steady.socket.set_read_timeout(pace).expect("a timeout");
-    let asked = Instant::now();
-    let answer = loop {
+    let started = Instant::now();
+    let response = loop {
         steady.send("PRODUCE|t|k|and on");
         match steady.try_line() {
-            Ok(line) => break line.expect("an answer"),
-            Err(_) => assert!(asked.elapsed() < UNAVAILABLE_WITHIN, "no answer while it sends"),
+            Ok(line) => break line.expect("a reply"),
+            Err(_) => assert!(started.elapsed() < UNAVAILABLE_WITHIN, "no reply while it sends"),
         }
     };
-    assert!(answer.starts_with("ERR|unavailable|"), "{answer}");
+    assert!(response.starts_with("ERR|unavailable|"), "{response}");
     drop(steady);
     // Records that are known to be committed can still be read.
     let stored = nc.listing("FETCH|t|0");
@@ -114,47 +114,47 @@ fn without_a_majority_producing_is_unavailable_in_time_and_goes_on_when_one_retu
         cluster.post(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }));
     assert_eq!(status, 503, "{text}");
     cluster.start_one(1);
-    wait_for("a majority stores records", || nc.ask("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_for("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
     cluster.agreed_leader("metadata");
-    assert!(nc.ask("REGISTER_CONSUMER|c|1").starts_with("OK|"));
-    wait_for("it says that it is ready", || cluster.get(3, "/readyz").0 == 200);
+    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    wait_for("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
 }
 
 #[test]
 fn a_member_with_an_empty_disk_is_refused() {
     let mut cluster = Cluster::start(3, SMALL);
     let mut nc = cluster.nc(1);
-    assert!(nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
     cluster.kill(2);
     for log in ["metadata.log", "partition_0.log"] {
         let (here, aside) = (cluster.data_dir(2).join(log), cluster.data_dir(2).join("aside"));
         std::fs::rename(&here, &aside).expect("a log is set aside");
         cluster.spawn(2);
-        let (status, said) = cluster.process(2).wait_for_end();
-        assert_eq!(status.code(), Some(1), "{said}");
-        assert!(said.contains(&format!("{log} is missing")), "{said}");
+        let (status, output) = cluster.process(2).wait_for_exit();
+        assert_eq!(status.code(), Some(1), "{output}");
+        assert!(output.contains(&format!("{log} is missing")), "{output}");
         std::fs::rename(&aside, &here).expect("it is put back");
     }
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("its disk is lost");
     cluster.spawn(2);
-    let (status, said) = cluster.process(2).wait_for_end();
-    assert_eq!(status.code(), Some(1), "{said}");
-    assert!(said.contains("broker 2 is a member of cluster"), "{said}");
-    assert!(said.contains("aklight cluster replace 2 NEW@HOST:7090"), "{said}");
+    let (status, output) = cluster.process(2).wait_for_exit();
+    assert_eq!(status.code(), Some(1), "{output}");
+    assert!(output.contains("broker 2 is a member of cluster"), "{output}");
+    assert!(output.contains("aklight cluster replace 2 NEW@HOST:7090"), "{output}");
     // The other brokers still work.
-    wait_for("the two others take records", || nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_for("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
 #[test]
 fn a_member_is_not_started_without_the_others() {
     let mut cluster = Cluster::start(3, SMALL);
     cluster.stop(2);
-    let mut alone =
+    let mut single =
         BrokerProcess::spawn(&cluster.data_dir(2), &["--node-id", "2", "--listen", "127.0.0.1:0"]);
-    let (status, said) = alone.wait_for_end();
-    assert_eq!(status.code(), Some(1), "{said}");
-    assert!(said.contains("shares its cluster with brokers 1, 3"), "{said}");
-    assert!(said.contains("--peers ID@HOST:PORT"), "{said}");
+    let (status, output) = single.wait_for_exit();
+    assert_eq!(status.code(), Some(1), "{output}");
+    assert!(output.contains("shares its cluster with brokers 1, 3"), "{output}");
+    assert!(output.contains("--peers ID@HOST:PORT"), "{output}");
 }
 
 #[test]
@@ -163,15 +163,15 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     for to in [3, 2] {
         // The request is sent to broker 1, because any broker accepts it, not only the leader.
         let body = json!({ "group": "partition 0", "to": to });
-        let text = cluster.done(1, "/cluster/transfer-leader", &body);
+        let text = cluster.post_ok(1, "/cluster/transfer-leader", &body);
         assert_eq!(text, format!("broker {to} leads partition 0"));
         assert_eq!(cluster.agreed_leader("partition 0"), to);
     }
-    assert!(cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
-    let refused = |path: &str, body: &serde_json::Value, status: u16, said: &str| {
+    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let refused = |path: &str, body: &serde_json::Value, status: u16, expected: &str| {
         let (got, text) = cluster.post(1, path, body);
         assert_eq!(got, status, "{body}: {text}");
-        assert!(text.contains(said), "{body}: {text}");
+        assert!(text.contains(expected), "{body}: {text}");
     };
     let transfer = "/cluster/transfer-leader";
     refused(transfer, &json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
@@ -185,17 +185,17 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     wait_for("the end of broker 2 is noticed", || {
         let body = json!({ "group": "partition 0", "to": 2 });
         let (status, text) = cluster.post(1, transfer, &body);
-        status == 409 && text.contains("does not answer")
+        status == 409 && text.contains("is unreachable and cannot lead")
     });
     cluster.start_one(2);
     // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
     // restart.
     wait_for("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
-    assert!(cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
 #[test]
-fn a_change_is_asked_for_in_json_and_in_sense() {
+fn a_change_request_must_be_valid_json_with_valid_values() {
     let cluster = Cluster::start(1, SMALL);
     let path = "POST /cluster/remove HTTP/1.1\r\n";
     let (status, text) = cluster.http(1, path, "{\"id\":1}");
@@ -207,10 +207,10 @@ fn a_change_is_asked_for_in_json_and_in_sense() {
     assert_eq!(cluster.http(1, &typed, &format!("{{\"id\":{}1}}", " ".repeat(5000))).0, 400);
     let (status, text) = cluster.http(1, &typed, "{\"id\":1}");
     assert_eq!(status, 409, "its own removal: {text}");
-    let refused = |path: &str, body: serde_json::Value, status: u16, said: &str| {
+    let refused = |path: &str, body: serde_json::Value, status: u16, expected: &str| {
         let (got, text) = cluster.post(1, path, &body);
         assert_eq!(got, status, "{body}: {text}");
-        assert!(text.contains(said), "{body}: {text}");
+        assert!(text.contains(expected), "{body}: {text}");
     };
     refused("/cluster/remove", json!({ "id": 7 }), 409, "broker 7 does not belong to this cluster");
     refused("/cluster/remove", json!({ "id": 7, "force": true }), 400, "force");
@@ -230,16 +230,16 @@ fn a_fault_is_refused_unless_the_broker_allows_it() {
         assert_eq!(status, 403, "{text}");
         assert!(text.contains("broker 2") && text.contains("--allow-faults"), "{text}");
     }
-    assert!(cluster.nc(2).ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(cluster.nc(2).request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
 #[test]
-fn what_is_broken_on_purpose_is_broken_and_comes_back() {
+fn injected_faults_take_effect_and_can_be_cleared() {
     let cluster = Cluster::start(3, &["--partitions", "2", "--allow-faults"]);
     let leader = cluster.agreed_leader("partition 0");
     let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let fault = |broker: u64, fault: &str| {
-        cluster.done(other, "/fault", &json!({ "broker": broker, "fault": fault }))
+        cluster.post_ok(other, "/fault", &json!({ "broker": broker, "fault": fault }))
     };
 
     fault(leader, "isolate");
@@ -248,19 +248,19 @@ fn what_is_broken_on_purpose_is_broken_and_comes_back() {
     });
     assert_ne!(next, leader);
     let mut nc = cluster.nc(other);
-    wait_for("the others take records", || nc.ask("PRODUCE|t|k|without").starts_with("ACK|"));
+    wait_for("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
     let mut cut_off = cluster.nc(leader);
     cut_off.refused("PRODUCE|t|k|alone", "unavailable");
-    let shown = cluster.view(leader).expect("HTTP answers");
+    let shown = cluster.view(leader).expect("an HTTP response");
     let own = shown["brokers"].as_array().expect("a list").iter().find(|b| b["id"] == leader);
     assert_eq!(own.expect("itself")["fault"], "isolate");
     fault(leader, "alive");
-    wait_for("it takes records again", || cut_off.ask("PRODUCE|t|k|again").starts_with("ACK|"));
+    wait_for("it takes records again", || cut_off.request("PRODUCE|t|k|again").starts_with("ACK|"));
     assert_same(&cluster.records(leader), &cluster.records(other));
 
     fault(leader, "dead");
     assert_eq!(cut_off.line(), None, "clients are cut off");
-    wait_for("the others take records", || nc.ask("PRODUCE|t|k|still").starts_with("ACK|"));
+    wait_for("the others take records", || nc.request("PRODUCE|t|k|still").starts_with("ACK|"));
     wait_for("the fault is noticed", || {
         let view = cluster.view(other).expect("it shows");
         let brokers = view["brokers"].as_array().expect("a list");
@@ -275,12 +275,12 @@ fn what_is_broken_on_purpose_is_broken_and_comes_back() {
     });
 
     let slow = json!({ "broker": other, "fault": "slow", "ms": 50 });
-    cluster.done(leader, "/fault", &slow);
+    cluster.post_ok(leader, "/fault", &slow);
     wait_for("the fault is shown", || {
         let view = cluster.view(leader).expect("it shows");
         view["brokers"].as_array().expect("a list").iter().any(|b| b["fault"] == "slow 50")
     });
-    assert!(nc.ask("PRODUCE|t|k|slowly").starts_with("ACK|"));
+    assert!(nc.request("PRODUCE|t|k|slowly").starts_with("ACK|"));
 }
 
 #[test]
@@ -288,7 +288,8 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
     let mut cluster = Cluster::start(3, &["--consumer-expiry", "2s"]);
     let register = |nc: &mut support::Nc, id: &str| {
         wait_until("the consumer is registered", || {
-            Some(nc.ask(&format!("REGISTER_CONSUMER|{id}|1"))).filter(|ok| ok.starts_with("OK|"))
+            Some(nc.request(&format!("REGISTER_CONSUMER|{id}|1")))
+                .filter(|ok| ok.starts_with("OK|"))
         })
     };
     // These consumers stay connected, so they must not expire. They register before the consumer "gone", which must
@@ -303,7 +304,7 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
     );
     let registered = Instant::now();
     let start = register(&mut cluster.nc(1), "gone");
-    wait_for("a record is stored", || cluster.nc(1).ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_for("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
     let has_deleted =
         |id| cluster.get(id, "/debug/events").1.contains("consumer 'gone' are deleted");
     wait_for("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));

@@ -50,18 +50,18 @@ fn records(nc: &mut Nc, pattern: &str) -> Vec<(u64, String, String)> {
 }
 
 /// Returns the size of all segments in bytes.
-fn bytes(folder: &Path) -> u64 {
-    let files = std::fs::read_dir(folder.join("partition_0.log")).expect("a log");
+fn bytes(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir.join("partition_0.log")).expect("a log");
     let files = files.map(|file| file.expect("a file"));
     let segments = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
-    segments.map(|file| file.metadata().map_or(0, |about| about.len())).sum()
+    segments.map(|file| file.metadata().map_or(0, |metadata| metadata.len())).sum()
 }
 
 #[test]
-fn history_takes_less_room_and_reads_as_before_across_kills() {
+fn history_takes_less_space_and_reads_as_before_across_kills() {
     const COUNT: u64 = 60_000;
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start_with(folder.path(), &FLAGS);
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &FLAGS);
     let mut nc = broker.connect();
     for from in (0..COUNT).step_by(2000) {
         produce(&mut nc, from..from + 2000);
@@ -71,22 +71,22 @@ fn history_takes_less_room_and_reads_as_before_across_kills() {
     for (n, (offset, _, text)) in (0..).zip(&stored) {
         assert_eq!((*offset, text.as_str()), (n, payload(n).as_str()));
     }
-    let before = bytes(folder.path());
+    let before = bytes(dir.path());
     assert!(before > 80 * COUNT, "{before}: nothing is compressed while it is written");
-    wait_for("segments are compressed", || bytes(folder.path()) * 2 < before);
+    wait_for("segments are compressed", || bytes(dir.path()) * 2 < before);
     let is_web7 = |(_, topic, _): &&(u64, String, String)| topic.ends_with("/web7/cpu");
-    let of_web7: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
-    assert_eq!(of_web7.len() as u64, COUNT / 50);
+    let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
+    assert_eq!(web7_records.len() as u64, COUNT / 50);
 
     assert_eq!(records(&mut nc, "#"), stored);
-    assert_eq!(records(&mut nc, "metrics/docker/web7/cpu"), of_web7);
+    assert_eq!(records(&mut nc, "metrics/docker/web7/cpu"), web7_records);
     broker.kill();
     // Compressed segments can still be read after compression was turned off.
     let flags = [&FLAGS[..], &["--compression", "none"]].concat();
-    let broker = BrokerProcess::start_with(folder.path(), &flags);
+    let broker = BrokerProcess::start_with(dir.path(), &flags);
     let mut nc = broker.connect();
     assert_eq!(records(&mut nc, "#"), stored);
-    assert_eq!(records(&mut nc, "+/docker/web7/#"), of_web7);
+    assert_eq!(records(&mut nc, "+/docker/web7/#"), web7_records);
     produce(&mut nc, COUNT..COUNT + 10);
     broker.terminate();
 }

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use support::cluster::{Cluster, assert_same};
 use support::load::Load;
-use support::{Nc, damage, holds, wait_for};
+use support::{Nc, corrupt, file_contains, wait_for};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
-/// The number of answers that each client gets before the next broker is killed.
+/// The number of acknowledgements that each client gets before the next broker is killed.
 const ACKS: usize = 50;
 
 #[test]
-fn when_a_leader_is_killed_the_others_go_on_and_nothing_acknowledged_is_lost() {
+fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::start(3, SMALL);
     let load = Load::start(&cluster.clients());
     load.wait_for_more(ACKS);
@@ -29,9 +29,9 @@ fn when_a_leader_is_killed_the_others_go_on_and_nothing_acknowledged_is_lost() {
         cluster.wait_until_ready();
     }
     load.wait_for_more(ACKS);
-    let told = load.end();
+    let acks = load.stop();
     let stored = cluster.records(1);
-    told.iter().for_each(|told| told.check(&stored));
+    acks.iter().for_each(|acks| acks.check(&stored));
     assert_same(&cluster.records(2), &stored);
     assert_same(&cluster.records(3), &stored);
 }
@@ -42,7 +42,7 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
     let load = Load::start(&cluster.clients());
     load.wait_for_more(2 * ACKS);
     cluster.kill_all();
-    let told = load.end();
+    let acks = load.stop();
     for id in cluster.ids() {
         cluster.spawn(id);
     }
@@ -51,30 +51,30 @@ fn when_all_are_killed_at_once_everything_acknowledged_is_there_and_repeats_are_
     }
     cluster.wait_until_ready();
     let stored = cluster.records(2);
-    told.iter().for_each(|told| told.check(&stored));
+    acks.iter().for_each(|acks| acks.check(&stored));
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
-    let once = told.iter().find(|told| told.name == "once").expect("it worked");
+    let once = acks.iter().find(|acks| acks.name == "once").expect("it worked");
     for id in cluster.ids() {
         let mut nc = cluster.nc(id);
-        assert_eq!(nc.ask("REGISTER_PRODUCER|once"), "OK");
+        assert_eq!(nc.request("REGISTER_PRODUCER|once"), "OK");
         for number in once.numbers() {
-            assert_eq!(nc.ask(&once.line(number)), once.answer(number));
+            assert_eq!(nc.request(&once.line(number)), once.expected_ack(number));
         }
     }
     assert_same(&cluster.records(1), &stored);
 }
 
 #[test]
-fn a_consumer_goes_on_at_another_broker_exactly_where_it_was() {
+fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     let mut cluster = Cluster::start(3, SMALL);
     let at = cluster.agreed_leader("metadata");
-    let elsewhere: Vec<_> = cluster.ids().into_iter().filter(|id| *id != at).collect();
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != at).collect();
     let mut nc = cluster.nc(at);
-    assert_eq!(nc.ask("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
-    assert_eq!(nc.ask("SUBSCRIBE|t"), "OK");
-    let mut producer = cluster.nc(elsewhere[0]);
+    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
+    assert_eq!(nc.request("SUBSCRIBE|t"), "OK");
+    let mut producer = cluster.nc(others[0]);
     for n in 0..20 {
-        assert!(producer.ask(&format!("PRODUCE|t|key{n}|{n}")).starts_with("ACK|"));
+        assert!(producer.request(&format!("PRODUCE|t|key{n}|{n}")).starts_with("ACK|"));
     }
     let received: Vec<_> = (0..20).map(|_| message(&mut nc)).collect();
     // The consumer acknowledges the first half, and uses PING to wait until the acknowledgements are stored. After the
@@ -84,18 +84,18 @@ fn a_consumer_goes_on_at_another_broker_exactly_where_it_was() {
         nc.send(&format!("ACK|t|{offset}|{partition}"));
         next[*partition] = offset + 1;
     }
-    assert_eq!(nc.ask("PING|done"), "PONG|done");
+    assert_eq!(nc.request("PING|done"), "PONG|done");
     cluster.kill(at);
 
-    for id in elsewhere {
+    for id in others {
         let mut nc = cluster.nc(id);
-        let stands = format!("OK|0:{},1:{}", next[0], next[1]);
+        let position = format!("OK|0:{},1:{}", next[0], next[1]);
         wait_for("the metadata has a leader again", || {
-            let answer = nc.ask("REGISTER_CONSUMER|reader|1");
-            assert!(answer == stands || answer.starts_with("ERR|unavailable|"), "{answer}");
-            answer == stands
+            let response = nc.request("REGISTER_CONSUMER|reader|1");
+            assert!(response == position || response.starts_with("ERR|unavailable|"), "{response}");
+            response == position
         });
-        assert_eq!(nc.ask("SUBSCRIBE|t"), "OK");
+        assert_eq!(nc.request("SUBSCRIBE|t"), "OK");
         let mut again: Vec<_> = (0..10).map(|_| message(&mut nc)).collect();
         let mut rest = received[10..].to_vec();
         again.sort();
@@ -110,27 +110,27 @@ fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
     let leader = cluster.agreed_leader("partition 0");
     let at = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let fault = |fault: &str| {
-        cluster.done(leader, "/fault", &json!({ "broker": at, "fault": fault }));
+        cluster.post_ok(leader, "/fault", &json!({ "broker": at, "fault": fault }));
     };
     let mut nc = cluster.nc(at);
-    assert_eq!(nc.ask("REGISTER_CONSUMER|reader|1"), "OK|0:0");
+    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:0");
     fault("isolate");
     // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
-    // acknowledgement before it has the record. It must answer `unavailable`, so that the consumer tries again.
+    // acknowledgement before it has the record. It must reply with `unavailable`, so that the consumer tries again.
     let mut producer = cluster.nc(leader);
-    wait_for("the others take records", || producer.ask("PRODUCE|t|k|v") == "ACK|t|0|0");
+    wait_for("the others take records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
     nc.refused("ACK|t|0|0", "unavailable");
     fault("alive");
     wait_for("the ACK is accepted", || {
         nc.send("ACK|t|0|0");
-        let answer = nc.ask("PING|done");
-        if answer != "PONG|done" {
-            assert!(answer.starts_with("ERR|unavailable|"), "{answer}");
+        let response = nc.request("PING|done");
+        if response != "PONG|done" {
+            assert!(response.starts_with("ERR|unavailable|"), "{response}");
             nc.expect("PONG|done");
         }
-        answer == "PONG|done"
+        response == "PONG|done"
     });
-    assert_eq!(nc.ask("REGISTER_CONSUMER|reader|1"), "OK|0:1");
+    assert_eq!(nc.request("REGISTER_CONSUMER|reader|1"), "OK|0:1");
     nc.refused("ACK|t|7|0", "offset_out_of_range");
 }
 
@@ -141,20 +141,20 @@ fn partition_log(cluster: &Cluster, id: u64) -> PathBuf {
 /// Isolates the leader and sends it three records, which no other broker receives. Each record is
 /// sent after the previous one is on the leader's disk, so that it becomes a separate log entry. If
 /// the leader steps down before it has written all three, ends the isolation and returns `None`.
-fn writes_alone(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
+fn write_while_isolated(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
     let leader = cluster.agreed_leader("partition 0");
     let fault = |fault: &str| {
-        cluster.done(leader, "/fault", &json!({ "broker": leader, "fault": fault }));
+        cluster.post_ok(leader, "/fault", &json!({ "broker": leader, "fault": fault }));
     };
-    let mut alone = cluster.nc(leader);
-    wait_for("it takes records", || alone.ask("PRODUCE|t|k|before").starts_with("ACK|"));
+    let mut isolated = cluster.nc(leader);
+    wait_for("it takes records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
     let log = partition_log(cluster, leader);
     fault("isolate");
     let texts = [0, 1, 2].map(|n| format!("alone-{attempt}-{n}"));
     for text in &texts {
-        alone.send(&format!("PRODUCE|t|k|{text}"));
+        isolated.send(&format!("PRODUCE|t|k|{text}"));
         let soon = Instant::now() + Duration::from_secs(2);
-        while !holds(&log, text.as_bytes()) {
+        while !file_contains(&log, text.as_bytes()) {
             if Instant::now() > soon {
                 fault("alive");
                 return None;
@@ -166,29 +166,31 @@ fn writes_alone(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
 }
 
 #[test]
-fn what_a_leader_wrote_alone_goes_though_its_disk_is_damaged_in_the_middle_of_it() {
+fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     let mut cluster = Cluster::start(3, &["--partitions", "1", "--allow-faults"]);
     // The test needs an isolated leader to write three records, but such a leader steps down within a second. A busy
-    // machine may be too slow for that, so the test makes several attempts.
+    // host may be too slow for that, so the test makes several attempts.
     let (leader, texts) = (0..20)
-        .find_map(|attempt| writes_alone(&cluster, attempt))
-        .expect("a leader writes three records while it is alone");
+        .find_map(|attempt| write_while_isolated(&cluster, attempt))
+        .expect("a leader writes three records while it is isolated");
     let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let log = partition_log(&cluster, leader);
     let mut nc = cluster.nc(other);
-    wait_for("the others take records", || nc.ask("PRODUCE|t|k|without").starts_with("ACK|"));
+    wait_for("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
     for n in 0..20 {
-        assert!(nc.ask(&format!("PRODUCE|t|k|without-{n}")).starts_with("ACK|"));
+        assert!(nc.request(&format!("PRODUCE|t|k|without-{n}")).starts_with("ACK|"));
     }
     cluster.kill(leader);
-    damage(&log, texts[1].as_bytes());
+    corrupt(&log, texts[1].as_bytes());
     cluster.spawn(leader);
     cluster.process(leader).wait_for_log("were never committed");
     cluster.process(leader).wait_for_log("serves clients on ");
     cluster.wait_until_ready();
     let stored = cluster.records(other);
     assert!(stored.iter().any(|(_, _, text)| text.contains("without-19")));
-    assert!(!stored.iter().any(|(_, _, text)| texts.iter().any(|alone| text.contains(alone))));
+    assert!(
+        !stored.iter().any(|(_, _, text)| texts.iter().any(|isolated| text.contains(isolated)))
+    );
     wait_for("it has all records", || {
         cluster.group(leader, "partition 0").is_some_and(|group| group["end"] == stored.len())
     });
@@ -207,15 +209,15 @@ fn message(nc: &mut Nc) -> (usize, u64, String) {
 fn a_broker_that_was_away_catches_up_from_the_log() {
     let mut cluster = Cluster::start(3, SMALL);
     let mut nc = cluster.nc(1);
-    assert!(nc.ask("PRODUCE|t|k|before").starts_with("ACK|"));
+    assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
     cluster.kill(3);
-    wait_for("two brokers work", || nc.ask("PRODUCE|t|k|between").starts_with("ACK|"));
+    wait_for("two brokers work", || nc.request("PRODUCE|t|k|between").starts_with("ACK|"));
     for n in 0..500 {
         nc.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
     for _ in 0..500 {
-        let answer = nc.line().expect("an answer");
-        assert!(answer.starts_with("ACK|"), "{answer}");
+        let response = nc.line().expect("a reply");
+        assert!(response.starts_with("ACK|"), "{response}");
     }
     cluster.start_one(3);
     cluster.wait_until_ready();
@@ -223,15 +225,15 @@ fn a_broker_that_was_away_catches_up_from_the_log() {
 }
 
 #[test]
-fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
+fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     let flags = ["--partitions", "1", "--segment-bytes", "1048576", "--retention-bytes", "2097152"];
     // Compression is turned off. The payloads are all alike, so compressed segments would be tiny
     // and would take long to reach the retention limit.
     let flags = [&flags[..], &["--compression", "none"]].concat();
     let mut cluster = Cluster::start(3, &flags);
     let mut nc = cluster.nc(1);
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(nc.ask("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
+    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
+    assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
     wait_for("broker 3 has it", || {
         cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 1)
     });
@@ -239,7 +241,7 @@ fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
     let payload = "x".repeat(64 << 10);
     for n in 2..100 {
         wait_for("two brokers work", || {
-            nc.ask(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
+            nc.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
         });
     }
     wait_for("retention drops what broker 3 lacks", || {
@@ -251,49 +253,49 @@ fn a_broker_that_was_away_longer_than_retention_is_sent_what_is_kept() {
     });
     cluster.start_one(3);
     cluster.wait_until_ready();
-    let kept = cluster.records(1);
-    assert!(kept[0].1 > 1, "it starts at {}", kept[0].1);
-    let (of_three, of_one) = (cluster.records(3), cluster.records(1));
-    // Each broker applies retention by itself, so the copies may begin at different offsets. They
+    let retained = cluster.records(1);
+    assert!(retained[0].1 > 1, "it starts at {}", retained[0].1);
+    let (on_broker_3, on_broker_1) = (cluster.records(3), cluster.records(1));
+    // Each broker applies retention by itself, so the replicas may begin at different offsets. They
     // must be identical from the higher of the two start offsets.
-    let start = of_three[0].1.max(of_one[0].1);
+    let start = on_broker_3[0].1.max(on_broker_1[0].1);
     let from_start = |records: &[(u32, u64, String)]| -> Vec<_> {
         records.iter().filter(|record| record.1 >= start).cloned().collect()
     };
-    assert_same(&from_start(&of_three), &from_start(&of_one));
+    assert_same(&from_start(&on_broker_3), &from_start(&on_broker_1));
     // Broker 3 also has a copy of the producers' sequence numbers. So when it becomes the leader,
     // it must recognize repeated records.
     let transfer = json!({ "group": "partition 0", "to": 3 });
-    cluster.done(1, "/cluster/transfer-leader", &transfer);
+    cluster.post_ok(1, "/cluster/transfer-leader", &transfer);
     let mut nc = cluster.nc(3);
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(nc.ask("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
-    assert_eq!(nc.ask("PRODUCE_ONCE|2|t|k|nor is this"), "ACK|t|1|0");
+    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
+    assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
+    assert_eq!(nc.request("PRODUCE_ONCE|2|t|k|nor is this"), "ACK|t|1|0");
 }
 
 #[test]
-fn damage_that_a_reader_finds_is_mended_and_can_be_seen_afterwards() {
+fn corruption_that_a_reader_finds_is_repaired_and_reported() {
     let flags = ["--partitions", "1", "--segment-bytes", "1048576", "--compression", "none"];
     let mut cluster = Cluster::start(3, &flags);
     let payload = "x".repeat(64 << 10);
     for n in 0..20 {
-        let answer = cluster.nc(1).ask(&format!("PRODUCE|t|k|number {n} {payload}"));
-        assert!(answer.starts_with("ACK|"), "{answer}");
+        let response = cluster.nc(1).request(&format!("PRODUCE|t|k|number {n} {payload}"));
+        assert!(response.starts_with("ACK|"), "{response}");
     }
     wait_for("broker 3 has all", || {
         cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 20)
     });
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the
-    // damaged file on the disk.
+    // corrupt file on the disk.
     cluster.kill(3);
     cluster.start_one(3);
     let log = partition_log(&cluster, 3);
-    damage(&log, b"number 2 ");
+    corrupt(&log, b"number 2 ");
     cluster.nc(3).listing("FETCH|t|0|0|20|0");
     cluster.process(3).wait_for_log("this broker restarts");
     cluster.process(3).wait_for_log("is repaired");
     cluster.wait_until_ready();
     assert_same(&cluster.records(3), &cluster.records(1));
     let events = cluster.get(3, "/debug/events").1;
-    assert!(events.contains("is damaged on this disk"), "{events}");
+    assert!(events.contains("is corrupt on this disk"), "{events}");
 }

@@ -1,4 +1,4 @@
-//! Tests the HTTP interface to the records, and the web page. Each test checks one behaviour.
+//! Tests the HTTP interface to the records, and the web UI. Each test checks one behaviour.
 
 mod support;
 
@@ -9,16 +9,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use support::{BrokerProcess, Nc, PATIENCE, get, json, post, try_http};
+use support::{BrokerProcess, Nc, TIMEOUT, get, json, post, try_http};
 
 fn broker() -> (tempfile::TempDir, BrokerProcess) {
-    started_with(&[])
+    broker_with(&[])
 }
 
-fn started_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start_with(folder.path(), flags);
-    (folder, broker)
+fn broker_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
+    (dir, broker)
 }
 
 /// Returns the partition of a key: its DJB2 hash modulo 2.
@@ -31,27 +31,27 @@ fn now_ms() -> u64 {
 }
 
 fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
-    let answer = nc.ask(&format!("PRODUCE|{topic}|k|{payload}"));
-    assert!(answer.starts_with("ACK|"), "{answer}");
+    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
+    assert!(response.starts_with("ACK|"), "{response}");
 }
 
-/// Returns the whole answer to a request, including its headers.
+/// Returns the whole response to a request, including its headers.
 fn raw(address: SocketAddr, head: &str) -> String {
     let mut socket = TcpStream::connect(address).expect("it listens");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
     write!(socket, "{head}Connection: close\r\n\r\n").expect("it reads");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("it answers");
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("it responds");
+    response
 }
 
 /// A stream of server-sent events.
-struct Events(BufReader<TcpStream>);
+struct SseClient(BufReader<TcpStream>);
 
-impl Events {
+impl SseClient {
     fn open(address: SocketAddr, path: &str) -> Self {
         let mut socket = TcpStream::connect(address).expect("it listens");
-        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
         write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
             .expect("it reads");
         let mut reader = BufReader::new(socket);
@@ -80,25 +80,25 @@ impl Events {
 
 #[test]
 fn last_shows_the_newest_record_of_each_topic() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     produce(&mut nc, "a/x", &json!({"value": 1}));
     produce(&mut nc, "a/x", &json!({"value": 2}));
-    nc.ask("PRODUCE|a/y||<b>no JSON</b>");
+    nc.request("PRODUCE|a/y||<b>no JSON</b>");
     produce(&mut nc, "b/z", &json!({"value": 4}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23");
-    let shown: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
-    let payloads: Vec<_> = shown.iter().map(|record| record["payload"].clone()).collect();
+    let returned: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
+    let payloads: Vec<_> = returned.iter().map(|record| record["payload"].clone()).collect();
     assert_eq!(payloads, [json!({"value": 2}), json!("<b>no JSON</b>"), json!({"value": 4})]);
-    assert_eq!(shown[0]["topic"], "a/x");
-    assert!(shown[0]["time"].as_u64() <= last["now"].as_u64());
+    assert_eq!(returned[0]["topic"], "a/x");
+    assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
     assert_eq!(last["left_out"], 0);
     // With a limit, the topics with the newest records are shown, still sorted by name.
     produce(&mut nc, "a/x", &json!({"value": 5}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
-    let shown = last["records"].as_array().expect("a list").iter();
-    let shown: Vec<_> = shown.map(|record| record["topic"].clone()).collect();
-    assert_eq!((shown, &last["left_out"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
+    let returned = last["records"].as_array().expect("a list").iter();
+    let returned: Vec<_> = returned.map(|record| record["topic"].clone()).collect();
+    assert_eq!((returned, &last["left_out"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
     // With a `where` condition, a topic is shown if its newest record meets the condition, however
     // old that record is.
     produce(&mut nc, "b/y", &json!({"state": "firing"}));
@@ -113,7 +113,7 @@ fn last_shows_the_newest_record_of_each_topic() {
 
 #[test]
 fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let from = now_ms() - 100_000;
     // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
@@ -128,21 +128,21 @@ fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
         from + 100_000
     );
     let history = json(broker.http, &path);
-    let lines = history["series"].as_array().expect("a list");
+    let series = history["series"].as_array().expect("a list");
     assert_eq!(history["step"], 25_000);
     assert_eq!(
-        lines[0]["points"],
+        series[0]["points"],
         json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]])
     );
-    assert_eq!(lines[0]["source"], "samples");
-    assert_eq!(lines[0]["unit"], "percent");
-    assert_eq!(lines[1]["field"], "bytes");
-    assert_eq!(lines[1]["points"][0], json!([from, 2000.0, 1000.0, 3000.0]));
+    assert_eq!(series[0]["source"], "samples");
+    assert_eq!(series[0]["unit"], "percent");
+    assert_eq!(series[1]["field"], "bytes");
+    assert_eq!(series[1]["points"][0], json!([from, 2000.0, 1000.0, 3000.0]));
 }
 
 #[test]
 fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
@@ -160,10 +160,10 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
     let from = to - 3_600_000;
     let path = format!("/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points=1000");
     let history = json(broker.http, &path);
-    let lines = history["series"].as_array().expect("a list");
+    let series = history["series"].as_array().expect("a list");
     let line = |topic: &str| {
         let topic = format!("metrics/docker/{topic}/cpu");
-        lines.iter().find(|line| line["topic"] == topic.as_str()).expect("there").clone()
+        series.iter().find(|line| line["topic"] == topic.as_str()).expect("there").clone()
     };
     let means: Vec<_> =
         line("h")["points"].as_array().expect("a list").iter().map(|p| p[1].clone()).collect();
@@ -178,7 +178,7 @@ fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
 #[test]
 fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     const MINUTE: u64 = 60_000;
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let to = now_ms() / (5 * MINUTE) * (5 * MINUTE);
     let rollup = |back: u64, value: u64| json!({"ts": to - back * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
@@ -207,7 +207,7 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
     produce(&mut nc, "metrics/docker/young/cpu", &sample(1000, 5));
     produce(&mut nc, "metrics/docker/g/cpu", &sample(2_000_000, 6));
     let from = to - 86_400_000;
-    let lines = |points: u64| {
+    let series = |points: u64| {
         let path = format!(
             "/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points={points}"
         );
@@ -218,15 +218,15 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
             let means: Vec<_> = points.map(|point| point[1].as_f64().expect("a number")).collect();
             (topic, line["source"].as_str().expect("a text").to_owned(), means)
         };
-        let lines: Vec<_> =
+        let series: Vec<_> =
             history["series"].as_array().expect("a list").iter().map(line).collect();
-        lines
+        series
     };
     let line = |topic: &str, source: &str, means: &[f64]| {
         (format!("metrics/docker/{topic}/cpu"), source.to_owned(), means.to_owned())
     };
     assert_eq!(
-        lines(288),
+        series(288),
         [
             line("h", "rollup/5m", &[200.0, 5.0, 60.0, 3.0, 20.0, 18.5]),
             line("old", "rollup/5m", &[80.0, 60.0]),
@@ -235,12 +235,12 @@ fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
         ]
     );
     // If the points of a chart are less than five minutes apart, they are computed from one-minute rollups.
-    assert_eq!(lines(360)[0], line("h", "rollup/1m", &[60.0, 35.0, 18.5]));
+    assert_eq!(series(360)[0], line("h", "rollup/1m", &[60.0, 35.0, 18.5]));
 }
 
 #[test]
-fn both_directions_are_told_from_minutes_and_up_to_now() {
-    let (_folder, broker) = broker();
+fn rx_and_tx_history_combines_rollups_and_recent_samples() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let to = now_ms();
     let minute = |back: u64| (to / 60_000 - back) * 60_000;
@@ -260,9 +260,10 @@ fn both_directions_are_told_from_minutes_and_up_to_now() {
         "/api/history?match=metrics/docker/h/web/%2B&from={from}&to={to}&points=1000&fields=value,rx_bytes_s,tx_bytes_s"
     );
     let history = json(broker.http, &path);
-    let lines: Vec<_> = history["series"].as_array().expect("a list").iter().map(numbers).collect();
+    let series: Vec<_> =
+        history["series"].as_array().expect("a list").iter().map(numbers).collect();
     assert_eq!(
-        lines,
+        series,
         [
             json!(["value", [[9.0, 9.0, 9.0], [7.0, 1.0, 9.0], [12.0, 12.0, 12.0]]]),
             json!(["rx_bytes_s", [[5.0, 1.0, 6.0], [8.0, 8.0, 8.0]]]),
@@ -280,14 +281,14 @@ fn numbers(line: &Value) -> Value {
 
 #[test]
 fn records_come_newest_first_from_every_partition() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..20 {
-        // Records without a key go to the two partitions in turn. Each round sends an odd number of records, so the
+        // Records without a key go to the two partitions round-robin. Each round sends an odd number of records, so the
         // `events/` records alternate between the partitions too.
-        nc.ask(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
-        nc.ask("PRODUCE|other||{}");
-        nc.ask("PRODUCE|other||{}");
+        nc.request(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
+        nc.request("PRODUCE|other||{}");
+        nc.request("PRODUCE|other||{}");
     }
     let records = json(broker.http, "/api/records?match=events/%23&limit=5");
     let numbers = records["records"].as_array().expect("a list").iter();
@@ -303,14 +304,14 @@ fn records_come_newest_first_from_every_partition() {
 }
 
 #[test]
-fn a_stream_brings_what_is_committed_and_ends_with_the_broker() {
-    let (_folder, broker) = broker();
+fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     produce(&mut nc, "a", &json!({"value": "before"}));
-    let mut events = Events::open(broker.http, "/api/live?match=a|b/%23");
+    let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
     assert_eq!(events.next().expect("begins").0, "hello");
     let sent = Instant::now();
-    produce(&mut nc, "c", &json!({"value": "not asked for"}));
+    produce(&mut nc, "c", &json!({"value": "not subscribed"}));
     produce(&mut nc, "b/x", &json!({"value": 1}));
     let (name, records) = events.next().expect("goes on");
     assert_eq!(name, "records");
@@ -318,22 +319,22 @@ fn a_stream_brings_what_is_committed_and_ends_with_the_broker() {
     assert_eq!(records[0]["topic"], "b/x");
     assert_eq!(records[0]["payload"], json!({"value": 1}));
     assert_eq!(records.as_array().expect("a list").len(), 1);
-    assert_eq!(events.next().expect("a sign of life").0, "alive");
-    let ending = std::thread::spawn(move || broker.terminate());
-    let (name, said) = events.next().expect("a last event");
+    assert_eq!(events.next().expect("a keepalive").0, "alive");
+    let shutdown = std::thread::spawn(move || broker.terminate());
+    let (name, text) = events.next().expect("a last event");
     assert_eq!(name, "cut");
-    assert!(said["error"].as_str().expect("a text").contains("stopping"), "{said}");
+    assert!(text["error"].as_str().expect("a text").contains("stopping"), "{text}");
     assert_eq!(events.next(), None);
-    assert!(ending.join().expect("it ends").success());
+    assert!(shutdown.join().expect("it ends").success());
 }
 
 #[test]
-fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
-    let (_folder, broker) = broker();
-    let mut events = Events::open(broker.http, "/api/live?match=t");
+fn a_slow_stream_client_is_notified_and_disconnected() {
+    let (_dir, broker) = broker();
+    let mut events = SseClient::open(broker.http, "/api/live?match=t");
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
+    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     // Send 100,000 records of 300 bytes while the client reads nothing. This overflows the socket buffers, and puts the
     // event stream so far behind that the broker must close it.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
@@ -341,7 +342,7 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
         nc.send_bytes(record.repeat(1000).as_bytes());
     }
     nc.send("PING|all");
-    while nc.line().expect("an answer") != "PONG|all" {}
+    while nc.line().expect("a response") != "PONG|all" {}
     // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
     // stayed open, that event would be `alive`.
     let mut rest = std::iter::from_fn(|| events.next());
@@ -351,8 +352,8 @@ fn who_reads_a_stream_too_slowly_is_told_and_cut_off() {
 }
 
 #[test]
-fn more_than_one_question_may_read_is_answered_in_part_and_says_so() {
-    let (_folder, broker) = broker();
+fn a_query_over_the_read_budget_is_marked_partial() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let fill = "x".repeat(1_000_000);
     let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
@@ -369,24 +370,25 @@ fn more_than_one_question_may_read_is_answered_in_part_and_says_so() {
 
 #[test]
 fn streams_never_take_every_connection() {
-    let (_folder, broker) = broker();
-    let streams: Vec<_> = (0..32).map(|_| Events::open(broker.http, "/api/live?match=a")).collect();
+    let (_dir, broker) = broker();
+    let streams: Vec<_> =
+        (0..32).map(|_| SseClient::open(broker.http, "/api/live?match=a")).collect();
     let mut one_more = TcpStream::connect(broker.http).expect("it listens");
     write!(one_more, "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n").expect("it reads");
     let mut status = String::new();
-    BufReader::new(one_more).read_line(&mut status).expect("an answer");
+    BufReader::new(one_more).read_line(&mut status).expect("a response");
     assert!(status.contains(" 503 "), "{status}");
     assert_eq!(get(broker.http, "/livez").0, 200);
     drop(streams);
 }
 
 #[test]
-fn what_people_do_about_alerts_becomes_a_record() {
-    let (_folder, broker) = broker();
+fn an_alert_action_becomes_a_record() {
+    let (_dir, broker) = broker();
     let until = now_ms() + 3_600_000;
     let action = json!({"action": "mute", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"});
-    let (status, said) = post(broker.http, "/api/alerts/actions", &action.to_string());
-    assert_eq!((status, said.contains("muted: cpu-high")), (200, true), "{said}");
+    let (status, text) = post(broker.http, "/api/alerts/actions", &action.to_string());
+    assert_eq!((status, text.contains("muted: cpu-high")), (200, true), "{text}");
     let last = json(broker.http, "/api/last?match=actions/alerts");
     let mut stored = last["records"][0]["payload"].clone();
     let ts = stored.as_object_mut().expect("an object").remove("ts").expect("a time");
@@ -400,9 +402,9 @@ fn what_people_do_about_alerts_becomes_a_record() {
 }
 
 #[test]
-fn what_makes_no_sense_is_told_so() {
-    let (_folder, broker) = broker();
-    for (path, said) in [
+fn invalid_requests_get_a_reason() {
+    let (_dir, broker) = broker();
+    for (path, text) in [
         ("/api/last", "match"),
         ("/api/last?match=a%23", "whole levels"),
         ("/api/last?match=a&wrong=1", "wrong"),
@@ -421,17 +423,17 @@ fn what_makes_no_sense_is_told_so() {
         let (status, body) = get(broker.http, path);
         assert_eq!(status, 400, "{path}: {body}");
         let body: Value = serde_json::from_str(&body).expect("JSON");
-        assert!(body["error"].as_str().expect("a text").contains(said), "{path}: {body}");
+        assert!(body["error"].as_str().expect("a text").contains(text), "{path}: {body}");
     }
-    let (status, said) =
+    let (status, text) =
         post(broker.http, "/api/alerts/actions", r#"{"action":"mute","rule":"a","match":"a"}"#);
-    assert_eq!((status, said.contains("set until")), (400, true), "{said}");
+    assert_eq!((status, text.contains("set until")), (400, true), "{text}");
 }
 
 #[test]
 fn every_error_has_problem_details() {
-    let (_folder, broker) = broker();
-    for (request, status, title, said) in [
+    let (_dir, broker) = broker();
+    for (request, status, title, expected_text) in [
         ("GET /api/last", 400, "Bad Request", "match"),
         ("GET /auth/keys/%ff", 400, "Bad Request", "UTF-8"),
         ("GET /nowhere", 404, "Not Found", "/docs"),
@@ -439,15 +441,16 @@ fn every_error_has_problem_details() {
         ("PUT /auth/keys", 405, "Method Not Allowed", "Allow"),
         ("POST /api/forget", 415, "Unsupported Media Type", "Content-Type"),
     ] {
-        let answer = raw(broker.http, &format!("{request} HTTP/1.1\r\nHost: x\r\n"));
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let response = raw(broker.http, &format!("{request} HTTP/1.1\r\nHost: x\r\n"));
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
-        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
-        assert_eq!(header("content-type: "), Some("application/problem+json"), "{answer}");
-        assert_eq!(header("content-length: "), Some(&*body.len().to_string()), "{answer}");
-        assert_eq!(header("allow: "), (status == 405).then_some("POST,GET,HEAD"), "{answer}");
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert_eq!(header("content-type: "), Some("application/problem+json"), "{response}");
+        assert_eq!(header("content-length: "), Some(&*body.len().to_string()), "{response}");
+        assert_eq!(header("allow: "), (status == 405).then_some("POST,GET,HEAD"), "{response}");
         let body: Value = serde_json::from_str(body).expect("JSON");
-        let text = body["detail"].as_str().filter(|text| text.contains(said)).expect(&answer);
+        let text =
+            body["detail"].as_str().filter(|text| text.contains(expected_text)).expect(&response);
         let expected = json!({
             "type": "about:blank", "title": title, "status": status, "detail": text, "error": text,
         });
@@ -457,21 +460,21 @@ fn every_error_has_problem_details() {
 
 #[test]
 fn the_docs_load_everything_from_this_broker() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let page = raw(broker.http, "GET /docs HTTP/1.1\r\nHost: x\r\n");
     assert!(page.contains("policy: default-src 'none'; script-src 'self';"), "{page}");
     let links = ["href=\"", "src=\""].into_iter().flat_map(|start| page.split(start).skip(1));
     let links: Vec<_> = links.filter_map(|rest| rest.split('"').next()).collect();
     assert!(links.contains(&"docs/swagger-ui-bundle.js"), "{page}");
     for link in links {
-        let answer = raw(broker.http, &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"));
-        assert!(answer.starts_with("HTTP/1.1 200"), "{link}: {answer}");
+        let response = raw(broker.http, &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"));
+        assert!(response.starts_with("HTTP/1.1 200"), "{link}: {response}");
     }
 }
 
 #[test]
-fn pages_of_elsewhere_are_kept_out() {
-    let (_folder, broker) = started_with(&["--http-hosts", "mon.example.com"]);
+fn cross_site_requests_are_rejected() {
+    let (_dir, broker) = broker_with(&["--http-hosts", "mon.example.com"]);
     let action = r##"{"action":"acknowledge","rule":"+","match":"#"}"##;
     let json_type = "Content-Type: application/json\r\n";
     let post = |headers: &str| {
@@ -495,19 +498,19 @@ fn pages_of_elsewhere_are_kept_out() {
     };
     // One request uses a host name that a third party could register. The other request loads an
     // image for a page of another site.
-    let strangers =
+    let cross_site =
         ["Host: evil.com:7070\r\n", "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n"];
     for path in ["/api/last?match=a", "/api/live?match=a", "/cluster", "/debug/events", "/metrics"]
     {
-        for stranger in strangers {
-            assert_eq!(get(path, stranger), 403, "{path} {stranger}");
+        for headers in cross_site {
+            assert_eq!(get(path, headers), 403, "{path} {headers}");
         }
     }
-    // Paths that return no stored data are open to every client. The web page can therefore load, and tell the user
-    // that its requests for data are refused.
+    // Paths that return no stored data are open to every client. The web UI can therefore load, and show the user
+    // that its requests for data are rejected.
     for path in ["/", "/page/main.js", "/openapi.json", "/livez", "/readyz"] {
-        for stranger in strangers {
-            assert_eq!(get(path, stranger), 200, "{path} {stranger}");
+        for headers in cross_site {
+            assert_eq!(get(path, headers), 200, "{path} {headers}");
         }
     }
     for host in
@@ -520,8 +523,8 @@ fn pages_of_elsewhere_are_kept_out() {
 }
 
 #[test]
-fn the_page_comes_with_its_policy_and_is_known_again() {
-    let (_folder, broker) = broker();
+fn the_web_ui_has_a_csp_and_an_etag() {
+    let (_dir, broker) = broker();
     let page = raw(broker.http, "GET / HTTP/1.1\r\nHost: x\r\n");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     let policy = page.lines().find_map(|line| line.strip_prefix("content-security-policy: "));
@@ -530,24 +533,24 @@ fn the_page_comes_with_its_policy_and_is_known_again() {
     let tag = page.lines().find_map(|line| line.strip_prefix("etag: ")).expect("a tag");
     let again = raw(broker.http, &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"));
     assert!(again.starts_with("HTTP/1.1 304"), "{again}");
-    // The broker serves every file of the page, and none of them refers to another site.
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/doors/http/page");
-    for file in std::fs::read_dir(folder).expect("the page's files") {
+    // The broker serves every file of the web UI, and none of them refers to another site.
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/doors/http/page");
+    for file in std::fs::read_dir(dir).expect("the web UI's files") {
         let name = file.expect("a file").file_name().into_string().expect("text");
         let (status, body) = get(
             broker.http,
             &if name == "index.html" { "/".to_owned() } else { format!("/page/{name}") },
         );
         assert_eq!(status, 200, "{name}");
-        let elsewhere = body.replace("http://www.w3.org/2000/svg", "");
-        assert!(!elsewhere.contains("http://") && !elsewhere.contains("https://"), "{name}");
+        let external = body.replace("http://www.w3.org/2000/svg", "");
+        assert!(!external.contains("http://") && !external.contains("https://"), "{name}");
     }
     assert_eq!(get(broker.http, "/page/none.js").0, 404);
 }
 
 #[test]
-fn containers_have_the_names_that_dashboards_ask_for() {
-    for (names, some) in [
+fn containers_have_the_names_that_dashboards_expect() {
+    for (names, expected) in [
         (
             "otel",
             "container_memory_usage_bytes{container_name=\"a/b\",container_id=\"abc\",container_image_name=\"nginx\",host_name=\"h\"} 1024",
@@ -558,7 +561,7 @@ fn containers_have_the_names_that_dashboards_ask_for() {
         ),
     ] {
         let hosts = ["--http-hosts", "prometheus.example.com"];
-        let (_folder, broker) = started_with(&[&["--metric-names", names], &hosts[..]].concat());
+        let (_dir, broker) = broker_with(&[&["--metric-names", names], &hosts[..]].concat());
         let mut nc = broker.connect();
         let ts = now_ms();
         for (topic, payload) in [
@@ -576,35 +579,36 @@ fn containers_have_the_names_that_dashboards_ask_for() {
         ] {
             produce(&mut nc, topic, &payload);
         }
-        let answer = raw(broker.http, "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n");
-        assert!(answer.contains("content-type: text/plain; version=0.0.4"), "{answer}");
-        assert!(answer.contains(some), "{answer}");
-        assert!(!answer.contains("gone"), "{answer}");
+        let response =
+            raw(broker.http, "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n");
+        assert!(response.contains("content-type: text/plain; version=0.0.4"), "{response}");
+        assert!(response.contains(expected), "{response}");
+        assert!(!response.contains("gone"), "{response}");
         // The samples contain no total CPU time, and the broker must not estimate one from the percentages.
-        assert!(!answer.contains("container_cpu_usage_seconds_total"), "{answer}");
-        assert!(!answer.contains("container_cpu_time_seconds_total"), "{answer}");
+        assert!(!response.contains("container_cpu_usage_seconds_total"), "{response}");
+        assert!(!response.contains("container_cpu_time_seconds_total"), "{response}");
         let by_address = get(broker.http, "/metrics").1;
-        assert!(by_address.contains(some), "{by_address}");
+        assert!(by_address.contains(expected), "{by_address}");
     }
 }
 
-/// When a user has told the broker to forget a machine, the topics of that machine are not shown, although their
+/// When a user has forgotten a host, the topics of that host are not shown, although their
 /// records are still stored.
 #[test]
-fn a_machine_that_is_forgotten_has_no_containers_until_it_sends_again() {
-    let (_folder, broker) = broker();
+fn a_forgotten_host_has_no_containers_until_it_reports_again() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let mut sample = || {
         let payload =
             json!({"ts": now_ms(), "value": 50, "unit": "percent", "interval_ms": 60_000});
         produce(&mut nc, "metrics/docker/old/web/cpu", &payload);
     };
-    let is_there = || get(broker.http, "/metrics").1.contains("host_name=\"old\"");
+    let is_exported = || get(broker.http, "/metrics").1.contains("host_name=\"old\"");
     sample();
-    assert!(is_there());
-    let (status, said) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
-    assert_eq!((status, said.contains("forgotten: old")), (200, true), "{said}");
-    assert!(!is_there());
+    assert!(is_exported());
+    let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
+    assert_eq!((status, text.contains("forgotten: old")), (200, true), "{text}");
+    assert!(!is_exported());
     let stored = json(broker.http, "/api/last?match=info/docker/%2B");
     let record = &stored["records"][0];
     assert_eq!(
@@ -612,23 +616,23 @@ fn a_machine_that_is_forgotten_has_no_containers_until_it_sends_again() {
         (&json!("info/docker/old"), &json!(0))
     );
     sample();
-    assert!(is_there());
-    let (status, said) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
-    assert_eq!(status, 200, "{said}");
+    assert!(is_exported());
+    let (status, text) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
+    assert_eq!(status, 200, "{text}");
     let (_, last) = get(broker.http, "/api/last?match=consumers/%2B");
     assert!(last.contains("consumers/night") && last.contains("forgotten"), "{last}");
-    let (status, said) = post(broker.http, "/api/forget", r#"{"producer":"a/b"}"#);
-    assert_eq!((status, said.contains("is not a valid name")), (400, true), "{said}");
+    let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"a/b"}"#);
+    assert_eq!((status, text.contains("is not a valid name")), (400, true), "{text}");
 }
 
 #[test]
-fn topics_that_are_no_longer_written_cost_no_room() {
-    let (_folder, broker) = broker();
+fn idle_topics_do_not_count_towards_the_series_limit() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..2100 {
         nc.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
     }
-    (0..2100).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..2100).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     let all = json(broker.http, "/api/last?match=metrics/%23");
     let all = all["records"].as_array().expect("a list");
     let values: Vec<_> = all.iter().map(|record| record["payload"]["value"].as_u64()).collect();
@@ -650,17 +654,17 @@ fn topics_that_are_no_longer_written_cost_no_room() {
 }
 
 #[test]
-fn a_history_of_many_lines_has_fewer_steps() {
-    let (_folder, broker) = broker();
+fn a_history_of_many_series_has_fewer_steps() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..300 {
         nc.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
     }
-    (0..300).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
     let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
-    // A reply is limited to 200,000 points. The request is for 300 topics with 4 fields each, so each of these 1,200
+    // A response is limited to 200,000 points. The request is for 300 topics with 4 fields each, so each of these 1,200
     // time series gets at most 166 points. Only 600 series are returned, because the records have only 2 of the fields.
     assert_eq!(history["step"], (to - from).div_ceil(166));
     assert_eq!(history["series"].as_array().expect("a list").len(), 600);
@@ -669,22 +673,22 @@ fn a_history_of_many_lines_has_fewer_steps() {
 /// A request may cover the whole range of possible timestamps. The number of values that are
 /// collected for it must still be limited.
 #[test]
-fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
-    let (_folder, broker) = broker();
+fn a_history_of_all_time_has_no_more_steps_than_requested() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
-    // broker must still answer.
+    // broker must still respond.
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
         for topic in ["t", "rollup/1m/t", "rollup/5m/t"] {
             produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
         }
     }
     // The test stores more data than one request may read. The broker then reads only the first records of each time
-    // step. Even so, the reply must not have more steps than the request asked for (`points`).
+    // step. Even so, the response must not have more steps than requested (`points`).
     let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
     let line = format!("PRODUCE|t|k|{fill}");
     (0..72).for_each(|_| nc.send(&line));
-    (0..72).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     for (from, to) in
         [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
     {
@@ -702,14 +706,14 @@ fn a_history_of_all_time_has_no_more_steps_than_are_asked_for() {
 }
 
 #[test]
-fn a_history_of_too_much_loses_neither_its_newest_values_nor_a_word_about_it() {
-    let (_folder, broker) = broker();
+fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let (now, fill) = (now_ms(), "x".repeat(1_000_000));
     let old = json!({"ts": now - 600_000, "value": 1, "fill": fill});
     let line = format!("PRODUCE|t|k|{old}");
     (0..72).for_each(|_| nc.send(&line));
-    (0..72).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
     let newest = json(broker.http, "/api/last?match=t");
     let newest = newest["records"][0]["time"].as_u64().expect("a time");
@@ -726,7 +730,7 @@ fn a_history_of_too_much_loses_neither_its_newest_values_nor_a_word_about_it() {
 
 #[test]
 fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     // The requested time range ends ten minutes from now, so the newest sample was stored long
     // before the end of the range. It must be shown all the same.
@@ -745,12 +749,12 @@ fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
 
 #[test]
 fn records_are_paged_without_losing_one() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..300 {
         nc.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
     }
-    (0..300).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     let (mut numbers, mut before) = (Vec::new(), String::new());
     for _ in 0..100 {
         let page = json(broker.http, &format!("/api/records?match=events/%23&limit=7{before}"));
@@ -762,39 +766,39 @@ fn records_are_paged_without_losing_one() {
     assert_eq!(numbers.len(), 300);
     numbers.sort_unstable();
     assert_eq!(numbers, (0..300).collect::<Vec<_>>());
-    let (status, said) = get(broker.http, "/api/records?match=a&before=yesterday");
-    assert_eq!((status, said.contains("next")), (400, true), "{said}");
+    let (status, text) = get(broker.http, "/api/records?match=a&before=yesterday");
+    assert_eq!((status, text.contains("next")), (400, true), "{text}");
 }
 
 #[test]
-fn records_that_were_too_much_to_read_come_with_the_next_question() {
-    let (_folder, broker) = broker();
+fn records_over_the_read_budget_come_with_the_next_request() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let fill = "x".repeat(1_000_000);
     for n in 0..72 {
         nc.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
     }
-    (0..72).for_each(|_| assert!(nc.line().expect("an answer").starts_with("ACK|")));
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
     let page = json(broker.http, "/api/records?match=t&limit=20");
-    let shown = page["records"].as_array().expect("a list").len();
+    let returned = page["records"].as_array().expect("a list").len();
     // If the writes were slow, the read limit ends the search at the border of a period, before 20 records are found.
-    let left_out = page["left_out"].as_u64().expect("a count") as usize;
-    assert!(shown < 20 && shown + left_out <= 20, "{shown} and {left_out}");
+    let omitted = page["left_out"].as_u64().expect("a count") as usize;
+    assert!(returned < 20 && returned + omitted <= 20, "{returned} and {omitted}");
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
-    let oldest = number(&page["records"][shown - 1]);
+    let oldest = number(&page["records"][returned - 1]);
     let next = page["next"].as_str().expect("more");
     let older = json(broker.http, &format!("/api/records?match=t&limit=1&before={next}"));
     assert_eq!(number(&older["records"][0]), oldest - 1);
 }
 
 #[test]
-fn records_that_do_not_fit_into_a_reply_are_not_kept_in_memory() {
-    let (_folder, broker) = broker();
+fn records_that_do_not_fit_into_a_response_are_not_buffered() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     // JSON takes six bytes for each byte of this payload.
     let payload = "\u{1}".repeat(500_000);
     for n in 0..60 {
-        assert!(nc.ask(&format!("PRODUCE|t/{n}|k|{payload}")).starts_with("ACK|"));
+        assert!(nc.request(&format!("PRODUCE|t/{n}|k|{payload}")).starts_with("ACK|"));
     }
     let before = broker.peak_kib();
     let reply = json(broker.http, "/api/last?match=t/%23");
@@ -814,29 +818,29 @@ fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, Str
 }
 
 #[test]
-fn a_number_of_ones_own_is_stored_by_one_post_and_has_a_history() {
-    let (_folder, broker) = broker();
-    let (status, said) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
-    assert_eq!((status, said.contains("metrics/shop/orders is 42")), (200, true), "{said}");
+fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
+    let (_dir, broker) = broker();
+    let (status, text) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
+    assert_eq!((status, text.contains("metrics/shop/orders is 42")), (200, true), "{text}");
     // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
     // over the line protocol.
     let form = "application/x-www-form-urlencoded";
     assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
-    broker.connect().ask("PRODUCE|metrics/shop/carts|k|7");
-    let own = json(broker.http, "/api/last?match=metrics/%23&except=metrics/docker/%23");
-    assert_eq!(own["records"][1]["payload"]["value"], 43);
+    broker.connect().request("PRODUCE|metrics/shop/carts|k|7");
+    let custom = json(broker.http, "/api/last?match=metrics/%23&except=metrics/docker/%23");
+    assert_eq!(custom["records"][1]["payload"]["value"], 43);
     let history = json(broker.http, "/api/history?match=metrics/shop/%2B");
     let newest = |n: usize| history["series"][n]["points"][0][1].as_f64().expect("a value");
     assert!(newest(0) == 7.0 && newest(1) >= 42.0, "{history}");
-    let (status, said) = post_as(broker.http, "/metrics/shop/orders", form, "orders=1");
-    assert_eq!((status, said.contains("send a number")), (400, true), "{said}");
+    let (status, text) = post_as(broker.http, "/metrics/shop/orders", form, "orders=1");
+    assert_eq!((status, text.contains("send a number")), (400, true), "{text}");
     let (status, _) = post_as(broker.http, "/metrics/shop//orders", form, "1");
     assert_eq!(status, 400);
 }
 
 #[test]
 fn metrics_show_jobs_and_the_workers_of_a_live_server() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = Nc::connect(broker.address);
     let scrape = || get(broker.http, "/metrics").1;
     assert!(!scrape().contains("aklight_job"));
@@ -847,13 +851,13 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
                          "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }] });
     let worker =
         json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
-    let lease = |ts: u64| {
+    let conn = |ts: u64| {
         json!({ "ts": ts, "valid_ms": 600_000, "server": "s1", "instance": "", "queries": 1,
                 "workers": [worker, worker] })
     };
     produce(&mut nc, "jobs/status/words", &status);
     produce(&mut nc, "jobs/status/odd", &json!(1));
-    produce(&mut nc, "jobs/server", &lease(now_ms()));
+    produce(&mut nc, "jobs/server", &conn(now_ms()));
     let text = scrape();
     for expect in [
         r#"aklight_job_state{job_name="words",state="running"} 1"#,
@@ -868,7 +872,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         assert_eq!(text.lines().filter(|line| *line == expect).count(), 1, "{expect}\n{text}");
     }
     assert!(!text.contains(r#""odd""#), "{text}");
-    produce(&mut nc, "jobs/server", &lease(now_ms() - 700_000));
+    produce(&mut nc, "jobs/server", &conn(now_ms() - 700_000));
     let text = scrape();
     assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
     assert!(!text.contains("aklight_jobs_worker"), "{text}");

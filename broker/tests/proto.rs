@@ -7,17 +7,22 @@ use std::path::Path;
 #[test]
 fn the_generated_code_is_that_of_the_definition() {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
-    let out = tempfile::tempdir().expect("a folder");
+    let out = tempfile::tempdir().expect("a directory");
     let descriptors = protox::compile(["peer.proto"], [&proto]).expect("it compiles");
     // Every field of the type `bytes` becomes a `Bytes`, which is a slice of the received data and
     // not a copy.
     let generator = tonic_prost_build::configure().bytes(".").build_transport(false);
     generator.out_dir(out.path()).compile_fds(descriptors).expect("it is generated");
     let generated = fs::read_to_string(out.path().join("aklight.peer.v1.rs")).expect("it is there");
-    let kept = proto.join("peer.rs");
-    if fs::read_to_string(&kept).ok().as_ref() != Some(&generated) {
+    let checked_in = proto.join("peer.rs");
+    if fs::read_to_string(&checked_in).ok().as_ref() != Some(&generated) {
         let new = Path::new(env!("CARGO_TARGET_TMPDIR")).join("peer.rs");
         fs::write(&new, generated).expect("it is written");
-        panic!("{} is out of date; run cp {} {}", kept.display(), new.display(), kept.display());
+        panic!(
+            "{} is out of date; run cp {} {}",
+            checked_in.display(),
+            new.display(),
+            checked_in.display()
+        );
     }
 }

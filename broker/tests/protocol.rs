@@ -8,9 +8,9 @@ use std::time::UNIX_EPOCH;
 use support::{BrokerProcess, get, wait_for};
 
 fn broker() -> (tempfile::TempDir, BrokerProcess) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start(folder.path());
-    (folder, broker)
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    (dir, broker)
 }
 
 /// Returns the partition of a key: its DJB2 hash modulo 2. It is computed here, so that the test
@@ -21,16 +21,16 @@ fn partition_of(key: &str) -> u32 {
 
 #[test]
 fn a_record_is_acknowledged_and_can_be_fetched() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|nc"), "OK");
+    assert_eq!(nc.request("REGISTER_PRODUCER|nc"), "OK");
     let p = partition_of("web");
     assert_eq!(
-        nc.ask("PRODUCE|metrics/docker/web/cpu|web|12.5"),
+        nc.request("PRODUCE|metrics/docker/web/cpu|web|12.5"),
         format!("ACK|metrics/docker/web/cpu|0|{p}")
     );
     assert_eq!(
-        nc.ask("PRODUCE|metrics/docker/web/cpu|web|13"),
+        nc.request("PRODUCE|metrics/docker/web/cpu|web|13"),
         format!("ACK|metrics/docker/web/cpu|1|{p}")
     );
     let listing = nc.listing("FETCH|metrics/#|0");
@@ -43,16 +43,16 @@ fn a_record_is_acknowledged_and_can_be_fetched() {
             format!("END|2|{next}"),
         ]
     );
-    assert_eq!(nc.ask("QUIT"), "BYE");
+    assert_eq!(nc.request("QUIT"), "BYE");
     assert_eq!(nc.line(), None);
 }
 
 #[test]
-fn without_a_key_records_go_round() {
-    let (_folder, broker) = broker();
+fn without_a_key_records_are_assigned_round_robin() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let partitions: Vec<_> = (0..4)
-        .map(|n| nc.ask(&format!("PRODUCE|a||{n}")))
+        .map(|n| nc.request(&format!("PRODUCE|a||{n}")))
         .map(|ack| ack.rsplit('|').next().expect("a partition").to_owned())
         .collect();
     assert_eq!(partitions, ["0", "1", "0", "1"]);
@@ -60,10 +60,10 @@ fn without_a_key_records_go_round() {
 
 #[test]
 fn any_byte_goes_through_key_and_payload() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     nc.send_bytes(b"PRODUCE|t|k\\p\\\\|raw|pipe \\n\\r\\\\ \x00\xff\r\n");
-    assert!(nc.line().expect("an answer").starts_with("ACK|t|0|"));
+    assert!(nc.line().expect("a reply").starts_with("ACK|t|0|"));
     nc.send("LAST|t");
     let mut line = Vec::new();
     std::io::BufRead::read_until(&mut std::io::BufReader::new(&nc.socket), b'\n', &mut line)
@@ -73,8 +73,8 @@ fn any_byte_goes_through_key_and_payload() {
 }
 
 #[test]
-fn bad_input_gets_its_code_and_the_connection_goes_on() {
-    let (_folder, broker) = broker();
+fn bad_input_gets_its_code_and_the_connection_continues() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     for (command, code) in [
         ("NOPE", "bad_command"),
@@ -93,60 +93,60 @@ fn bad_input_gets_its_code_and_the_connection_goes_on() {
         nc.refused(command, code);
     }
     nc.send_bytes(b"PRODUCE|bad\xff|k|v\n");
-    assert!(nc.line().expect("an answer").starts_with("ERR|bad_topic|"));
-    assert_eq!(nc.ask("\r\nPING|still here"), "PONG|still here");
+    assert!(nc.line().expect("a reply").starts_with("ERR|bad_topic|"));
+    assert_eq!(nc.request("\r\nPING|still here"), "PONG|still here");
 }
 
 #[test]
-fn the_broker_tells_its_time() {
-    let (_folder, broker) = broker();
+fn the_broker_reports_its_time() {
+    let (_dir, broker) = broker();
     let now_ms = || UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
-    let (before, told, after) = (now_ms(), broker.connect().ask("TIME"), now_ms());
-    let told = told.strip_prefix("TIME|").and_then(|ms| ms.parse().ok()).expect("a time");
-    assert!((before..=after).contains(&told), "{before} {told} {after}");
+    let (before, time, after) = (now_ms(), broker.connect().request("TIME"), now_ms());
+    let time = time.strip_prefix("TIME|").and_then(|ms| ms.parse().ok()).expect("a time");
+    assert!((before..=after).contains(&time), "{before} {time} {after}");
 }
 
 #[test]
 fn since_finds_the_first_record_that_came_in_after_a_time() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    let time = |answer: String| answer["TIME|".len()..].parse::<u64>().expect("a time");
-    assert_eq!(nc.ask("PRODUCE|t|a|old"), "ACK|t|0|0");
-    let between = time(nc.ask("TIME")) + 1;
-    while time(nc.ask("TIME")) < between {}
-    assert_eq!(nc.ask("PRODUCE|t|a|new"), "ACK|t|1|0");
-    assert_eq!(nc.ask("SINCE|0"), "OK|0:0,1:0");
-    assert_eq!(nc.ask(&format!("SINCE|{between}")), "OK|0:1,1:0");
-    assert_eq!(nc.ask(&format!("SINCE|{}", u64::MAX)), "OK|0:2,1:0");
+    let time = |response: String| response["TIME|".len()..].parse::<u64>().expect("a time");
+    assert_eq!(nc.request("PRODUCE|t|a|old"), "ACK|t|0|0");
+    let between = time(nc.request("TIME")) + 1;
+    while time(nc.request("TIME")) < between {}
+    assert_eq!(nc.request("PRODUCE|t|a|new"), "ACK|t|1|0");
+    assert_eq!(nc.request("SINCE|0"), "OK|0:0,1:0");
+    assert_eq!(nc.request(&format!("SINCE|{between}")), "OK|0:1,1:0");
+    assert_eq!(nc.request(&format!("SINCE|{}", u64::MAX)), "OK|0:2,1:0");
 }
 
 #[test]
 fn a_consumer_that_was_forgotten_begins_at_the_end() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let (mut nc, mut consumer) = (broker.connect(), broker.connect());
-    let first = consumer.ask("REGISTER_CONSUMER|c|1");
-    let refused = nc.ask("FORGET_CONSUMER|c");
+    let first = consumer.request("REGISTER_CONSUMER|c|1");
+    let refused = nc.request("FORGET_CONSUMER|c");
     assert!(refused.starts_with("ERR|forbidden|the consumer 'c' is connected"), "{refused}");
     let has_new_format = || get(broker.http, "/debug/events").1.contains("support format 1");
-    assert!(!has_new_format(), "a refused request must not raise the format level");
-    consumer.ask("QUIT");
-    assert!(nc.ask("PRODUCE|t|k|v").starts_with("ACK|"));
-    assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), first, "it is known");
-    // The broker may take a moment to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
+    assert!(!has_new_format(), "a refused request must not raise the format version");
+    consumer.request("QUIT");
+    assert!(nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
+    // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
-    wait_for("it is forgotten", || nc.ask("FORGET_CONSUMER|c") == "OK");
+    wait_for("it is forgotten", || nc.request("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
-    let refused = nc.ask("FORGET_CONSUMER|c");
+    let refused = nc.request("FORGET_CONSUMER|c");
     assert!(
         refused.starts_with("ERR|not_registered|no persistent consumer is called"),
         "{refused}"
     );
-    assert_ne!(broker.connect().ask("REGISTER_CONSUMER|c|1"), first, "it is new");
+    assert_ne!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is new");
 }
 
 #[test]
-fn headers_and_null_are_shown_to_those_who_ask_also_after_a_restart() {
-    let (folder, broker) = broker();
+fn headers_and_null_are_shown_on_request_also_after_a_restart() {
+    let (dir, broker) = broker();
     let mut nc = broker.connect();
     nc.refused("PRODUCE_ONCE_WITH|1|a=b|t|k|v", "not_registered");
     nc.refused("PRODUCE_WITH|a=%zz|t|k|v", "bad_escape");
@@ -154,38 +154,38 @@ fn headers_and_null_are_shown_to_those_who_ask_also_after_a_restart() {
     let p = partition_of("k");
     // After HEADERS, the records that a client gets by SUBSCRIBE, FETCH and LAST have headers.
     let mut reader = broker.connect();
-    assert_eq!(reader.ask("HEADERS"), "OK");
-    assert_eq!(reader.ask("SUBSCRIBE|t"), "OK");
-    assert_eq!(nc.ask("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"), format!("ACK|t|0|{p}"));
-    assert_eq!(nc.ask("REGISTER_PRODUCER|nc"), "OK");
+    assert_eq!(reader.request("HEADERS"), "OK");
+    assert_eq!(reader.request("SUBSCRIBE|t"), "OK");
+    assert_eq!(nc.request("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"), format!("ACK|t|0|{p}"));
+    assert_eq!(nc.request("REGISTER_PRODUCER|nc"), "OK");
     for _ in 0..2 {
-        assert_eq!(nc.ask("PRODUCE_ONCE_WITH|1||t|k|\\0"), format!("ACK|t|1|{p}"));
+        assert_eq!(nc.request("PRODUCE_ONCE_WITH|1||t|k|\\0"), format!("ACK|t|1|{p}"));
     }
     let (first, second) =
         (format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b="), format!("MESSAGE|t|1|{p}|k|\\0"));
     reader.expect(&first);
     reader.expect(&second);
     assert_eq!(broker.terminate().code(), Some(0));
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     let mut reader = broker.connect();
     assert_eq!(
         reader.listing("FETCH|t|0")[..2],
         [format!("MESSAGE|t|0|{p}|k|v\\pw"), format!("MESSAGE|t|1|{p}|k|")]
     );
-    assert_eq!(reader.ask("HEADERS"), "OK");
+    assert_eq!(reader.request("HEADERS"), "OK");
     assert_eq!(reader.listing("FETCH|t|0")[..2], [first, second.clone()]);
     assert_eq!(reader.listing("LAST|t")[0], second);
 }
 
 /// A huge number in a command does not end the connection, even if it does not fit into 64 bits.
-/// The next command is still answered.
+/// The next command still gets a reply.
 #[test]
-fn the_largest_numbers_are_answered() {
-    let (_folder, broker) = broker();
+fn the_largest_numbers_get_a_reply() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
-    assert!(nc.ask("PRODUCE|a|k|v").starts_with("ACK|"));
-    assert!(nc.ask("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
+    assert!(nc.request("PRODUCE|a|k|v").starts_with("ACK|"));
+    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     for number in ["0", "4294967295", "4294967296", "18446744073709551615", "18446744073709551616"]
     {
         for command in [
@@ -206,8 +206,8 @@ fn the_largest_numbers_are_answered() {
 }
 
 #[test]
-fn a_line_of_two_mebibytes_is_refused_in_its_place() {
-    let (_folder, broker) = broker();
+fn a_line_of_two_mebibytes_is_refused_in_order() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let mut lines = b"PING|before\n".to_vec();
     lines.extend_from_slice(b"PRODUCE|t|k|");
@@ -215,16 +215,16 @@ fn a_line_of_two_mebibytes_is_refused_in_its_place() {
     lines.extend_from_slice(b"\nPING|after\n");
     nc.send_bytes(&lines);
     nc.expect("PONG|before");
-    assert!(nc.line().expect("an answer").starts_with("ERR|too_large|"));
+    assert!(nc.line().expect("a reply").starts_with("ERR|too_large|"));
     nc.expect("PONG|after");
     let payload = "x".repeat((1 << 20) - "PRODUCE|t|k|".len());
-    assert!(nc.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|t|0|"));
+    assert!(nc.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|t|0|"));
     nc.refused(&format!("PRODUCE|t|k|{payload}x"), "too_large");
 }
 
 #[test]
-fn answers_come_in_the_order_of_the_commands() {
-    let (_folder, broker) = broker();
+fn replies_come_in_the_order_of_the_commands() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let mut commands = String::new();
     for n in 0..500 {
@@ -232,17 +232,17 @@ fn answers_come_in_the_order_of_the_commands() {
     }
     nc.send_bytes(commands.as_bytes());
     for n in 0..500 {
-        assert!(nc.line().expect("an answer").starts_with(&format!("ACK|t|{n}|")));
+        assert!(nc.line().expect("a reply").starts_with(&format!("ACK|t|{n}|")));
         nc.expect(&format!("PONG|{n}"));
-        assert!(nc.line().expect("an answer").starts_with("ERR|bad_command|"));
+        assert!(nc.line().expect("a reply").starts_with("ERR|bad_command|"));
     }
 }
 
 #[test]
 fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
+    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let mut commands = String::new();
     for n in 0..100 {
         let topic = if n == 60 { "a//b" } else { "a/b" };
@@ -251,7 +251,7 @@ fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
     nc.send_bytes(format!("{commands}PING|end\n").as_bytes());
     let (mut before, mut after, mut refused) = (0, 0, false);
     loop {
-        let line = nc.line().expect("an answer");
+        let line = nc.line().expect("a reply");
         if let Some(count) = line.strip_prefix("ACKS|") {
             let count: u32 = count.parse().expect("a number");
             *(if refused { &mut after } else { &mut before }) += count;
@@ -267,53 +267,53 @@ fn cumulative_acknowledgements_count_what_is_stored_and_errors_stand_between() {
 
 #[test]
 fn produce_once_appends_once_whatever_the_connection() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p"), "OK");
-    let first = nc.ask("PRODUCE_ONCE|10000|t|k|v");
-    assert_eq!(nc.ask("PRODUCE_ONCE|10000|t|k|v"), first);
+    assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
+    let first = nc.request("PRODUCE_ONCE|10000|t|k|v");
+    assert_eq!(nc.request("PRODUCE_ONCE|10000|t|k|v"), first);
     // The broker accepts a sequence number far below the producer's highest one. Otherwise, a
     // single huge number would prevent the producer from ever using lower numbers.
-    let second = nc.ask("PRODUCE_ONCE|1|t|k|v");
+    let second = nc.request("PRODUCE_ONCE|1|t|k|v");
     assert!(second.starts_with("ACK|t|1|"));
-    assert_eq!(nc.ask("PRODUCE_ONCE|1|t|k|v"), second);
+    assert_eq!(nc.request("PRODUCE_ONCE|1|t|k|v"), second);
     let mut other = broker.connect();
-    assert_eq!(other.ask("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(other.ask("PRODUCE_ONCE|10000|t|k|v"), first);
+    assert_eq!(other.request("REGISTER_PRODUCER|p"), "OK");
+    assert_eq!(other.request("PRODUCE_ONCE|10000|t|k|v"), first);
     // Without a key, the partition is the sequence modulo the number of partitions.
-    assert!(nc.ask("PRODUCE_ONCE|10003|x||v").ends_with("|1"));
-    assert!(nc.ask("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
+    assert!(nc.request("PRODUCE_ONCE|10003|x||v").ends_with("|1"));
+    assert!(nc.request("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
     // Each producer has its own sequences.
-    assert_eq!(other.ask("REGISTER_PRODUCER|q"), "OK");
-    assert!(other.ask("PRODUCE_ONCE|1|t|k|v").starts_with("ACK|t|3|"));
+    assert_eq!(other.request("REGISTER_PRODUCER|q"), "OK");
+    assert!(other.request("PRODUCE_ONCE|1|t|k|v").starts_with("ACK|t|3|"));
 }
 
 #[test]
 fn a_sequence_that_may_be_a_repeat_is_refused() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|p|cumulative"), "OK");
+    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
     let records: Vec<_> = (1..=8_192 + 5).map(|n| format!("PRODUCE_ONCE|{n}|t|k|v")).collect();
     nc.send(&records.join("\n"));
     nc.send("PING|all");
     while nc.line().as_deref() != Some("PONG|all") {}
     nc.refused("PRODUCE_ONCE|5|t|k|v", "bad_sequence");
-    assert_eq!(nc.ask("PRODUCE_ONCE|6|t|k|v"), "ACKS|1");
+    assert_eq!(nc.request("PRODUCE_ONCE|6|t|k|v"), "ACKS|1");
 }
 
 #[test]
 fn subscribers_get_what_matches_from_then_on_and_once() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
-    producer.ask("PRODUCE|metrics/a|k|old");
-    assert!(consumer.ask("REGISTER_CONSUMER|c|0").starts_with("OK|0:"));
-    assert_eq!(consumer.ask("SUBSCRIBE|metrics/#"), "OK");
-    assert_eq!(consumer.ask("SUBSCRIBE|metrics/+"), "OK");
+    producer.request("PRODUCE|metrics/a|k|old");
+    assert!(consumer.request("REGISTER_CONSUMER|c|0").starts_with("OK|0:"));
+    assert_eq!(consumer.request("SUBSCRIBE|metrics/#"), "OK");
+    assert_eq!(consumer.request("SUBSCRIBE|metrics/+"), "OK");
     for n in 0..100 {
-        producer.ask(&format!("PRODUCE|metrics/{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
-        producer.ask(&format!("PRODUCE|other/{n}|k|no"));
+        producer.request(&format!("PRODUCE|metrics/{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
+        producer.request(&format!("PRODUCE|other/{n}|k|no"));
     }
-    producer.ask("PRODUCE|metrics|k|parent");
+    producer.request("PRODUCE|metrics|k|parent");
     let p = partition_of("k");
     for n in 0..100 {
         let topic = if n % 2 == 0 { "a" } else { "b" };
@@ -321,70 +321,70 @@ fn subscribers_get_what_matches_from_then_on_and_once() {
         consumer.expect(&format!("MESSAGE|metrics/{topic}|{offset}|{p}|k|{n}"));
     }
     consumer.expect(&format!("MESSAGE|metrics|201|{p}|k|parent"));
-    assert_eq!(consumer.ask("UNSUBSCRIBE|metrics/#"), "OK");
-    assert_eq!(consumer.ask("UNSUBSCRIBE|metrics/+"), "OK");
-    producer.ask("PRODUCE|metrics/a|k|after");
-    assert_eq!(consumer.ask("PING|x"), "PONG|x");
+    assert_eq!(consumer.request("UNSUBSCRIBE|metrics/#"), "OK");
+    assert_eq!(consumer.request("UNSUBSCRIBE|metrics/+"), "OK");
+    producer.request("PRODUCE|metrics/a|k|after");
+    assert_eq!(consumer.request("PING|x"), "PONG|x");
 }
 
 #[test]
 fn a_subscriber_that_lags_may_end_its_last_subscription() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
-    assert!(consumer.ask("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    assert!(consumer.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     // The backlog needs many reads of the log, so the subscriber still lags when its UNSUBSCRIBE is processed.
     let record = format!("PRODUCE|t|k|{}", "x".repeat(30_000));
     for _ in 0..100 {
-        assert!(producer.ask(&record).starts_with("ACK|"));
+        assert!(producer.request(&record).starts_with("ACK|"));
     }
     consumer.send("SUBSCRIBE|t\nPING|first\nUNSUBSCRIBE|t\nPING|last");
     while consumer.line().expect("the connection stays open") != "PONG|last" {}
 }
 
 #[test]
-fn a_persistent_consumer_goes_on_where_it_acknowledged() {
-    let (folder, broker) = broker();
+fn a_persistent_consumer_resumes_where_it_acknowledged() {
+    let (dir, broker) = broker();
     let mut producer = broker.connect();
     let p = partition_of("k");
     let at = |position: u64| {
         if p == 0 { format!("OK|0:{position},1:0") } else { format!("OK|0:0,1:{position}") }
     };
-    producer.ask("PRODUCE|t|k|before");
+    producer.request("PRODUCE|t|k|before");
     let mut consumer = broker.connect();
-    assert_eq!(consumer.ask("REGISTER_CONSUMER|c|1"), at(1));
+    assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), at(1));
     for n in 0..10 {
-        producer.ask(&format!("PRODUCE|t|k|{n}"));
+        producer.request(&format!("PRODUCE|t|k|{n}"));
     }
-    assert_eq!(consumer.ask("SUBSCRIBE|t"), "OK");
+    assert_eq!(consumer.request("SUBSCRIBE|t"), "OK");
     for n in 0..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
     }
     consumer.send(&format!("ACK|t|4|{p}"));
-    assert_eq!(consumer.ask("PING|1"), "PONG|1");
+    assert_eq!(consumer.request("PING|1"), "PONG|1");
     consumer.send(&format!("ACK|t|2|{p}"));
-    assert_eq!(consumer.ask("PING|2"), "PONG|2");
+    assert_eq!(consumer.request("PING|2"), "PONG|2");
     consumer.refused(&format!("ACK|t|11|{p}"), "offset_out_of_range");
     consumer.refused("ACK|t|0|7", "bad_number");
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     let mut consumer = broker.connect();
-    assert_eq!(consumer.ask("REGISTER_CONSUMER|c|persistent"), at(5));
-    assert_eq!(consumer.ask("SUBSCRIBE|#"), "OK");
+    assert_eq!(consumer.request("REGISTER_CONSUMER|c|persistent"), at(5));
+    assert_eq!(consumer.request("SUBSCRIBE|#"), "OK");
     for n in 4..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
     }
 }
 
 #[test]
-fn fetch_pages_waits_and_names_where_to_go_on() {
-    let (_folder, broker) = broker();
+fn fetch_pages_waits_and_returns_the_next_offsets() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let p = partition_of("k");
     for n in 0..1500 {
         nc.send(&format!("PRODUCE|t/{}|k|{n}", n % 3));
     }
     for _ in 0..1500 {
-        assert!(nc.line().expect("an answer").starts_with("ACK|"));
+        assert!(nc.line().expect("a reply").starts_with("ACK|"));
     }
     let listing = nc.listing("FETCH|#|0");
     assert_eq!(listing.len(), 1001);
@@ -394,25 +394,25 @@ fn fetch_pages_waits_and_names_where_to_go_on() {
     assert_eq!(listing[100], format!("END|100|{p}:1298"));
     assert_eq!(nc.listing(&format!("FETCH|#|1500|{p}|10|0")), [format!("END|0|{p}:1500")]);
     assert_eq!(nc.listing(&format!("FETCH|none|0|{p}|10|0")), [format!("END|0|{p}:1500")]);
-    // A waiting FETCH is answered when a record comes in.
+    // A waiting FETCH returns when a record comes in.
     nc.send(&format!("FETCH|#|1500|{p}|10|20000"));
     let mut other = broker.connect();
-    other.ask("PRODUCE|late|k|x");
+    other.request("PRODUCE|late|k|x");
     nc.expect(&format!("MESSAGE|late|1500|{p}|k|x"));
     nc.expect(&format!("END|1|{p}:1501"));
-    // If no record comes in, the FETCH is answered when its time limit ends.
+    // If no record comes in, the FETCH returns when its time limit ends.
     assert_eq!(nc.listing(&format!("FETCH|none|1501|{p}|10|50")), [format!("END|0|{p}:1501")]);
 }
 
 #[test]
 fn last_and_topics_know_every_matching_topic() {
-    let (folder, broker) = broker();
+    let (dir, broker) = broker();
     let mut nc = broker.connect();
     for n in 0..4 {
-        nc.ask(&format!("PRODUCE|a/x||{n}"));
+        nc.request(&format!("PRODUCE|a/x||{n}"));
     }
-    nc.ask("PRODUCE|a/y|k|only");
-    nc.ask("PRODUCE|$hidden|k|h");
+    nc.request("PRODUCE|a/y|k|only");
+    nc.request("PRODUCE|$hidden|k|h");
     let check = |nc: &mut support::Nc| {
         assert_eq!(nc.listing("TOPICS|#"), ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]);
         assert_eq!(nc.listing("TOPICS|$hidden"), ["TOPIC|$hidden|1", "END|1"]);
@@ -423,18 +423,18 @@ fn last_and_topics_know_every_matching_topic() {
     };
     check(&mut nc);
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     check(&mut broker.connect());
     broker.terminate();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     check(&mut broker.connect());
 }
 
 #[test]
 fn cluster_names_the_broker_and_its_partitions() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    nc.ask("PRODUCE|t|k|v");
+    nc.request("PRODUCE|t|k|v");
     let listing = nc.listing("CLUSTER");
     assert_eq!(listing[0], format!("BROKER|1|{}|alive", broker.address));
     let ends = if partition_of("k") == 0 { [1, 0] } else { [0, 1] };
@@ -444,9 +444,9 @@ fn cluster_names_the_broker_and_its_partitions() {
 }
 
 #[test]
-fn http_says_alive_ready_and_how_much() {
-    let (_folder, broker) = broker();
-    broker.connect().ask("PRODUCE|t|k|v");
+fn http_reports_liveness_readiness_and_metrics() {
+    let (_dir, broker) = broker();
+    broker.connect().request("PRODUCE|t|k|v");
     assert_eq!(get(broker.http, "/livez"), (200, "alive\n".to_owned()));
     assert_eq!(get(broker.http, "/readyz"), (200, "ready\n".to_owned()));
     let (status, metrics) = get(broker.http, "/metrics");
@@ -459,41 +459,41 @@ fn http_says_alive_ready_and_how_much() {
 
 #[test]
 fn a_second_pattern_brings_its_older_records_and_repeats_no_other() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
-    consumer.ask("REGISTER_CONSUMER|c|1");
+    consumer.request("REGISTER_CONSUMER|c|1");
     let p = partition_of("k");
     for n in 0..6 {
-        producer.ask(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
+        producer.request(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
     }
-    assert_eq!(consumer.ask("SUBSCRIBE|a"), "OK");
+    assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     for n in [0, 2, 4] {
         consumer.expect(&format!("MESSAGE|a|{n}|{p}|k|{n}"));
     }
-    assert_eq!(consumer.ask("SUBSCRIBE|+"), "OK");
+    assert_eq!(consumer.request("SUBSCRIBE|+"), "OK");
     for n in [1, 3, 5] {
         consumer.expect(&format!("MESSAGE|b|{n}|{p}|k|{n}"));
     }
-    producer.ask("PRODUCE|a|k|6");
+    producer.request("PRODUCE|a|k|6");
     consumer.expect(&format!("MESSAGE|a|6|{p}|k|6"));
-    assert_eq!(consumer.ask("PING|x"), "PONG|x");
+    assert_eq!(consumer.request("PING|x"), "PONG|x");
 }
 
 #[test]
-fn what_was_asked_before_the_client_closed_its_side_is_answered() {
-    let (_folder, broker) = broker();
+fn commands_sent_before_a_half_close_get_replies() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     nc.send_bytes(b"PRODUCE|t|k|v\nFETCH|none|0|0|1|100\nPING|x\nPING|not a line");
     nc.socket.shutdown(std::net::Shutdown::Write).expect("shut");
-    assert!(nc.line().expect("an answer").starts_with("ACK|t|0|"));
-    assert!(nc.line().expect("an answer").starts_with("END|0|"));
+    assert!(nc.line().expect("a reply").starts_with("ACK|t|0|"));
+    assert!(nc.line().expect("a reply").starts_with("END|0|"));
     nc.expect("PONG|x");
     assert_eq!(nc.line(), None);
 }
 
 #[test]
 fn last_finds_every_topic_of_a_batch() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let mut lines = String::new();
     for n in 0..500 {
@@ -501,7 +501,7 @@ fn last_finds_every_topic_of_a_batch() {
     }
     nc.send_bytes(lines.as_bytes());
     for _ in 0..500 {
-        assert!(nc.line().expect("an answer").starts_with("ACK|"));
+        assert!(nc.line().expect("a reply").starts_with("ACK|"));
     }
     let last = nc.listing("LAST|many/#");
     assert_eq!(last.len(), 101);
@@ -511,23 +511,23 @@ fn last_finds_every_topic_of_a_batch() {
     }));
 }
 
-/// A batch is counted in the table of topics a moment before readers may see it. Many topics make that moment long.
+/// A batch is counted in the table of topics shortly before readers may see it. Many topics make that interval long.
 #[test]
 fn last_finds_a_topic_that_is_being_written() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let (mut reader, mut writer) = (broker.connect(), broker.connect());
-    writer.ask("PRODUCE|busy|k|v");
+    writer.request("PRODUCE|busy|k|v");
     let others = (0..2_000).map(|n| format!("PRODUCE_ONCE|{{}}|other/{n}|k|v\n"));
     let batch: Vec<_> =
         ["PRODUCE_ONCE|{}|busy|k|v\n".to_owned()].into_iter().chain(others).collect();
-    assert_eq!(writer.ask("REGISTER_PRODUCER|writer"), "OK");
+    assert_eq!(writer.request("REGISTER_PRODUCER|writer"), "OK");
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             let mut sequences = (1..).map(|n: u64| n.to_string());
             for _ in 0..30 {
                 let lines = batch.iter().zip(&mut sequences).map(|(it, n)| it.replace("{}", &n));
                 writer.send_bytes(lines.collect::<String>().as_bytes());
-                batch.iter().for_each(|_| drop(writer.line().expect("an answer")));
+                batch.iter().for_each(|_| drop(writer.line().expect("a reply")));
             }
         });
         while !writing.is_finished() {
@@ -539,15 +539,15 @@ fn last_finds_a_topic_that_is_being_written() {
 /// A broker checks the table definitions when it starts, and then once a minute. So the test restarts the broker.
 #[test]
 fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
-    let (folder, broker) = broker();
+    let (dir, broker) = broker();
     let mut nc = broker.connect();
     for record in ["jobs/tables/dropped|jobs|", "jobs/tables/old|jobs|{}"] {
-        nc.ask(&format!("PRODUCE|{record}"));
+        nc.request(&format!("PRODUCE|{record}"));
     }
-    (0..10).for_each(|_| drop(nc.ask("PRODUCE|other|jobs|v")));
-    nc.ask("PRODUCE|jobs/tables/recent|jobs|{}");
+    (0..10).for_each(|_| drop(nc.request("PRODUCE|other|jobs|v")));
+    nc.request("PRODUCE|jobs/tables/recent|jobs|{}");
     broker.terminate();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     let partition = nc.listing("LAST|other")[0].split('|').nth(3).expect("a record").to_owned();
     let renewed = nc.listing(&format!("FETCH|jobs/#|13|{partition}|10|60000"));
@@ -556,42 +556,42 @@ fn the_definition_of_a_table_is_written_again_before_retention_reaches_it() {
 }
 
 #[test]
-fn names_alone_make_the_broker_forget_no_producer() {
-    let (_folder, broker) = broker();
+fn registrations_without_records_evict_no_producer() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_PRODUCER|first"), "OK");
-    let stored = nc.ask("PRODUCE_ONCE|1|t|k|v");
+    assert_eq!(nc.request("REGISTER_PRODUCER|first"), "OK");
+    let stored = nc.request("PRODUCE_ONCE|1|t|k|v");
     for n in 0..20_000 {
         nc.send(&format!("REGISTER_PRODUCER|other{n}"));
         if n % 100 == 99 {
             (0..100).for_each(|_| nc.expect("OK"));
         }
     }
-    assert_eq!(nc.ask("REGISTER_PRODUCER|first"), "OK");
-    assert_eq!(nc.ask("PRODUCE_ONCE|1|t|k|v"), stored);
+    assert_eq!(nc.request("REGISTER_PRODUCER|first"), "OK");
+    assert_eq!(nc.request("PRODUCE_ONCE|1|t|k|v"), stored);
 }
 
 #[test]
 fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
     for _ in 0..5 {
-        let (folder, broker) = broker();
+        let (dir, broker) = broker();
         let mut nc = broker.connect();
         let p = partition_of("k");
-        assert!(nc.ask("REGISTER_CONSUMER|a|1").starts_with("OK|"));
-        nc.ask("PRODUCE|t|k|v");
+        assert!(nc.request("REGISTER_CONSUMER|a|1").starts_with("OK|"));
+        nc.request("PRODUCE|t|k|v");
         nc.send(&format!("ACK|t|0|{p}\nREGISTER_CONSUMER|b|1\nPING|x"));
-        assert!(nc.line().expect("an answer").starts_with("OK|"));
+        assert!(nc.line().expect("a reply").starts_with("OK|"));
         nc.expect("PONG|x");
         broker.kill();
-        let broker = BrokerProcess::start(folder.path());
-        let positions = broker.connect().ask("REGISTER_CONSUMER|a|1");
+        let broker = BrokerProcess::start(dir.path());
+        let positions = broker.connect().request("REGISTER_CONSUMER|a|1");
         assert!(positions.contains(&format!("{p}:1")), "{positions}");
     }
 }
 
 #[test]
 fn records_are_pushed_to_a_connection_that_goes_on_producing() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     nc.send("SUBSCRIBE|t");
     nc.expect("OK");
@@ -619,19 +619,19 @@ fn records_are_pushed_to_a_connection_that_goes_on_producing() {
         }
     }
     sender.join().expect("sent");
-    assert!(before_the_end > 0, "pushed between the answers");
+    assert!(before_the_end > 0, "pushed between the replies");
 }
 
 #[test]
-fn what_was_answered_arrives_though_input_is_left_unread() {
-    let (_folder, broker) = broker();
+fn replies_arrive_though_input_is_left_unread() {
+    let (_dir, broker) = broker();
     let mut nc = broker.connect();
     let payload = "x".repeat(100_000);
     for _ in 0..20 {
-        nc.ask(&format!("PRODUCE|t|k|{payload}"));
+        nc.request(&format!("PRODUCE|t|k|{payload}"));
     }
-    let behind = "PING|never\n".repeat(5000);
-    nc.send_bytes(format!("FETCH|t|0\nQUIT\n{behind}").as_bytes());
+    let trailing = "PING|never\n".repeat(5000);
+    nc.send_bytes(format!("FETCH|t|0\nQUIT\n{trailing}").as_bytes());
     for _ in 0..20 {
         assert!(nc.line().expect("a record").starts_with("MESSAGE|t|"));
     }
@@ -642,14 +642,14 @@ fn what_was_answered_arrives_though_input_is_left_unread() {
 
 #[test]
 fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
-    let (_folder, broker) = broker();
+    let (_dir, broker) = broker();
     let p = partition_of("k");
     let mut first = broker.connect();
-    first.ask("REGISTER_CONSUMER|c|1");
-    first.ask("SUBSCRIBE|a");
+    first.request("REGISTER_CONSUMER|c|1");
+    first.request("SUBSCRIBE|a");
     let mut producer = broker.connect();
     (0..2000).for_each(|n| producer.send(&format!("PRODUCE|a|k|{n}")));
-    (0..2000).for_each(|_| assert!(producer.line().expect("an answer").starts_with("ACK|")));
+    (0..2000).for_each(|_| assert!(producer.line().expect("a reply").starts_with("ACK|")));
     (0..2000).for_each(|_| assert!(first.line().expect("pushed").starts_with("MESSAGE|a|")));
     drop(first);
     let mut next = broker.connect();
@@ -662,21 +662,21 @@ fn what_an_earlier_connection_was_sent_may_be_acknowledged_on_the_next() {
     sent.retain(|line| line != "PONG|x");
     let due: Vec<_> = (1990..2000).map(|n| format!("MESSAGE|a|{n}|{p}|k|{n}")).collect();
     assert_eq!(sent, due);
-    let positions = broker.connect().ask("REGISTER_CONSUMER|c|1");
+    let positions = broker.connect().request("REGISTER_CONSUMER|c|1");
     assert!(positions.contains(&format!("{p}:1990")), "{positions}");
 }
 
 #[test]
-fn an_acknowledgement_does_not_pass_what_another_pattern_is_still_owed() {
-    let (folder, broker) = broker();
+fn an_acknowledgement_does_not_skip_pending_records_of_another_pattern() {
+    let (dir, broker) = broker();
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     let p = partition_of("k");
-    consumer.ask("REGISTER_CONSUMER|c|1");
+    consumer.request("REGISTER_CONSUMER|c|1");
     for n in 0..1000 {
         producer.send(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
     }
-    (0..1000).for_each(|_| assert!(producer.line().expect("an answer").starts_with("ACK|")));
-    assert_eq!(consumer.ask("SUBSCRIBE|a"), "OK");
+    (0..1000).for_each(|_| assert!(producer.line().expect("a reply").starts_with("ACK|")));
+    assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     (0..500).for_each(|_| assert!(consumer.line().expect("pushed").starts_with("MESSAGE|a|")));
     consumer.send(&format!("SUBSCRIBE|b\nACK|a|998|{p}\nPING|x"));
     consumer.expect("OK");
@@ -685,10 +685,10 @@ fn an_acknowledgement_does_not_pass_what_another_pattern_is_still_owed() {
         sent += 1;
     }
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
-    let positions = broker.connect().ask("REGISTER_CONSUMER|c|1");
+    let broker = BrokerProcess::start(dir.path());
+    let positions = broker.connect().request("REGISTER_CONSUMER|c|1");
     // The ACK for topic `a` must not make the consumer miss the older records of topic `b`. Either it has already
-    // received them (`sent`), or its stored position is still 0 and it will receive them later (`owed`).
-    let owed = positions.contains(&format!("{p}:0"));
-    assert!(owed || sent >= 499, "{sent} sent, {positions}");
+    // received them (`sent`), or its stored position is still 0 and it will receive them later (`is_pending`).
+    let is_pending = positions.contains(&format!("{p}:0"));
+    assert!(is_pending || sent >= 499, "{sent} sent, {positions}");
 }

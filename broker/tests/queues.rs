@@ -19,9 +19,9 @@ const ONE: [&str; 2] = ["--partitions", "1"];
 const LONG: &str = "20000|3600000";
 
 fn start(flags: &[&str]) -> (TempDir, BrokerProcess) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start_with(folder.path(), flags);
-    (folder, broker)
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
+    (dir, broker)
 }
 
 /// A TASK line.
@@ -45,9 +45,9 @@ fn task(line: &str) -> Task {
 
 /// Sends a line that stores a message. Returns its id.
 fn produce(nc: &mut Nc, line: &str) -> u64 {
-    let answer = nc.ask(line);
-    assert!(answer.starts_with("ACK|"), "{answer}");
-    answer.split('|').nth(2).and_then(|id| id.parse().ok()).expect("an id")
+    let response = nc.request(line);
+    assert!(response.starts_with("ACK|"), "{response}");
+    response.split('|').nth(2).and_then(|id| id.parse().ok()).expect("an id")
 }
 
 fn send(nc: &mut Nc, queue: &str, payload: &str) -> u64 {
@@ -61,7 +61,7 @@ fn receive(nc: &mut Nc, fields: &str) -> Vec<Task> {
 }
 
 /// Receives all waiting messages, with a visibility timeout that outlasts the test.
-fn all(nc: &mut Nc, queue: &str) -> Vec<Task> {
+fn receive_all(nc: &mut Nc, queue: &str) -> Vec<Task> {
     receive(nc, &format!("{queue}|10000|0|3600000"))
 }
 
@@ -75,23 +75,23 @@ fn payloads(tasks: &[Task]) -> Vec<&str> {
 }
 
 fn ok(nc: &mut Nc, line: &str) {
-    assert_eq!(nc.ask(line), "OK", "{line}");
+    assert_eq!(nc.request(line), "OK", "{line}");
 }
 
-/// Returns the facts of this kind in a queue's state.
-fn facts(nc: &mut Nc, queue: &str, kind: &str) -> Vec<Value> {
+/// Returns the events of this kind in a queue's state.
+fn queue_events(nc: &mut Nc, queue: &str, kind: &str) -> Vec<Value> {
     let lines = nc.listing(&format!("FETCH|$queue/{queue}/state|0"));
-    let facts = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
-    let facts = facts.map(|fact| serde_json::from_str::<Value>(fact).expect(fact));
-    facts.filter_map(|fact| fact.get(kind).cloned()).collect()
+    let queue_events = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
+    let queue_events = queue_events.map(|event| serde_json::from_str::<Value>(event).expect(event));
+    queue_events.filter_map(|event| event.get(kind).cloned()).collect()
 }
 
 #[test]
 fn a_message_is_received_returned_and_finished() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     assert_eq!(nc.listing("RECEIVE|jobs"), ["END|0"]);
-    assert_eq!(nc.ask("PRODUCE|$queue/jobs||a|b"), "ACK|$queue/jobs|0|0");
+    assert_eq!(nc.request("PRODUCE|$queue/jobs||a|b"), "ACK|$queue/jobs|0|0");
     assert_eq!(nc.listing("RECEIVE|jobs"), ["TASK|jobs|0.1|1||a\\pb", "END|1"]);
     assert_eq!(nc.listing("RECEIVE|jobs|||"), ["END|0"]);
     assert_eq!(nc.listing("RECEIVE|jobs|1|20"), ["END|0"]);
@@ -111,8 +111,8 @@ fn a_message_is_received_returned_and_finished() {
 }
 
 #[test]
-fn mistakes_are_refused_and_store_nothing() {
-    let (_folder, broker) = start(&ONE);
+fn invalid_commands_are_refused_and_store_nothing() {
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     for (line, code) in [
         ("PRODUCE|$queue/a b||x", "bad_command"),
@@ -136,23 +136,23 @@ fn mistakes_are_refused_and_store_nothing() {
 
 #[test]
 fn a_queue_is_in_one_partition_and_keeps_its_order() {
-    let (_folder, broker) = start(&["--partitions", "4"]);
+    let (_dir, broker) = start(&["--partitions", "4"]);
     let mut nc = broker.connect();
     ok(&mut nc, "REGISTER_PRODUCER|p");
     let lines = (1..=3).map(|n| format!("PRODUCE_ONCE|{n}|$queue/jobs|g{n}|{n}"));
-    let acks: Vec<_> = lines.clone().chain(lines).map(|line| nc.ask(&line)).collect();
+    let acks: Vec<_> = lines.clone().chain(lines).map(|line| nc.request(&line)).collect();
     assert_eq!(acks[..3], acks[3..], "a repeat stores nothing");
     assert!(acks.iter().all(|ack| ack.rsplit('|').next() == acks[0].rsplit('|').next()));
     send(&mut nc, "jobs", "4");
     let first = receive(&mut nc, &format!("jobs|2|{LONG}"));
     assert_eq!(payloads(&first), ["1", "2"]);
     ok(&mut nc, &format!("RETURN|jobs|{}", first[1].receipt));
-    assert_eq!(payloads(&all(&mut nc, "jobs")), ["2", "3", "4"]);
+    assert_eq!(payloads(&receive_all(&mut nc, "jobs")), ["2", "3", "4"]);
 }
 
 #[test]
-fn headers_are_shown_to_clients_that_ask() {
-    let (_folder, broker) = start(&ONE);
+fn headers_are_shown_on_request() {
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     (0..2).for_each(|_| _ = produce(&mut nc, "PRODUCE_WITH|a=1&b=%7C|$queue/jobs||x"));
     assert_eq!(nc.listing("RECEIVE|jobs")[0], "TASK|jobs|0.1|1||x");
@@ -161,28 +161,28 @@ fn headers_are_shown_to_clients_that_ask() {
 }
 
 #[test]
-fn consecutive_dones_share_a_write_and_are_answered_in_order() {
-    let (_folder, broker) = start(&ONE);
+fn consecutive_dones_share_a_write_and_get_replies_in_order() {
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     nc.send(&["PRODUCE|$queue/jobs||x"; 200].join("\n"));
     (0..200).for_each(|id| nc.expect(&format!("ACK|$queue/jobs|{id}|0")));
-    assert_eq!(all(&mut nc, "jobs").len(), 200);
+    assert_eq!(receive_all(&mut nc, "jobs").len(), 200);
     let dones = (10..200).map(|id| format!("DONE|jobs|{id}.1\n")).collect::<String>();
     nc.send(&format!("DONE|jobs|0-3.1,5.1\nDONE|jobs|4.9,6.1\nDONE|jobs|7.1\nPING|1\n{dones}QUIT"));
     nc.expect("OK");
     assert!(nc.line().is_some_and(|line| line.starts_with("ERR|stale_receipt|4.9 ")));
     ["OK", "PONG|1"].iter().chain(&["OK"; 190]).chain(&["BYE"]).for_each(|line| nc.expect(line));
     let mut nc = broker.connect();
-    assert!(facts(&mut nc, "jobs", "done").len() < 100);
+    assert!(queue_events(&mut nc, "jobs", "done").len() < 100);
     assert_eq!(
-        all(&mut nc, "jobs").iter().map(|task| task.receipt.id).collect::<Vec<_>>(),
+        receive_all(&mut nc, "jobs").iter().map(|task| task.receipt.id).collect::<Vec<_>>(),
         [4, 8, 9]
     );
 }
 
 #[test]
 fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     let mut names = (0..).map(|number| format!("jobs{number}"));
     // The leader may begin to write a DONE before it has seen the RECEIVE, so one attempt is not enough.
@@ -204,31 +204,31 @@ fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result()
 
 #[test]
 fn a_message_comes_back_when_its_timeout_has_passed() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     ["short", "extended"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
     assert_eq!(receive(&mut nc, "jobs|2|0|200").len(), 2);
     ok(&mut nc, "HOLD|jobs|1.1|3600000");
     assert_eq!(next(&mut nc, "jobs").receipt, Receipt::new(0, 2));
-    assert!(all(&mut nc, "jobs").is_empty());
+    assert!(receive_all(&mut nc, "jobs").is_empty());
     ok(&mut nc, "HOLD|jobs|1.1|0");
     assert_eq!(next(&mut nc, "jobs").receipt, Receipt::new(1, 2));
 }
 
 #[test]
-fn a_group_is_handed_out_in_order_and_hides_no_other() {
-    let (_folder, broker) = start(&ONE);
+fn a_group_is_delivered_in_order_and_hides_no_other() {
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     for (group, payload) in
         [("a", "a1"), ("a", "a2"), ("a", "a3"), ("b", "b1"), ("", "x"), ("", "y")]
     {
         produce(&mut nc, &format!("PRODUCE|$queue/jobs|{group}|{payload}"));
     }
-    let first = all(&mut nc, "jobs");
+    let first = receive_all(&mut nc, "jobs");
     assert_eq!((payloads(&first), &*first[0].group), (vec!["a1", "b1", "x", "y"], "a"));
-    assert!(all(&mut nc, "jobs").is_empty());
+    assert!(receive_all(&mut nc, "jobs").is_empty());
     ok(&mut nc, "RETURN|jobs|0.1|3600000");
-    assert!(all(&mut nc, "jobs").is_empty(), "a delayed message blocks its group");
+    assert!(receive_all(&mut nc, "jobs").is_empty(), "a delayed message blocks its group");
     let mut other = broker.connect();
     other.send(&format!("RECEIVE|jobs|10|{LONG}"));
     ok(&mut nc, "DONE|jobs|0.1");
@@ -238,7 +238,7 @@ fn a_group_is_handed_out_in_order_and_hides_no_other() {
 
 #[test]
 fn delay_expiry_and_deduplication_are_headers() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     let mut with = |headers, payload| {
         produce(&mut nc, &format!("PRODUCE_WITH|{headers}|$queue/jobs||{payload}"))
@@ -252,20 +252,20 @@ fn delay_expiry_and_deduplication_are_headers() {
     assert_eq!(next(&mut nc, "jobs").receipt, Receipt::new(original, 2));
     ok(&mut nc, &format!("DONE|jobs|{original}.2"));
     produce(&mut nc, "PRODUCE_WITH|$dedup=17|$queue/jobs||late duplicate");
-    assert!(all(&mut nc, "jobs").is_empty());
+    assert!(receive_all(&mut nc, "jobs").is_empty());
 }
 
 #[test]
-fn a_message_that_keeps_failing_travels_alone_and_becomes_a_dead_letter() {
+fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() {
     // With three partitions, `jobs` and `jobs.dead` are in different ones.
-    let (_folder, broker) = start(&["--partitions", "3"]);
+    let (_dir, broker) = start(&["--partitions", "3"]);
     let mut nc = broker.connect();
     ok(&mut nc, "HEADERS");
     produce(&mut nc, "PRODUCE_WITH|by=me&$dedup=1|$queue/jobs|g|poison");
     let mut sizes = Vec::new();
     for attempt in 1..=5 {
         send(&mut nc, "jobs", "fine");
-        let tasks = all(&mut nc, "jobs");
+        let tasks = receive_all(&mut nc, "jobs");
         assert_eq!((&*tasks[0].payload, tasks[0].receipt.attempt), ("poison", attempt));
         ok(&mut nc, &format!("RETURN|jobs|{}|0|failure{attempt}", tasks[0].receipt));
         sizes.push(tasks.len());
@@ -280,40 +280,40 @@ fn a_message_that_keeps_failing_travels_alone_and_becomes_a_dead_letter() {
     let history = headers.iter().find(|header| header.starts_with("$history=")).expect("a history");
     assert!(history.contains("failure4") && history.contains("failure5"), "{history}");
     assert!(!dead.headers.contains("$dedup"), "{headers:?}");
-    assert_eq!(payloads(&all(&mut nc, "jobs")), ["fine"; 3]);
-    assert!(all(&mut nc, "jobs.dead").is_empty());
+    assert_eq!(payloads(&receive_all(&mut nc, "jobs")), ["fine"; 3]);
+    assert!(receive_all(&mut nc, "jobs.dead").is_empty());
 }
 
 #[test]
 fn a_waiting_worker_is_named_in_the_batch_of_its_message() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
     // The test cannot see whether the worker's RECEIVE is already waiting. So it retries until the RECEIVE arrives
     // before the message.
     wait_for("a message and its take share a batch", || {
         worker.send(&format!("RECEIVE|jobs|1|{LONG}"));
-        assert_eq!(nc.ask("PING|1"), "PONG|1");
+        assert_eq!(nc.request("PING|1"), "PONG|1");
         let id = send(&mut nc, "jobs", "x");
         worker.expect(&format!("TASK|jobs|{id}.1|1||x"));
         worker.expect("END|1");
-        !facts(&mut nc, "jobs", "take_new").is_empty()
+        !queue_events(&mut nc, "jobs", "take_new").is_empty()
     });
 }
 
 #[test]
 fn a_client_that_leaves_returns_its_messages_and_waits_no_longer() {
-    let (_folder, broker) = start(&ONE);
+    let (_dir, broker) = start(&ONE);
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
     ["finished", "held", "finished elsewhere"]
         .iter()
         .for_each(|text| _ = send(&mut nc, "jobs", text));
-    assert_eq!(all(&mut worker, "jobs").len(), 3);
+    assert_eq!(receive_all(&mut worker, "jobs").len(), 3);
     ok(&mut worker, "DONE|jobs|0.1");
     ok(&mut nc, "DONE|jobs|2.1");
     worker.send("RECEIVE|other|1|300000");
     drop(worker);
     assert_eq!(next(&mut nc, "jobs").receipt, Receipt::new(1, 2));
-    assert!(all(&mut nc, "jobs").is_empty());
+    assert!(receive_all(&mut nc, "jobs").is_empty());
     let id = send(&mut nc, "other", "x");
 
     // This is what `echo … | nc` does.
@@ -322,12 +322,12 @@ fn a_client_that_leaves_returns_its_messages_and_waits_no_longer() {
     piped.socket.shutdown(Shutdown::Write).expect("a socket");
     let lines: Vec<_> = std::iter::from_fn(|| piped.line()).collect();
     assert_eq!(lines, [&format!("TASK|other|{id}.1|1||x"), "END|1", "END|0"]);
-    assert_eq!(all(&mut nc, "other")[0].receipt, Receipt::new(id, 2));
+    assert_eq!(receive_all(&mut nc, "other")[0].receipt, Receipt::new(id, 2));
 }
 
 #[test]
-fn workers_keep_their_places_at_the_limit_of_connections() {
-    let (_folder, broker) = start(&["--partitions", "1", "--max-connections", "3"]);
+fn workers_are_not_evicted_at_the_connection_limit() {
+    let (_dir, broker) = start(&["--partitions", "1", "--max-connections", "3"]);
     send(&mut broker.connect(), "jobs", "x");
     let admitted = || {
         let mut nc = broker.connect();
@@ -335,33 +335,34 @@ fn workers_keep_their_places_at_the_limit_of_connections() {
             && nc.try_line().is_ok_and(|line| line.is_some_and(|line| line == "PONG|1"));
         is_in.then_some(nc)
     };
-    let [mut holding, mut waiting, mut idle] =
-        [(); 3].map(|()| wait_until("a place is free", admitted));
+    let [mut busy, mut waiting, mut idle] =
+        [(); 3].map(|()| wait_until("a permit is free", admitted));
     waiting.send("RECEIVE|other|1|300000");
-    let held = next(&mut holding, "jobs");
-    assert_eq!(idle.ask("PING|1"), "PONG|1");
-    let mut newcomer = wait_until("a quiet connection loses its place", admitted);
+    let in_flight = next(&mut busy, "jobs");
+    assert_eq!(idle.request("PING|1"), "PONG|1");
+    let mut new_client = wait_until("an idle connection is evicted", admitted);
     assert!(idle.line().is_some_and(|line| line.starts_with("ERR|busy|")));
-    ok(&mut holding, &format!("DONE|jobs|{}", held.receipt));
-    send(&mut newcomer, "other", "y");
+    ok(&mut busy, &format!("DONE|jobs|{}", in_flight.receipt));
+    send(&mut new_client, "other", "y");
     assert_eq!(task(&waiting.line().expect("a message")).payload, "y");
 }
 
 #[test]
-fn workers_that_do_not_read_their_messages_make_room_for_others() {
-    let (_folder, broker) = start(&["--partitions", "1", "--compression", "none"]);
-    // An answer holds five of these messages, which is more than the buffers of a socket hold. The broker has room for
-    // thirteen such answers.
+fn workers_that_do_not_read_their_messages_are_evicted() {
+    let (_dir, broker) = start(&["--partitions", "1", "--compression", "none"]);
+    // A reply holds five of these messages, which is more than the buffers of a socket hold. The broker has memory for
+    // thirteen such replies.
     let (mut nc, payload) = (broker.connect(), "x".repeat(1_000_000));
     (0..70).for_each(|_| _ = send(&mut nc, "jobs", &payload));
     let stall = |_| {
         let mut worker = broker.connect();
         worker.send(&format!("RECEIVE|jobs|5|{LONG}"));
-        worker.socket.peek(&mut [0]).expect("the answer begins");
+        worker.socket.peek(&mut [0]).expect("the reply begins");
         worker
     };
     let stalled: Vec<_> = (0..13).map(stall).collect();
-    let attempts: Vec<_> = all(&mut nc, "jobs").iter().map(|task| task.receipt.attempt).collect();
+    let attempts: Vec<_> =
+        receive_all(&mut nc, "jobs").iter().map(|task| task.receipt.attempt).collect();
     assert_eq!(attempts, [1; 5]);
     let is_cut = |mut worker: Nc| {
         !std::iter::from_fn(|| worker.try_line().ok()?).any(|line| line == "END|5")
@@ -370,47 +371,49 @@ fn workers_that_do_not_read_their_messages_make_room_for_others() {
 }
 
 #[test]
-fn a_broker_that_is_killed_or_stopped_takes_nothing_out_of_a_workers_hands() {
-    let (folder, broker) = start(&ONE);
+fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
+    let (dir, broker) = start(&ONE);
     let mut nc = broker.connect();
     ["done", "held", "returned"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
     let original = produce(&mut nc, "PRODUCE_WITH|$dedup=1|$queue/jobs|g|first of a group");
-    assert_eq!(all(&mut nc, "jobs").len(), 4);
+    assert_eq!(receive_all(&mut nc, "jobs").len(), 4);
     produce(&mut nc, "PRODUCE|$queue/jobs|g|second of a group");
     send(&mut nc, "jobs", "waiting");
     ok(&mut nc, "DONE|jobs|0.1");
     ok(&mut nc, "RETURN|jobs|2.1");
     broker.kill();
 
-    let broker = BrokerProcess::start_with(folder.path(), &ONE);
+    let broker = BrokerProcess::start_with(dir.path(), &ONE);
     let mut nc = broker.connect();
     produce(&mut nc, "PRODUCE_WITH|$dedup=1|$queue/jobs||duplicate");
-    let tasks = all(&mut nc, "jobs");
+    let tasks = receive_all(&mut nc, "jobs");
     assert_eq!((payloads(&tasks), tasks[0].receipt.attempt), (vec!["returned", "waiting"], 2));
     nc.send("RECEIVE|jobs|1|300000");
     assert!(broker.terminate().success());
 
-    let broker = BrokerProcess::start_with(folder.path(), &ONE);
+    let broker = BrokerProcess::start_with(dir.path(), &ONE);
     let mut nc = broker.connect();
-    assert!(all(&mut nc, "jobs").is_empty());
+    assert!(receive_all(&mut nc, "jobs").is_empty());
     ok(&mut nc, "HOLD|jobs|1.1|3600000");
     ok(&mut nc, "HOLD|jobs|2.2|3600000");
     ok(&mut nc, &format!("DONE|jobs|{original}.1"));
-    assert_eq!(payloads(&all(&mut nc, "jobs")), ["second of a group"]);
+    assert_eq!(payloads(&receive_all(&mut nc, "jobs")), ["second of a group"]);
 }
 
-/// Repeats a command while there is no leader. Returns the answer.
-fn insist(nc: &mut Nc, line: &str) -> String {
-    wait_until(line, || Some(nc.ask(line)).filter(|answer| !answer.starts_with("ERR|unavailable|")))
+/// Repeats a command while there is no leader. Returns the reply.
+fn retry(nc: &mut Nc, line: &str) -> String {
+    wait_until(line, || {
+        Some(nc.request(line)).filter(|response| !response.starts_with("ERR|unavailable|"))
+    })
 }
 
-/// Like `next`, but allows for elections. An answer that is lost in an election only costs an attempt and a second.
+/// Like `next`, but allows for elections. A reply that is lost in an election only costs an attempt and a second.
 fn next_in_cluster(nc: &mut Nc, queue: &str) -> Task {
-    let task = wait_until("a message is handed out", || {
+    let task = wait_until("a message is delivered", || {
         let lines = nc.listing(&format!("RECEIVE|{queue}|1|1000|1000"));
         lines[0].starts_with("TASK|").then(|| task(&lines[0]))
     });
-    assert_eq!(insist(nc, &format!("HOLD|{queue}|{}|3600000", task.receipt)), "OK");
+    assert_eq!(retry(nc, &format!("HOLD|{queue}|{}|3600000", task.receipt)), "OK");
     task
 }
 
@@ -421,28 +424,26 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
     let mut nc = cluster.nc(leader % 3 + 1);
     ok(&mut nc, "REGISTER_PRODUCER|p");
     for (n, queue) in (1..).zip(["kept", "retried", "timed", "left"]) {
-        assert!(
-            insist(&mut nc, &format!("PRODUCE_ONCE|{n}|$queue/{queue}||x")).starts_with("ACK|")
-        );
+        assert!(retry(&mut nc, &format!("PRODUCE_ONCE|{n}|$queue/{queue}||x")).starts_with("ACK|"));
     }
     let left = next_in_cluster(&mut cluster.nc(leader % 3 + 1), "left");
     assert!(next_in_cluster(&mut nc, "left").receipt.attempt > left.receipt.attempt);
     let mut at_leader = cluster.nc(leader);
-    let kept = next_in_cluster(&mut at_leader, "kept").receipt;
+    let retained = next_in_cluster(&mut at_leader, "kept").receipt;
     let [retried, timed] =
         ["retried", "timed"].map(|queue| next_in_cluster(&mut nc, queue).receipt);
-    assert_eq!(insist(&mut nc, &format!("HOLD|timed|{timed}|500")), "OK");
+    assert_eq!(retry(&mut nc, &format!("HOLD|timed|{timed}|500")), "OK");
     cluster.kill(leader);
 
-    assert_eq!(insist(&mut nc, &format!("RETURN|retried|{retried}")), "OK");
+    assert_eq!(retry(&mut nc, &format!("RETURN|retried|{retried}")), "OK");
     for (queue, before) in [("retried", retried), ("timed", timed)] {
         let after = next_in_cluster(&mut nc, queue).receipt;
         assert!(after.id == before.id && after.attempt > before.attempt, "{before} {after}");
     }
-    assert_eq!(insist(&mut nc, "RECEIVE|kept"), "END|0");
-    assert_eq!(insist(&mut nc, &format!("HOLD|kept|{kept}|60000")), "OK");
-    assert_eq!(insist(&mut nc, &format!("DONE|kept|{kept}")), "OK");
-    assert!(insist(&mut nc, &format!("RETURN|kept|{kept}")).starts_with("ERR|stale_receipt|"));
+    assert_eq!(retry(&mut nc, "RECEIVE|kept"), "END|0");
+    assert_eq!(retry(&mut nc, &format!("HOLD|kept|{retained}|60000")), "OK");
+    assert_eq!(retry(&mut nc, &format!("DONE|kept|{retained}")), "OK");
+    assert!(retry(&mut nc, &format!("RETURN|kept|{retained}")).starts_with("ERR|stale_receipt|"));
 }
 
 fn start_of_log(nc: &mut Nc) -> u64 {
@@ -453,10 +454,10 @@ fn start_of_log(nc: &mut Nc) -> u64 {
 
 #[test]
 fn retention_carries_unfinished_messages_forward() {
-    let (folder, broker) = start(&TWO_SEGMENTS);
+    let (dir, broker) = start(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     ["done", "held", "returned"].iter().for_each(|payload| _ = send(&mut nc, "jobs", payload));
-    assert_eq!(all(&mut nc, "jobs").len(), 3);
+    assert_eq!(receive_all(&mut nc, "jobs").len(), 3);
     ok(&mut nc, "DONE|jobs|0.1");
     ok(&mut nc, "RETURN|jobs|2.1");
     let waiting = produce(&mut nc, "PRODUCE_WITH|by=me|$queue/jobs|g|waiting");
@@ -472,7 +473,7 @@ fn retention_carries_unfinished_messages_forward() {
     }
     broker.kill();
 
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut nc = broker.connect();
     ok(&mut nc, "HEADERS");
     let expect =
@@ -484,14 +485,14 @@ fn retention_carries_unfinished_messages_forward() {
 
 #[test]
 fn a_full_queue_is_busy_until_messages_are_finished() {
-    let (_folder, broker) = start(&TWO_SEGMENTS);
+    let (_dir, broker) = start(&TWO_SEGMENTS);
     let mut nc = broker.connect();
     let line = format!("PRODUCE|$queue/jobs||{}", "x".repeat(50_000));
-    let stored = (0..40).take_while(|_| nc.ask(&line).starts_with("ACK|")).count();
+    let stored = (0..40).take_while(|_| nc.request(&line).starts_with("ACK|")).count();
     // The queue may hold a quarter of 2 MiB.
     assert!((9..=12).contains(&stored), "{stored}");
     assert!(nc.refused(&line, "busy").contains("jobs"));
-    let tasks = all(&mut nc, "jobs");
+    let tasks = receive_all(&mut nc, "jobs");
     assert_eq!(tasks.len(), stored);
     let receipts: Vec<_> = tasks.iter().map(|task| task.receipt.to_string()).collect();
     ok(&mut nc, &format!("DONE|jobs|{}", receipts.join(",")));
@@ -512,40 +513,40 @@ fn work_on_full_disks(brokers: u64) {
     let mut nc = cluster.nc(1);
     ok(&mut nc, "REGISTER_PRODUCER|p");
     for n in 1..=3 {
-        assert!(insist(&mut nc, &format!("PRODUCE_ONCE|{n}|$queue/jobs||{n}")).starts_with("ACK|"));
+        assert!(retry(&mut nc, &format!("PRODUCE_ONCE|{n}|$queue/jobs||{n}")).starts_with("ACK|"));
     }
     // The reserve of these brokers is 2 MiB. Records are accepted until the preallocated part of the log is used up.
     disks.iter().for_each(|disk| disk.leave_free(1800 << 10));
     for bytes in [100_000, 10_000, 1000, 100, 0] {
         let line = format!("PRODUCE|other||{}", "x".repeat(bytes));
-        wait_for("the disk is full", || nc.ask(&line).starts_with("ERR|busy|"));
+        wait_for("the disk is full", || nc.request(&line).starts_with("ERR|busy|"));
     }
     let is_refused = |nc: &mut Nc| {
-        let answer = insist(nc, "PRODUCE|$queue/jobs||more");
-        assert!(answer.starts_with("ERR|busy|") && answer.contains("free"), "{answer}");
+        let response = retry(nc, "PRODUCE|$queue/jobs||more");
+        assert!(response.starts_with("ERR|busy|") && response.contains("free"), "{response}");
     };
     is_refused(&mut nc);
     let returned = next_in_cluster(&mut nc, "jobs").receipt;
-    assert_eq!(insist(&mut nc, &format!("RETURN|jobs|{returned}")), "OK");
+    assert_eq!(retry(&mut nc, &format!("RETURN|jobs|{returned}")), "OK");
     let mut finished = [(); 3].map(|()| {
         let task = next_in_cluster(&mut nc, "jobs");
-        assert_eq!(insist(&mut nc, &format!("DONE|jobs|{}", task.receipt)), "OK");
+        assert_eq!(retry(&mut nc, &format!("DONE|jobs|{}", task.receipt)), "OK");
         task.payload
     });
     finished.sort_unstable();
     assert_eq!(finished, ["1", "2", "3"]);
     is_refused(&mut nc);
     disks.iter().for_each(|disk| disk.resize("16m"));
-    assert!(insist(&mut nc, "PRODUCE|$queue/jobs||more").starts_with("ACK|"));
+    assert!(retry(&mut nc, "PRODUCE|$queue/jobs||more").starts_with("ACK|"));
     assert_eq!(next_in_cluster(&mut nc, "jobs").payload, "more");
 }
 
 #[test]
-fn workers_go_on_while_the_disk_is_full_and_senders_are_refused() {
+fn workers_continue_while_the_disk_is_full_and_senders_are_refused() {
     work_on_full_disks(1);
 }
 
 #[test]
-fn workers_go_on_while_the_disks_of_all_brokers_are_full() {
+fn workers_continue_while_the_disks_of_all_brokers_are_full() {
     work_on_full_disks(3);
 }

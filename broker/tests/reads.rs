@@ -6,8 +6,8 @@ mod support;
 use support::cluster::Cluster;
 use support::{Nc, wait_for};
 
-/// How many times the test stores a record and reads it back at another broker. A broker that wrongly answers before
-/// its copy of the log has caught up misses only about one record in seven, so many rounds are needed.
+/// How many times the test stores a record and reads it back at another broker. A broker that wrongly replies before
+/// its replica has caught up misses only about one record in seven, so many rounds are needed.
 const ROUNDS: u64 = 100;
 
 /// Returns the number of records in a multi-line reply. This number is the field after the first
@@ -22,11 +22,11 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
     let cluster = Cluster::start(3, &["--partitions", "2"]);
     let mut brokers: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.nc(id))).collect();
     for round in 0..ROUNDS {
-        // The brokers' roles rotate in each round. So every broker is asked for a record that was
+        // The brokers' roles rotate in each round. So every broker must return a record that was
         // produced through another broker.
         brokers.rotate_left(1);
         let [(_, producer), (id, reader), (_, other)] = &mut brokers[..] else { panic!("three") };
-        let acked = producer.ask(&format!("PRODUCE|seen/t|key|{round}"));
+        let acked = producer.request(&format!("PRODUCE|seen/t|key|{round}"));
         let fields: Vec<_> = acked.split('|').collect();
         let [_, _, offset, partition] = fields[..] else { panic!("{acked}") };
         let stored = format!("MESSAGE|seen/t|{offset}|{partition}|key|{round}");
@@ -56,8 +56,8 @@ fn a_record_that_was_acknowledged_is_shown_at_every_broker() {
                 // A new subscription must begin after the record that was just stored, whichever broker serves it. So
                 // its first message must be the next record.
                 let mut live = Nc::connect(cluster.client(*id));
-                assert_eq!(live.ask("SUBSCRIBE|seen/#"), "OK");
-                let next = producer.ask("PRODUCE|seen/other|key|next");
+                assert_eq!(live.request("SUBSCRIBE|seen/#"), "OK");
+                let next = producer.request("PRODUCE|seen/other|key|next");
                 let next = next.replace("ACK|", "MESSAGE|") + "|key|next";
                 live.expect(&next);
             }
@@ -75,13 +75,13 @@ fn a_record_that_was_acknowledged_is_shown_while_a_new_leader_is_elected() {
     let mut readers: Vec<_> = followers.iter().map(|id| cluster.nc(*id)).collect();
     let mut producer = cluster.nc(leader);
     for n in 0..20 {
-        assert!(producer.ask(&format!("PRODUCE|t|key|{n}")).starts_with("ACK|"));
+        assert!(producer.request(&format!("PRODUCE|t|key|{n}")).starts_with("ACK|"));
     }
     cluster.kill(leader);
     for reader in &mut readers {
         assert_eq!(count(&reader.listing("FETCH|t|0")), 20);
     }
-    // After this kill only one broker is left. It still serves the records in its own copy of the log.
+    // After this kill only one broker is left. It still serves the records in its own replica.
     cluster.kill(followers[0]);
     wait_for("it is not ready", || cluster.get(followers[1], "/readyz").0 == 503);
     assert_eq!(count(&readers[1].listing("FETCH|t|0")), 20);

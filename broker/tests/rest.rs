@@ -12,21 +12,23 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use support::cluster::Cluster;
-use support::{BrokerProcess, Nc, PATIENCE, TWO_SEGMENTS, holds, try_http, wait_for, wait_until};
+use support::{
+    BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS, file_contains, try_http, wait_for, wait_until,
+};
 
 const JOBS: &str = "/messages/messages/queue/jobs";
 const TOPIC: &str = "/messages/messages/topic";
 
 fn start(flags: &[&str]) -> (TempDir, BrokerProcess, Client) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start_with(folder.path(), flags);
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
     let mut client = Client { address: broker.http, headers: String::new() };
     if flags.contains(&"--closed") {
-        let secrets = Secrets::read(&folder.path().join(SECRET_FILE)).expect("readable");
+        let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
         let key = secrets.expect("a secret").key("root", 0);
-        client = client.with(&format!("Authorization: Bearer {key}"));
+        client = client.with_header(&format!("Authorization: Bearer {key}"));
     }
-    (folder, broker, client)
+    (dir, broker, client)
 }
 
 /// Sends requests with some headers. Like `curl -d`, it does not declare a body as JSON.
@@ -36,18 +38,19 @@ struct Client {
 }
 
 impl Client {
-    fn of(cluster: &Cluster, id: u64) -> Self {
+    fn for_broker(cluster: &Cluster, id: u64) -> Self {
         Self { address: cluster.http_address(id), headers: String::new() }
     }
 
-    fn with(&self, header: &str) -> Self {
+    fn with_header(&self, header: &str) -> Self {
         Self { address: self.address, headers: format!("{}{header}\r\n", self.headers) }
     }
 
     /// Creates a key, and returns a client that uses it.
-    fn with_rights(&self, id: &str, rights: &[&str]) -> Self {
-        let key = json!({"id": id, "rights": rights});
-        let key = self.with("Content-Type: application/json").ask("POST /auth/keys", key, 201);
+    fn with_permissions(&self, id: &str, permissions: &[&str]) -> Self {
+        let key = json!({"id": id, "rights": permissions});
+        let key =
+            self.with_header("Content-Type: application/json").request("POST /auth/keys", key, 201);
         let headers = format!("Authorization: Bearer {}\r\n", text(&key["key"]));
         Self { address: self.address, headers }
     }
@@ -58,57 +61,57 @@ impl Client {
     }
 
     #[track_caller]
-    fn ask(&self, request: &str, body: Value, status: u16) -> Value {
+    fn request(&self, request: &str, body: Value, status: u16) -> Value {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (got, answer) = self.raw(request, &body);
-        assert_eq!(got, status, "{request}: {answer}");
-        serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{request}: {answer}"))
+        let (got, response) = self.raw(request, &body);
+        assert_eq!(got, status, "{request}: {response}");
+        serde_json::from_str(&response).unwrap_or_else(|_| panic!("{request}: {response}"))
     }
 
     #[track_caller]
     fn get(&self, path: &str) -> Value {
-        self.ask(&format!("GET {path}"), Value::Null, 200)
+        self.request(&format!("GET {path}"), Value::Null, 200)
     }
 
     #[track_caller]
     fn post(&self, path: &str, body: Value) -> Value {
-        self.ask(&format!("POST {path}"), body, 200)
+        self.request(&format!("POST {path}"), body, 200)
     }
 
-    /// Repeats a request while the answer is 503, as during an election. Returns the status and the body.
-    fn insist(&self, request: &str, body: &Value) -> (u16, Value) {
+    /// Repeats a request while the response is 503, as during an election. Returns the status and the body.
+    fn request_with_retry(&self, request: &str, body: &Value) -> (u16, Value) {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let ask = || Some(self.raw(request, &body)).filter(|(status, _)| *status != 503);
-        let (status, answer) = wait_until(request, ask);
-        (status, answer.parse().expect("JSON"))
+        let attempt = || Some(self.raw(request, &body)).filter(|(status, _)| *status != 503);
+        let (status, response) = wait_until(request, attempt);
+        (status, response.parse().expect("JSON"))
     }
 
-    /// Sends a GET without waiting for the answer. With HTTP/1.0, the answer is not cut into chunks.
-    fn begin(&self, path: &str) -> Stream {
+    /// Sends a GET without waiting for the response. With HTTP/1.0, the response is not cut into chunks.
+    fn begin(&self, path: &str) -> SseClient {
         let mut socket = TcpStream::connect(self.address).expect("it listens");
-        socket.set_read_timeout(Some(PATIENCE)).expect("set");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
         let request = format!("GET {path} HTTP/1.0\r\nHost: x\r\n{}\r\n", self.headers);
         socket.write_all(request.as_bytes()).expect("sent");
-        Stream { lines: BufReader::new(socket), id: String::new() }
+        SseClient { lines: BufReader::new(socket), id: String::new() }
     }
 
-    fn subscribe(&self, pattern: &str) -> Stream {
+    fn subscribe(&self, pattern: &str) -> SseClient {
         let mut stream = self.begin(&format!("{TOPIC}/{pattern}"));
         assert_eq!(stream.next().expect("a first event").0, "hello");
         stream
     }
 }
 
-struct Stream {
+struct SseClient {
     lines: BufReader<TcpStream>,
     /// The id of the last event.
     id: String,
 }
 
-impl Stream {
+impl SseClient {
     /// Returns the name and the data of the next event other than `alive`, or `None` at the end.
     fn next(&mut self) -> Option<(String, Value)> {
-        let (mut name, deadline) = (String::new(), Instant::now() + PATIENCE);
+        let (mut name, deadline) = (String::new(), Instant::now() + TIMEOUT);
         for line in (&mut self.lines).lines() {
             // The deadline is checked here, because `alive` events keep the socket from timing out.
             assert!(Instant::now() < deadline, "no event came in time");
@@ -130,9 +133,9 @@ impl Stream {
         record
     }
 
-    /// Returns the body of an answer that is not a stream.
+    /// Returns the body of a response that is not a stream.
     fn body(self) -> Value {
-        let line = self.lines.lines().map(|line| line.expect("an answer")).last();
+        let line = self.lines.lines().map(|line| line.expect("a response")).last();
         line.expect("a body").parse().expect("JSON")
     }
 }
@@ -143,19 +146,19 @@ fn text(value: &Value) -> &str {
 
 #[test]
 fn the_ten_lines_of_the_documentation_work() {
-    let (folder, broker, root) = start(&["--closed"]);
+    let (dir, broker, root) = start(&["--closed"]);
     let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
-    root.with("Content-Type: application/json").ask("POST /auth/register", ada, 201);
+    root.with_header("Content-Type: application/json").request("POST /auth/register", ada, 201);
     let (_, lines) = include_str!("../../docs/http.md").split_once("```sh\n").expect("lines");
     let (lines, _) = lines.split_once("```").expect("their end");
     assert_eq!(lines.lines().filter(|line| line.contains("curl ")).count(), 10);
-    let output = folder.path().join("output");
+    let output = dir.path().join("output");
     let mut shell = Command::new("sh");
     shell.arg("-ec").arg(lines.replace(":7070", &format!(":{}", broker.http.port())));
     shell.env("no_proxy", "*").stdout(std::fs::File::create(&output).expect("a file"));
     assert!(shell.status().expect("a shell").success());
     // The subscription goes on in the background, until the broker ends.
-    wait_for("the event arrives", || holds(&output, br#""data":"order 17"}"#));
+    wait_for("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
     let output = std::fs::read_to_string(output).expect("text");
     assert!(!output.contains("\"error\""), "{output}");
     assert!(output.contains(r#""in_hand":0,"moving":0,"done":1"#), "{output}");
@@ -163,14 +166,14 @@ fn the_ten_lines_of_the_documentation_work() {
 
 #[test]
 fn a_queue_is_created_changed_and_deleted() {
-    let (_folder, _broker, client) = start(&[]);
+    let (_dir, _broker, client) = start(&[]);
     let new = json!({"name": "jobs", "hold_ms": 1000, "ttl_ms": 60_000, "attempts": null});
-    let queue = client.ask("POST /messages/queues", new.clone(), 201);
-    client.ask("POST /messages/queues", new, 409);
+    let queue = client.request("POST /messages/queues", new.clone(), 201);
+    client.request("POST /messages/queues", new, 409);
     assert_eq!(client.get("/messages/queues"), json!({"queues": [queue]}));
     let change = json!({"ttl_ms": null, "attempts": 2, "dead": "failed"});
     assert_eq!(
-        client.ask("PATCH /messages/queues/jobs", change, 200)["settings"],
+        client.request("PATCH /messages/queues/jobs", change, 200)["settings"],
         json!({"hold_ms": 1000, "delay_ms": 0, "ttl_ms": null, "attempts": 2, "dead": "failed", "labels": {}})
     );
     client.post(JOBS, json!([{"data": "a"}, {"data": "b", "delay": "1h"}]));
@@ -178,42 +181,42 @@ fn a_queue_is_created_changed_and_deleted() {
     assert_eq!([&counts()["waiting"], &counts()["delayed"]], [1, 1]);
     client.post("/messages/queues/jobs/purge", Value::Null);
     assert_eq!(counts()["done"], 2);
-    client.ask("DELETE /messages/queues/jobs", Value::Null, 200);
+    client.request("DELETE /messages/queues/jobs", Value::Null, 200);
     for method in ["GET", "PATCH", "DELETE"] {
-        client.ask(&format!("{method} /messages/queues/jobs"), Value::Null, 404);
+        client.request(&format!("{method} /messages/queues/jobs"), Value::Null, 404);
     }
 }
 
 #[test]
-fn a_message_is_returned_dies_comes_back_and_is_finished() {
-    let (_folder, _broker, client) = start(&[]);
-    client.ask("POST /messages/queues", json!({"name": "jobs", "attempts": 2}), 201);
+fn a_message_is_nacked_dead_lettered_redriven_and_acked() {
+    let (_dir, _broker, client) = start(&[]);
+    client.request("POST /messages/queues", json!({"name": "jobs", "attempts": 2}), 201);
     let sent = json!({"data": {"n": 1}, "group": "g", "dedup": "d", "attributes": {"a": "b"}});
     let ids = client.post(JOBS, json!([sent, sent]))["ids"].clone();
     assert_eq!(ids[0], ids[1], "the second is a duplicate");
-    let take = || client.get(&format!("{JOBS}?wait=20&hold=1h&max=10"))["messages"][0].clone();
+    let receive = || client.get(&format!("{JOBS}?wait=20&hold=1h&max=10"))["messages"][0].clone();
     let path = |message: &Value, verb| format!("{JOBS}/{}/{verb}", text(&message["receipt"]));
-    let first = take();
+    let first = receive();
     assert_eq!(
         [&first["data"], &first["group"], &first["attributes"]["a"]],
         [r#"{"n":1}"#, "g", "b"]
     );
     client.post(&path(&first, "hold"), Value::Null);
     client.post(&path(&first, "return"), Value::Null);
-    let second = take();
+    let second = receive();
     assert_eq!((&second["id"], &second["attempt"]), (&ids[0], &json!(2)));
-    client.ask(&format!("POST {}", path(&first, "hold")), json!({"hold": 5}), 409);
+    client.request(&format!("POST {}", path(&first, "hold")), json!({"hold": 5}), 409);
     client.post(&path(&second, "return"), json!({"reason": "no luck"}));
     wait_for("the dead letter is moved back", || {
         client.raw("POST /messages/queues/jobs.dead/redrive", "").1 == r#"{"moved":1}"#
     });
-    client.post(&path(&take(), "done"), Value::Null);
+    client.post(&path(&receive(), "done"), Value::Null);
     assert_eq!(client.get(JOBS), json!({"messages": []}));
 }
 
 #[test]
 fn any_bytes_arrive_as_they_were_sent() {
-    let (_folder, _broker, client) = start(&[]);
+    let (_dir, _broker, client) = start(&[]);
     let message = json!({"data": "/wAK", "attributes": {"a": "Yg=="}, "encoding": "base64"});
     let long = "x".repeat(1_000_000);
     client.post(JOBS, json!([message, {"data": long}]));
@@ -237,22 +240,23 @@ fn any_bytes_arrive_as_they_were_sent() {
 }
 
 #[test]
-fn neither_head_nor_another_site_takes_or_sends_a_message() {
-    let (_folder, _broker, client) = start(&[]);
+fn head_and_cross_site_requests_neither_receive_nor_send() {
+    let (_dir, _broker, client) = start(&[]);
     client.post(JOBS, json!({"data": "precious"}));
     assert_eq!(client.raw(&format!("HEAD {JOBS}?ack=auto"), "").0, 405);
-    let browser = client.with("User-Agent: Mozilla/5.0");
-    browser.ask(&format!("GET {JOBS}?ack=auto"), Value::Null, 403);
+    let browser = client.with_header("User-Agent: Mozilla/5.0");
+    browser.request(&format!("GET {JOBS}?ack=auto"), Value::Null, 403);
     for origin in ["Origin: http://evil.example", "Origin: null"] {
-        browser.with(origin).ask(&format!("POST {JOBS}"), json!({"data": "x"}), 403);
+        browser.with_header(origin).request(&format!("POST {JOBS}"), json!({"data": "x"}), 403);
     }
-    let got = browser.with("X-AKLight-Take: 1").get(&format!("{JOBS}?max=9"))["messages"].clone();
+    let got =
+        browser.with_header("X-AKLight-Take: 1").get(&format!("{JOBS}?max=9"))["messages"].clone();
     assert_eq!((got.as_array().map(Vec::len), &got[0]["attempt"]), (Some(1), &json!(1)));
 }
 
 #[test]
-fn more_workers_can_wait_than_there_are_turns_or_places_for_strangers() {
-    let (_folder, _broker, client) = start(&[]);
+fn waiting_workers_are_exempt_from_request_and_pre_auth_limits() {
+    let (_dir, _broker, client) = start(&[]);
     let wait = |_| {
         let worker = client.begin(&format!("{JOBS}?wait=5m"));
         // This round trip keeps the test from opening connections faster than the broker reads their requests.
@@ -270,7 +274,7 @@ fn more_workers_can_wait_than_there_are_turns_or_places_for_strangers() {
 
 #[test]
 fn a_stream_continues_after_any_event_without_loss_or_repeat() {
-    let (_folder, _broker, client) = start(&["--partitions", "3"]);
+    let (_dir, _broker, client) = start(&["--partitions", "3"]);
     let (mut first, _other) = (client.subscribe("a/+"), client.subscribe("a/%23"));
     // The records are many times as long as one read of a stream.
     let record = |n: u32| json!({"data": format!("{n:01000}"), "key": n.to_string()});
@@ -280,7 +284,8 @@ fn a_stream_continues_after_any_event_without_loss_or_repeat() {
     let (mut id, mut got) = (first.id.clone(), Vec::new());
     let number = |record: Value| text(&record["data"]).parse::<u32>().expect("a number");
     for events in [0, 1, 7, 100, 192] {
-        let mut stream = client.with(&format!("Last-Event-ID: {id}")).subscribe("a/+?from=start");
+        let mut stream =
+            client.with_header(&format!("Last-Event-ID: {id}")).subscribe("a/+?from=start");
         got.extend((0..events).map(|_| number(stream.record())));
         id = stream.id;
     }
@@ -298,7 +303,7 @@ fn a_stream_continues_after_any_event_without_loss_or_repeat() {
 
 #[test]
 fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
-    let (_folder, _broker, client) = start(&[]);
+    let (_dir, _broker, client) = start(&[]);
     let publish =
         |topic, n: u32| client.post(&format!("{TOPIC}/{topic}"), json!({"data": n.to_string()}));
     // The streams of the first round end when the second one begins.
@@ -319,21 +324,21 @@ fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
 }
 
 #[test]
-fn a_stream_that_begins_far_before_the_kept_records_is_told_of_the_gap() {
-    let (folder, broker, client) = start(&TWO_SEGMENTS);
+fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
+    let (dir, broker, client) = start(&TWO_SEGMENTS);
     let records: Value = (0..200).map(|_| json!({"data": "x".repeat(4000)})).collect();
     (0..8).for_each(|_| drop(client.post(&format!("{TOPIC}/t"), records.clone())));
     // Retention runs at once when a broker starts.
     broker.terminate();
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
-    wait_for("a purge", || broker.connect().ask("FETCH|t|0|0|1|0").starts_with("ERR|"));
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    wait_for("a purge", || broker.connect().request("FETCH|t|0|0|1|0").starts_with("ERR|"));
     let mut stream = Client { address: broker.http, ..client }.subscribe("t?offset=0:0");
     assert_eq!(stream.next().expect("an event").0, "gap");
 }
 
 #[test]
 fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
-    let (_folder, _broker, client) = start(&[]);
+    let (_dir, _broker, client) = start(&[]);
     let (stalled, reading) = (client.subscribe("t"), client.subscribe("t"));
     // This is more than the buffers of a socket hold.
     let body = format!(r#"{{"data":"{}"}}"#, "x".repeat(1_000_000));
@@ -345,13 +350,13 @@ fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
 }
 
 #[test]
-fn workers_that_do_not_read_their_messages_make_room_for_others() {
-    let (_folder, broker, client) = start(&["--partitions", "1", "--compression", "none"]);
-    // An answer holds five of these messages, which is more than the buffers of a socket hold. The broker has room for
-    // thirteen such answers.
+fn workers_that_do_not_read_their_messages_are_evicted() {
+    let (_dir, broker, client) = start(&["--partitions", "1", "--compression", "none"]);
+    // A response holds five of these messages, which is more than the buffers of a socket hold. The broker's budget
+    // allows thirteen such responses.
     let (mut nc, line) =
         (broker.connect(), format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000)));
-    (0..70).for_each(|_| assert!(nc.ask(&line).starts_with("ACK|")));
+    (0..70).for_each(|_| assert!(nc.request(&line).starts_with("ACK|")));
     let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
     let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
     let head = "POST / HTTP/1.0\r\nHost: x\r\nX-Amz-Target: AmazonSQS.ReceiveMessage";
@@ -359,36 +364,36 @@ fn workers_that_do_not_read_their_messages_make_room_for_others() {
     let stall = |request: &String| {
         let mut socket = Nc::connect(client.address).socket;
         socket.write_all(request.as_bytes()).expect("sent");
-        socket.peek(&mut [0]).expect("the answer begins");
+        socket.peek(&mut [0]).expect("the response begins");
         socket
     };
     let stalled: Vec<_> = [rest, sqs].iter().cycle().take(13).map(stall).collect();
-    let (_, got) = client.insist(&format!("GET {JOBS}?max=5"), &Value::Null);
+    let (_, got) = client.request_with_retry(&format!("GET {JOBS}?max=5"), &Value::Null);
     let attempts = got["messages"].as_array().expect("messages").iter().map(|one| &one["attempt"]);
     assert_eq!(attempts.collect::<Vec<_>>(), [1; 5]);
-    let is_cut = |mut socket: &TcpStream| {
-        let mut answer = Vec::new();
-        socket.read_to_end(&mut answer).is_err() || !answer.ends_with(b"]}")
+    let is_truncated = |mut socket: &TcpStream| {
+        let mut response = Vec::new();
+        socket.read_to_end(&mut response).is_err() || !response.ends_with(b"]}")
     };
-    assert_eq!(stalled.iter().filter(|socket| is_cut(socket)).count(), 1);
+    assert_eq!(stalled.iter().filter(|socket| is_truncated(socket)).count(), 1);
 }
 
 #[test]
 fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_records() {
-    let (folder, broker, client) = start(&[]);
-    client.ask("POST /messages/topics", json!({"name": "a/empty"}), 201);
+    let (dir, broker, client) = start(&[]);
+    client.request("POST /messages/topics", json!({"name": "a/empty"}), 201);
     client.post(&format!("{TOPIC}/a/b"), json!([{"data": "old"}, {"data": "old"}]));
     for name in ["a/empty", "a/b"] {
-        client.ask("POST /messages/topics", json!({"name": name}), 409);
+        client.request("POST /messages/topics", json!({"name": name}), 409);
     }
-    client.ask("DELETE /messages/topics/a/b", Value::Null, 200);
+    client.request("DELETE /messages/topics/a/b", Value::Null, 200);
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     let client = Client { address: broker.http, ..client };
     let listed = || client.get("/messages/topics?match=a/%23")["topics"].clone();
     assert_eq!(listed(), json!([{"name": "a/empty", "records": 0}]));
-    client.ask("DELETE /messages/topics/a/b", Value::Null, 404);
-    client.ask("DELETE /messages/topics/a/empty", Value::Null, 200);
+    client.request("DELETE /messages/topics/a/b", Value::Null, 404);
+    client.request("DELETE /messages/topics/a/empty", Value::Null, 200);
     client.post(&format!("{TOPIC}/a/b"), json!({"data": "new"}));
     assert_eq!(listed(), json!([{"name": "a/b", "records": 1}]));
     assert_eq!(client.subscribe("a/b?offset=0").record()["data"], "new");
@@ -396,10 +401,10 @@ fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_recor
 }
 
 #[test]
-fn a_consumer_is_set_back_to_a_time_unless_it_is_connected() {
-    let (_folder, broker, client) = start(&["--partitions", "1"]);
+fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
+    let (_dir, broker, client) = start(&["--partitions", "1"]);
     let (mut consumer, mut stream) = (broker.connect(), client.subscribe("t"));
-    assert_eq!(consumer.ask("REGISTER_CONSUMER|c|1"), "OK|0:0");
+    assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     let mut publish = || {
         client.post(&format!("{TOPIC}/t"), json!({"data": ""}));
         stream.record()
@@ -413,20 +418,20 @@ fn a_consumer_is_set_back_to_a_time_unless_it_is_connected() {
     consumer.send(&format!("ACK|t|{offset}|0"));
     wait_for("the acknowledgement is stored", || lag() == 0);
     let (rewind, to) = ("POST /messages/consumers/c/rewind", json!({"to": later["time"]}));
-    client.ask(rewind, to.clone(), 409);
+    client.request(rewind, to.clone(), 409);
     drop(consumer);
-    wait_for("the consumer is set back", || client.raw(rewind, &to.to_string()).0 == 200);
-    let unmoved = client.ask(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
+    wait_for("the consumer is rewound", || client.raw(rewind, &to.to_string()).0 == 200);
+    let unmoved = client.request(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
     assert_eq!(unmoved, json!({"id": "c", "offsets": [offset], "lag": 1}));
-    assert_eq!(broker.connect().ask("REGISTER_CONSUMER|c|1"), format!("OK|0:{offset}"));
-    client.ask("POST /messages/consumers/nobody/rewind", to, 404);
+    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), format!("OK|0:{offset}"));
+    client.request("POST /messages/consumers/nobody/rewind", to, 404);
 }
 
 #[test]
-fn rights_hold_for_each_topic_and_queue_and_a_revocation_ends_what_waits() {
-    let (_folder, broker, root) = start(&["--closed"]);
-    let shop = root.with_rights("shop", &["read shop/#", "write in/#", "work mine"]);
-    root.ask("POST /messages/topics", json!({"name": "secret"}), 201);
+fn acls_apply_per_topic_and_queue_and_revocation_ends_pending_requests() {
+    let (_dir, broker, root) = start(&["--closed"]);
+    let shop = root.with_permissions("shop", &["read shop/#", "write in/#", "work mine"]);
+    root.request("POST /messages/topics", json!({"name": "secret"}), 201);
     for (request, body) in [
         (format!("GET {TOPIC}/secret"), Value::Null),
         (format!("POST {TOPIC}/shop/a"), json!({"data": ""})),
@@ -438,7 +443,7 @@ fn rights_hold_for_each_topic_and_queue_and_a_revocation_ends_what_waits() {
         (format!("GET {JOBS}"), Value::Null),
         (format!("POST {JOBS}/0.1/done"), Value::Null),
     ] {
-        shop.ask(&request, body, 403);
+        shop.request(&request, body, 403);
     }
     assert_eq!(shop.get("/messages/topics")["topics"], json!([]));
     let worker = shop.begin("/messages/messages/queue/mine?wait=5m");
@@ -447,7 +452,7 @@ fn rights_hold_for_each_topic_and_queue_and_a_revocation_ends_what_waits() {
         root.post(&format!("{TOPIC}/{topic}"), json!({"data": "", "key": "k"}));
     }
     assert_eq!(limited.record()["topic"], "shop/a");
-    root.ask("DELETE /auth/keys/shop", Value::Null, 200);
+    root.request("DELETE /auth/keys/shop", Value::Null, 200);
     assert_eq!(limited.next().expect("a reason").0, "cut");
     assert_eq!((limited.next(), &worker.body()["status"]), (None, &json!(401)));
     assert!(broker.terminate().success());
@@ -455,24 +460,24 @@ fn rights_hold_for_each_topic_and_queue_and_a_revocation_ends_what_waits() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_a_problem() {
-    let (_folder, _broker, client) = start(&[]);
-    client.ask("POST /messages/queues", json!({"name": "jobs"}), 201);
+fn invalid_requests_are_rejected_with_problem_details() {
+    let (_dir, _broker, client) = start(&[]);
+    client.request("POST /messages/queues", json!({"name": "jobs"}), 201);
     let too_long = format!(r#"{{"data":"{}"}}"#, "x".repeat((1 << 20) + 1));
     let bodies = ["", "{", "[]", "[[1]]", "7", r#"{"data":1,"x":1}"#, r#"{"data":"\ud800"}"#];
     let more = [r#"{"data":"?","encoding":"base64"}"#, &too_long, &" ".repeat((3 << 20) + 65_537)];
-    let mut wrong = Vec::new();
+    let mut invalid = Vec::new();
     for path in [JOBS, &format!("{TOPIC}/t")] {
-        wrong.extend(bodies.iter().chain(&more).map(|body| (format!("POST {path}"), *body)));
+        invalid.extend(bodies.iter().chain(&more).map(|body| (format!("POST {path}"), *body)));
     }
     for query in ["max=0", "max=10001", "max=x", "wait=6m", "wait=-1", "hold=1e99", "ack=1", "x=1"]
     {
-        wrong.push((format!("GET {JOBS}?{query}"), ""));
+        invalid.push((format!("GET {JOBS}?{query}"), ""));
     }
     for rest in ["a%23", "%ff", "t?from=x", "t?offset=9:0", "t?offset=0:999", "t?from=0&offset=0"] {
-        wrong.push((format!("GET {TOPIC}/{rest}"), ""));
+        invalid.push((format!("GET {TOPIC}/{rest}"), ""));
     }
-    wrong.extend([
+    invalid.extend([
         (format!("POST {JOBS}"), r#"{"data":"","attributes":{"$from":"x"}}"#),
         (format!("POST {JOBS}"), r#"{"data":"","delay":"99years"}"#),
         (format!("POST {JOBS}/x/done"), ""),
@@ -488,29 +493,32 @@ fn what_makes_no_sense_is_refused_with_a_problem() {
         ("POST /messages/topics".to_owned(), r#"{"name":"a//b"}"#),
         ("DELETE /messages/topics/$SYS/audit".to_owned(), ""),
     ]);
-    for (request, body) in wrong {
-        let (status, answer) = client.raw(&request, body);
-        let shown = &body[..body.len().min(50)];
-        assert!(status == 400 && answer.contains(r#""detail":"#), "{request} {shown}: {answer}");
+    for (request, body) in invalid {
+        let (status, response) = client.raw(&request, body);
+        let excerpt = &body[..body.len().min(50)];
+        assert!(
+            status == 400 && response.contains(r#""detail":"#),
+            "{request} {excerpt}: {response}"
+        );
     }
 }
 
 #[test]
-fn every_broker_of_a_cluster_takes_every_request() {
+fn every_broker_of_a_cluster_serves_every_request() {
     let cluster = Cluster::start(3, &["--partitions", "1"]);
-    let clients = [1, 2, 3].map(|id| Client::of(&cluster, id));
+    let clients = [1, 2, 3].map(|id| Client::for_broker(&cluster, id));
     let ok = |client: &Client, request: &str, body: Value| {
-        let (status, answer) = client.insist(request, &body);
-        assert_eq!(status, 200, "{request}: {answer}");
-        answer
+        let (status, response) = client.request_with_retry(request, &body);
+        assert_eq!(status, 200, "{request}: {response}");
+        response
     };
     for (n, first) in clients.iter().enumerate() {
         let (second, third, name) = (&clients[(n + 1) % 3], &clients[(n + 2) % 3], format!("n{n}"));
         for kind in ["topics", "queues"] {
             // Status 409 is accepted too, because the first attempt of a retried request may already have succeeded.
-            let (status, answer) =
-                first.insist(&format!("POST /messages/{kind}"), &json!({"name": name}));
-            assert!([201, 409].contains(&status), "{answer}");
+            let (status, response) =
+                first.request_with_retry(&format!("POST /messages/{kind}"), &json!({"name": name}));
+            assert!([201, 409].contains(&status), "{response}");
             for client in &clients {
                 let listed = ok(client, &format!("GET /messages/{kind}"), Value::Null);
                 assert_eq!(listed[kind][n]["name"], name, "{listed}");
@@ -522,7 +530,7 @@ fn every_broker_of_a_cluster_takes_every_request() {
 
         let queue = format!("/messages/messages/queue/{name}");
         ok(first, &format!("POST {queue}"), json!({"data": "work", "dedup": "once"}));
-        // An answer that is lost in an election hides its message only for a short time.
+        // A response that is lost in an election hides its message only for a short time.
         let got = ok(second, &format!("GET {queue}?wait=20&hold=2"), Value::Null);
         let message = &got["messages"][0];
         assert_eq!(message["data"], "work");
@@ -535,22 +543,22 @@ fn every_broker_of_a_cluster_takes_every_request() {
 #[test]
 fn a_stream_whose_broker_is_killed_continues_at_another_without_loss_or_repeat() {
     let mut cluster = Cluster::start(3, &["--partitions", "2"]);
-    let doomed = cluster.agreed_leader("partition 0");
-    let [writer, other] = [doomed, doomed + 1].map(|id| Client::of(&cluster, id % 3 + 1));
+    let victim = cluster.agreed_leader("partition 0");
+    let [writer, other] = [victim, victim + 1].map(|id| Client::for_broker(&cluster, id % 3 + 1));
     let publish = |numbers: std::ops::Range<u32>| {
         let records = numbers.map(|n| json!({"data": n, "key": n.to_string()})).collect();
-        assert_eq!(writer.insist(&format!("POST {TOPIC}/t"), &records).0, 200);
+        assert_eq!(writer.request_with_retry(&format!("POST {TOPIC}/t"), &records).0, 200);
     };
-    let mut stream = Client::of(&cluster, doomed).subscribe("t");
+    let mut stream = Client::for_broker(&cluster, victim).subscribe("t");
     publish(0..40);
     let mut got: Vec<_> = (0..25).map(|_| stream.record()).collect();
-    cluster.kill(doomed);
+    cluster.kill(victim);
     // The new stream begins while partition 0 has no leader.
-    let mut stream = other.with(&format!("Last-Event-ID: {}", stream.id)).subscribe("t");
+    let mut stream = other.with_header(&format!("Last-Event-ID: {}", stream.id)).subscribe("t");
     publish(40..80);
 
     // A repeated request may store records twice, so the stream is compared with the log.
-    let log = cluster.records(doomed % 3 + 1);
+    let log = cluster.records(victim % 3 + 1);
     assert!(log.len() >= 80);
     got.extend((got.len()..log.len()).map(|_| stream.record()));
     got.sort_by_key(|record| record["partition"].as_u64());

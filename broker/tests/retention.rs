@@ -5,13 +5,13 @@ mod support;
 
 use std::time::{Duration, Instant};
 
-use support::{BrokerProcess, Nc, PATIENCE, TWO_SEGMENTS};
+use support::{BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS};
 
 /// The value of `--retention-bytes` in the flags.
-const KEPT_BYTES: u64 = 2 << 20;
+const RETENTION_BYTES: u64 = 2 << 20;
 
 /// Returns the number of records of each topic, counted by reading all records.
-fn counted(nc: &mut Nc, start: u64) -> Vec<(String, u64)> {
+fn count_by_reading(nc: &mut Nc, start: u64) -> Vec<(String, u64)> {
     let mut counts = std::collections::BTreeMap::new();
     let mut next = start;
     loop {
@@ -40,24 +40,24 @@ fn topics(nc: &mut Nc) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn what_is_too_much_is_dropped_and_everyone_is_told() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut nc = broker.connect();
-    assert_eq!(nc.ask("REGISTER_CONSUMER|c|1"), "OK|0:0");
+    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     let payload = "x".repeat(4000);
-    assert!(nc.ask(&format!("PRODUCE|early|k|{payload}")).starts_with("ACK|"));
+    assert!(nc.request(&format!("PRODUCE|early|k|{payload}")).starts_with("ACK|"));
     for n in 0..2000 {
-        assert!(nc.ask(&format!("PRODUCE|t/{}|k|{payload}", n % 7)).starts_with("ACK|"));
+        assert!(nc.request(&format!("PRODUCE|t/{}|k|{payload}", n % 7)).starts_with("ACK|"));
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let start: u64 = loop {
-        let answer = nc.listing("FETCH|#|0|0|1|0").swap_remove(0);
-        if let Some(text) = answer.strip_prefix("ERR|offset_out_of_range|") {
+        let response = nc.listing("FETCH|#|0|0|1|0").swap_remove(0);
+        if let Some(text) = response.strip_prefix("ERR|offset_out_of_range|") {
             let start = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(text);
             // Retention may have run before the last records arrived. In that case, the loop waits
             // for the next run of retention, which deletes more.
-            if (2001 - start) * payload.len() as u64 <= KEPT_BYTES {
+            if (2001 - start) * payload.len() as u64 <= RETENTION_BYTES {
                 break start;
             }
         }
@@ -65,21 +65,21 @@ fn what_is_too_much_is_dropped_and_everyone_is_told() {
         std::thread::sleep(Duration::from_millis(50));
     };
     assert!(start > 500 && start < 2001, "{start}");
-    let known = counted(&mut nc, start);
-    assert_eq!(known.iter().map(|(_, count)| count).sum::<u64>(), 2001 - start);
-    assert_eq!(topics(&mut nc), known, "TOPICS counts what is kept, and `early` is gone");
+    let counts = count_by_reading(&mut nc, start);
+    assert_eq!(counts.iter().map(|(_, count)| count).sum::<u64>(), 2001 - start);
+    assert_eq!(topics(&mut nc), counts, "TOPICS counts what is kept, and `early` is gone");
     assert_eq!(nc.listing("LAST|early"), ["END|0"]);
     broker.kill();
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut nc = broker.connect();
-    assert_eq!(topics(&mut nc), known);
+    assert_eq!(topics(&mut nc), counts);
     // The record at the position of this consumer was deleted. So the consumer continues with the
     // first record that is kept.
-    assert_eq!(nc.ask("REGISTER_CONSUMER|c|1"), "OK|0:0");
-    assert_eq!(nc.ask("SUBSCRIBE|#"), "OK");
+    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
+    assert_eq!(nc.request("SUBSCRIBE|#"), "OK");
     let first = nc.line().expect("a record");
     assert_eq!(first.split('|').nth(2), Some(start.to_string().as_str()));
     broker.terminate();
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
-    assert!(broker.connect().ask("PRODUCE|t/0|k|more").starts_with("ACK|t/0|2001|"));
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    assert!(broker.connect().request("PRODUCE|t/0|k|more").starts_with("ACK|t/0|2001|"));
 }

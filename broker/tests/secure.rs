@@ -1,4 +1,4 @@
-//! Tests how a broker starts (open, closed or not at all), TLS for clients, and mutual TLS between brokers.
+//! Tests how a broker starts (with or without authentication), TLS for clients, and mutual TLS between brokers.
 
 mod support;
 
@@ -9,10 +9,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aklight_auth::{AUDIT_TOPIC, Issued, ROOT, SECRET_FILE, Secrets};
+use aklight_auth::{AUDIT_TOPIC, IssuedCertificate, ROOT, SECRET_FILE, Secrets};
 use aklight_common::ports;
 use aklight_common::tls::BROKER_NAME;
-use aklight_store::transport::{Kind, Peer, PeerError};
+use aklight_store::transport::{Peer, PeerError, RpcKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -24,16 +24,18 @@ use tokio_rustls::TlsConnector;
 
 use support::cluster::Cluster;
 use support::load::Load;
-use support::voice::{Voice, assert_unharmed, cluster_id, kinds, peers, vote_request};
-use support::{BrokerProcess, Nc, PATIENCE, get, wait_for, wait_until};
+use support::peer_client::{
+    TestPeerClient, assert_unharmed, cluster_id, kinds, peers, vote_request,
+};
+use support::{BrokerProcess, Nc, TIMEOUT, get, wait_for, wait_until};
 
 const SERVES: &str = "serves clients on ";
 
-/// Returns a new folder, and the path of a secret in it.
-fn folder() -> (TempDir, PathBuf) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join(SECRET_FILE);
-    (folder, file)
+/// Returns a new directory, and the path of a secret in it.
+fn secret_dir() -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join(SECRET_FILE);
+    (dir, file)
 }
 
 fn text(path: &Path) -> &str {
@@ -51,10 +53,10 @@ fn write(file: &Path, secrets: &[&Secrets]) {
 }
 
 /// Returns the settings of a client that trusts the authority of `trusted`, and perhaps presents a certificate.
-fn client(trusted: &Secrets, own: Option<Issued>) -> Arc<ClientConfig> {
+fn client(trusted: &Secrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions().expect("versions");
-    let builder = builder.with_root_certificates(trusted.authorities());
+    let builder = builder.with_root_certificates(trusted.root_store());
     Arc::new(match own {
         Some(own) => builder.with_client_auth_cert(vec![own.certificate], own.key).expect("a key"),
         None => builder.with_no_client_auth(),
@@ -66,10 +68,10 @@ struct Tls(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
 impl Tls {
     fn connect(address: SocketAddr, name: &'static str, trusted: &Secrets) -> io::Result<Self> {
-        Self::with(address, name, client(trusted, None))
+        Self::with_config(address, name, client(trusted, None))
     }
 
-    fn with(
+    fn with_config(
         address: SocketAddr,
         name: &'static str,
         config: Arc<ClientConfig>,
@@ -77,12 +79,12 @@ impl Tls {
         let name = ServerName::try_from(name).expect("a name");
         let mut tls = ClientConnection::new(config, name).expect("settings");
         let mut socket = TcpStream::connect(address)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         tls.complete_io(&mut socket)?;
         Ok(Self(BufReader::new(StreamOwned::new(tls, socket))))
     }
 
-    fn ask(&mut self, line: &str) -> String {
+    fn send_line(&mut self, line: &str) -> String {
         self.0.get_mut().write_all(format!("{line}\n").as_bytes()).expect("the broker reads");
         self.line()
     }
@@ -93,7 +95,7 @@ impl Tls {
         line.trim_end().to_owned()
     }
 
-    /// Sends an HTTP request, and reads the head of its answer. Returns the status and the length of the body.
+    /// Sends an HTTP request, and reads the head of its response. Returns the status and the length of the body.
     fn request(&mut self, request: &str, key: &str, body: &str) -> (u16, usize) {
         let head =
             format!("Host: x\r\nAuthorization: Bearer {key}\r\nContent-Length: {}", body.len());
@@ -106,13 +108,13 @@ impl Tls {
         (head[0][9..12].parse().expect("a status"), length.unwrap_or(0))
     }
 
-    /// Sends an HTTP request that must succeed. Returns the JSON of its answer.
+    /// Sends an HTTP request that must succeed. Returns the JSON of its response.
     fn json(&mut self, request: &str, key: &str, body: &str) -> Value {
         let (status, length) = self.request(request, key, body);
-        let mut answer = vec![0; length];
-        self.0.read_exact(&mut answer).expect("a body");
-        assert_eq!(status, 200, "{request}: {}", answer.escape_ascii());
-        serde_json::from_slice(&answer).expect("JSON")
+        let mut response = vec![0; length];
+        self.0.read_exact(&mut response).expect("a body");
+        assert_eq!(status, 200, "{request}: {}", response.escape_ascii());
+        serde_json::from_slice(&response).expect("JSON")
     }
 
     /// Reads the chunks of an event stream, up to the end of an event. Returns `None` at the end of the stream.
@@ -135,36 +137,39 @@ fn auth(secrets: &Secrets) -> String {
 }
 
 #[test]
-fn a_broker_on_loopback_is_open_unless_it_is_told_to_be_closed() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start(folder.path());
-    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"));
-    assert!(get(broker.http, "/debug/events").1.contains("open without a login"));
+fn a_broker_on_loopback_requires_authentication_only_if_configured() {
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start(dir.path());
+    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(get(broker.http, "/debug/events").1.contains("authentication is off"));
     assert!(!file.exists());
     let error = Tls::connect(broker.address, BROKER_NAME, &Secrets::random()).map(drop);
     assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
     broker.terminate();
 
-    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
     broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
-    assert_eq!(broker.connect().ask(&auth(&read(&file))), "OK");
+    assert_eq!(broker.connect().request(&auth(&read(&file))), "OK");
     broker.terminate();
 
-    let broker = BrokerProcess::start(folder.path());
-    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"), "a secret closes nothing");
+    let broker = BrokerProcess::start(dir.path());
+    assert!(
+        broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"),
+        "a secret does not turn authentication on"
+    );
 }
 
 #[test]
-fn a_lone_broker_that_others_can_reach_is_closed_and_prints_a_link() {
+fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
     let only_itself = format!("1@{}", ports::reserve(0).expect("a port"));
     for flags in [
         &["--listen", "0.0.0.0:0"][..],
         &["--listen-http", "0.0.0.0:0"],
         &["--listen-peer", "0.0.0.0:0", "--peers", &only_itself],
     ] {
-        let (folder, file) = folder();
+        let (dir, file) = secret_dir();
         let flags = [flags, &["--public-url", "http://mon.example.com:7070"]].concat();
-        let broker = BrokerProcess::start_with(folder.path(), &flags);
+        let broker = BrokerProcess::start_with(dir.path(), &flags);
         assert!(broker.wait_for_log("aklight login-link").contains(text(&file)));
         broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
         assert_eq!(fs::metadata(&file).expect("created").permissions().mode() & 0o777, 0o600);
@@ -172,14 +177,17 @@ fn a_lone_broker_that_others_can_reach_is_closed_and_prints_a_link() {
         let key = read(&file).key(ROOT, 0);
         let head = format!("GET /debug/events HTTP/1.1\r\nAuthorization: Bearer {key}\r\n");
         let (_, events) = support::try_http(broker.http, &head, "").expect("HTTP is served");
-        assert!(events.contains("is closed") && !events.contains("#login="), "{events}");
+        assert!(
+            events.contains("authentication is required") && !events.contains("#login="),
+            "{events}"
+        );
     }
 }
 
 #[test]
 fn no_link_is_printed_once_there_is_a_user() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
     let key = read(&file).key(ROOT, 0);
     let head = format!(
         "POST /auth/register HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
@@ -188,60 +196,65 @@ fn no_link_is_printed_once_there_is_a_user() {
         support::try_http(broker.http, &head, r#"{"username":"ada"}"#).expect("served").0 == 201
     });
     broker.kill();
-    let mut broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
-    assert!(broker.wait_for_log("aklight login-link").contains("the page is at http://127.0.0.1:"));
+    let mut broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    assert!(
+        broker.wait_for_log("aklight login-link").contains("the web UI is at http://127.0.0.1:")
+    );
     broker.signal("-TERM");
-    assert!(!broker.wait_for_end().1.contains("#login="));
+    assert!(!broker.wait_for_exit().1.contains("#login="));
 }
 
 #[test]
 fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
-    let (folder, file) = folder();
+    let (dir, file) = secret_dir();
     let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));
     for flags in
         [&["--listen", "0.0.0.0:0"][..], &["--closed"], &["--cluster-secret-file", text(&file)]]
     {
         let flags = [flags, &["--peers", &both]].concat();
-        let (status, said) = BrokerProcess::spawn(folder.path(), &flags).wait_for_end();
-        assert!(!status.success() && !file.exists(), "{said}");
-        assert!(said.contains("--cluster-secret-file") && said.contains("--insecure"), "{said}");
+        let (status, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
+        assert!(!status.success() && !file.exists(), "{output}");
+        assert!(
+            output.contains("--cluster-secret-file") && output.contains("--insecure"),
+            "{output}"
+        );
     }
     // The cluster has grown, but --peers still names only its first broker.
     let identity = r#"{"version":2,"broker":1,"others":[[2,"127.0.0.1:1"]]}"#;
-    fs::write(folder.path().join("broker.json"), identity).expect("written");
+    fs::write(dir.path().join("broker.json"), identity).expect("written");
     let flags = ["--closed", "--peers", both.split(',').next().expect("the first")];
-    let (_, said) = BrokerProcess::spawn(folder.path(), &flags).wait_for_end();
-    assert!(said.contains("needs the cluster's secret") && !file.exists(), "{said}");
+    let (_, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
+    assert!(output.contains("needs the cluster's secret") && !file.exists(), "{output}");
 }
 
 #[test]
-fn an_insecure_broker_is_open_and_says_so() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start_with(folder.path(), &["--listen", "0.0.0.0:0", "--insecure"]);
-    assert!(broker.connect().ask("PRODUCE|t|k|v").starts_with("ACK|"));
+fn an_insecure_broker_has_authentication_off_and_warns() {
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start_with(dir.path(), &["--listen", "0.0.0.0:0", "--insecure"]);
+    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
     assert!(get(broker.http, "/debug/events").1.contains("runs with --insecure"));
     assert!(!file.exists());
 }
 
 #[test]
 fn tls_and_plain_text_share_a_port() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start_with(folder.path(), &["--cluster-secret-file", text(&file)]);
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start_with(dir.path(), &["--cluster-secret-file", text(&file)]);
     let secrets = read(&file);
     let mut silent = broker.connect();
     // A client that stalls in its handshake delays nobody.
     let mut stalled = broker.connect();
     stalled.send_bytes(&[22, 3, 1]);
-    assert!(broker.connect().ask("PRODUCE|t|k|plain").starts_with("ACK|"));
+    assert!(broker.connect().request("PRODUCE|t|k|plain").starts_with("ACK|"));
     let long = "x".repeat(900_000);
     for name in [BROKER_NAME, "localhost", "127.0.0.1"] {
         let mut tls = Tls::connect(broker.address, name, &secrets).expect(name);
-        let answer = tls.ask(&format!("PRODUCE|t|k|{long}"));
-        assert!(answer.starts_with("ACK|"), "{answer}");
-        assert!(tls.ask("LAST|t").ends_with(&long));
+        let response = tls.send_line(&format!("PRODUCE|t|k|{long}"));
+        assert!(response.starts_with("ACK|"), "{response}");
+        assert!(tls.send_line("LAST|t").ends_with(&long));
     }
     let mut https = Tls::connect(broker.http, "localhost", &secrets).expect("a handshake");
-    assert_eq!(https.ask("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+    assert_eq!(https.send_line("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
     assert_eq!(get(broker.http, "/livez").0, 200);
 
     // The end of the handshake and a long command arrive together.
@@ -251,7 +264,7 @@ fn tls_and_plain_text_share_a_port() {
     writeln!(eager.writer(), "PRODUCE|t|k|{}", &long[..20_000]).expect("buffered");
     eager.write_tls(&mut socket).expect("the greeting is sent");
     while eager.is_handshaking() {
-        assert!(eager.read_tls(&mut socket).expect("the broker answers") > 0);
+        assert!(eager.read_tls(&mut socket).expect("the broker responds") > 0);
         eager.process_new_packets().expect("a handshake");
     }
     while eager.write_tls(&mut bytes).expect("encrypted") > 0 {}
@@ -271,28 +284,28 @@ fn tls_and_plain_text_share_a_port() {
 
 #[test]
 fn plain_text_is_refused_if_tls_is_required() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start_with(folder.path(), &["--tls", "required"]);
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start_with(dir.path(), &["--tls", "required"]);
     let secrets = read(&file);
     let mut plain = broker.connect();
     assert!(plain.refused("PRODUCE|t|k|v", "unauthorized").contains("--tls required"));
     assert_eq!(plain.line(), None);
     for path in ["/", "/cluster", "/metrics"] {
-        let (status, said) = get(broker.http, path);
-        assert!(status == 403 && said.contains("https://"), "{path}: {status} {said}");
+        let (status, output) = get(broker.http, path);
+        assert!(status == 403 && output.contains("https://"), "{path}: {status} {output}");
     }
     assert_eq!(get(broker.http, "/livez").0, 200);
     wait_for("it is ready", || get(broker.http, "/readyz").0 == 200);
     let mut tls = Tls::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
-    assert!(tls.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(tls.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
     let mut https = Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
-    assert_eq!(https.ask("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+    assert_eq!(https.send_line("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
 }
 
 #[test]
 fn topics_and_queues_are_served_over_https() {
-    let (folder, file) = folder();
-    let broker = BrokerProcess::start_with(folder.path(), &["--closed", "--tls", "required"]);
+    let (dir, file) = secret_dir();
+    let broker = BrokerProcess::start_with(dir.path(), &["--closed", "--tls", "required"]);
     let secrets = read(&file);
     let key = secrets.key(ROOT, 0);
     let connect = || Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
@@ -321,46 +334,48 @@ fn topics_and_queues_are_served_over_https() {
 
 #[test]
 fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
-    let (folder, file) = folder();
-    let (certificate, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+    let (dir, file) = secret_dir();
+    let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
     let pem = |label, der: &[u8]| {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
     };
     // The certificate authorities of two other clusters stand in for public authorities.
     let (first, second) = (Secrets::random(), Secrets::random());
-    let [of_first, of_second] = [&first, &second].map(|by| by.issue(&["localhost".to_owned()], 0));
+    let [first_cert, second_cert] =
+        [&first, &second].map(|by| by.issue_certificate(&["localhost".to_owned()], 0));
     let put_certificate =
-        |own: &Issued| fs::write(&certificate, pem("CERTIFICATE", &own.certificate));
-    let put_key = |own: &Issued| fs::write(&key, pem("PRIVATE KEY", own.key.secret_der()));
-    put_certificate(&of_first).and(put_key(&of_first)).expect("written");
+        |own: &IssuedCertificate| fs::write(&certificate, pem("CERTIFICATE", &own.certificate));
+    let put_key =
+        |own: &IssuedCertificate| fs::write(&key, pem("PRIVATE KEY", own.key.secret_der()));
+    put_certificate(&first_cert).and(put_key(&first_cert)).expect("written");
     let flags = ["--closed", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
-    let broker = BrokerProcess::start_with(folder.path(), &flags);
+    let broker = BrokerProcess::start_with(dir.path(), &flags);
     let connect = |name, trusted: &Secrets| Tls::connect(broker.address, name, trusted);
     let old = read(&file);
     let mut open = connect("localhost", &first).expect("the user's certificate");
-    assert_eq!(open.ask(&auth(&old)), "OK");
+    assert_eq!(open.send_line(&auth(&old)), "OK");
     connect(BROKER_NAME, &old).expect("the cluster's certificate");
 
-    put_certificate(&of_second).expect("written");
+    put_certificate(&second_cert).expect("written");
     broker.wait_for_log("--tls-key must be the key");
     connect("localhost", &first).expect("the old certificate is kept");
-    put_key(&of_second).expect("written");
+    put_key(&second_cert).expect("written");
     broker.wait_for_log("--tls-cert was read again");
     connect("localhost", &second).expect("the new certificate");
     assert!(connect("localhost", &first).is_err());
-    assert!(open.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert!(open.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
 
     fs::write(&file, "half a li").expect("written");
-    broker.wait_for_log("keeps what it had");
-    assert!(open.ask("PRODUCE|t|k|v").starts_with("ACK|"));
+    broker.wait_for_log("the previous settings stay in use");
+    assert!(open.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
     let new = Secrets::random();
     write(&file, &[&new]);
     broker.wait_for_log("secret was read again");
     assert!(open.line().starts_with("ERR|unauthorized|"));
-    assert_eq!(connect(BROKER_NAME, &new).expect("a new certificate").ask(&auth(&new)), "OK");
+    assert_eq!(connect(BROKER_NAME, &new).expect("a new certificate").send_line(&auth(&new)), "OK");
 }
 
-/// Adds TLS to the plain connections of a [`Voice`].
+/// Adds TLS to the plain connections of a [`TestPeerClient`].
 struct Tunnels(tokio::runtime::Runtime);
 
 impl Tunnels {
@@ -390,9 +405,11 @@ impl Tunnels {
     }
 }
 
-/// Asks for the status of a broker in the name of another member.
-fn status(voice: &Voice, at: &Peer) -> Result<(), PeerError> {
-    voice.say(at, voice.envelope(at.id.0 % 3 + 1, at.id.0, 0, Kind::Status, b"")).map(drop)
+/// Requests the status of a broker in the name of another member.
+fn status(peer_client: &TestPeerClient, at: &Peer) -> Result<(), PeerError> {
+    peer_client
+        .call(at, peer_client.envelope(at.id.0 % 3 + 1, at.id.0, 0, RpcKind::Status, b""))
+        .map(drop)
 }
 
 /// Returns the records of a pattern as [`Cluster::records`] does. Audit log entries leave gaps in their offsets.
@@ -418,16 +435,16 @@ fn records(mut nc: Nc, pattern: &str) -> Vec<(u32, u64, String)> {
 }
 
 fn assert_nothing_is_lost(cluster: &Cluster, load: Load) {
-    let told = load.end();
+    let acks = load.stop();
     for id in cluster.ids() {
         let stored = records(cluster.nc(id), "load/#");
-        told.iter().for_each(|told| told.check(&stored));
+        acks.iter().for_each(|acks| acks.check(&stored));
     }
 }
 
 #[test]
 fn the_secret_is_rotated_while_records_are_produced() {
-    let (_folder, file) = folder();
+    let (_dir, file) = secret_dir();
     let (old, new) = (Secrets::random(), Secrets::random());
     // Each broker reads its own copy of the secret file, so the test decides which broker sees a change first.
     let mut cluster = Cluster::planned(3, &[]);
@@ -439,53 +456,57 @@ fn the_secret_is_rotated_while_records_are_produced() {
     }
     cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(SERVES)));
     cluster.wait_until_ready();
-    let (voice, tunnels) = (Voice::new(cluster_id(&cluster)), Tunnels::new());
+    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), Tunnels::new());
     let both = Secrets::parse(&(old.text() + &new.text())).expect("two secrets");
-    let under =
-        |by: &Secrets| tunnels.to(&peers(&cluster)[0], client(&both, Some(by.issue(&[], 0))));
-    let (under_old, under_new) = (under(&old), under(&new));
-    status(&voice, &under_old).expect("a member");
-    status(&voice, &under_new).expect_err("a stranger");
+    let signed_by = |by: &Secrets| {
+        tunnels.to(&peers(&cluster)[0], client(&both, Some(by.issue_certificate(&[], 0))))
+    };
+    let (with_old, with_new) = (signed_by(&old), signed_by(&new));
+    status(&peer_client, &with_old).expect("a member");
+    status(&peer_client, &with_new).expect_err("not a member");
 
     let load = Load::start(&cluster.clients());
     for lines in [&[&old, &new][..], &[&new, &old], &[&new]] {
-        status(&voice, &under_old).expect("its connection is still open");
+        status(&peer_client, &with_old).expect("its connection is still open");
         for id in cluster.ids() {
             write(&copy(id), lines);
             cluster.process(id).wait_for_log("secret was read again");
             load.wait_for_more(20);
         }
     }
-    status(&voice, &under_old).expect_err("its connection was closed");
-    status(&voice, &under_new).expect("a member");
+    status(&peer_client, &with_old).expect_err("its connection was closed");
+    status(&peer_client, &with_new).expect("a member");
     cluster.wait_until_ready();
     assert_nothing_is_lost(&cluster, load);
 }
 
 #[test]
-fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
-    let ((_folder, file), secrets) = (folder(), Secrets::random());
+fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
+    let ((_dir, file), secrets) = (secret_dir(), Secrets::random());
     write(&file, &[&secrets]);
     let cluster = Cluster::start(3, &["--cluster-secret-file", text(&file)]);
-    // The stranger knows everything but the secret, and claims to be a member.
-    let (voice, tunnels) = (Voice::new(cluster_id(&cluster)), Tunnels::new());
+    // The attacker knows everything but the secret, and claims to be a member.
+    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), Tunnels::new());
     let load = Load::start(&cluster.clients());
     for at in peers(&cluster) {
         let with = |own: Option<&Secrets>| {
-            tunnels.to(&at, client(&secrets, own.map(|by| by.issue(&[], 0))))
+            tunnels.to(&at, client(&secrets, own.map(|by| by.issue_certificate(&[], 0))))
         };
         let member = with(Some(&secrets));
-        status(&voice, &member).expect("only the certificate makes the difference");
+        status(&peer_client, &member).expect("only the certificate makes the difference");
         let from = at.id.0 % 3 + 1;
-        for way in [at.clone(), with(None), with(Some(&Secrets::random()))] {
+        for route in [at.clone(), with(None), with(Some(&Secrets::random()))] {
             for kind in kinds() {
-                let message = voice.envelope(from, at.id.0, 1, kind, &vote_request(u64::MAX, from));
-                // A handler would answer with a body or with `Refused`.
-                for answer in [voice.say(&way, message.clone()), voice.stream(&way, kind, message)]
-                {
+                let message =
+                    peer_client.envelope(from, at.id.0, 1, kind, &vote_request(u64::MAX, from));
+                // A handler would respond with a body or with `Refused`.
+                for response in [
+                    peer_client.call(&route, message.clone()),
+                    peer_client.stream(&route, kind, message),
+                ] {
                     assert!(
-                        matches!(answer, Err(PeerError::Unreachable(_))),
-                        "{kind:?}: {answer:?}"
+                        matches!(response, Err(PeerError::Unreachable(_))),
+                        "{kind:?}: {response:?}"
                     );
                 }
             }
@@ -494,8 +515,9 @@ fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
 
     // The flood is larger than all limits of the port. Half of its connections stall in the handshake.
     let at = &peers(&cluster)[0];
-    let member = client(&secrets, Some(secrets.issue(&[], 0)));
-    let mut before = Tls::with(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
+    let member = client(&secrets, Some(secrets.issue_certificate(&[], 0)));
+    let mut before =
+        Tls::with_config(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
     before.0.fill_buf().expect("the settings of HTTP/2");
     let flood: Vec<_> = (0..400)
         .map(|number| {
@@ -506,7 +528,7 @@ fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
         })
         .collect();
     let after = tunnels.to(at, member);
-    wait_for("a member connects during the flood", || status(&voice, &after).is_ok());
+    wait_for("a member connects during the flood", || status(&peer_client, &after).is_ok());
     before.0.get_ref().sock.set_nonblocking(true).expect("set");
     let end = before.0.read_to_end(&mut Vec::new()).expect_err("the connection is open");
     assert_eq!(end.kind(), io::ErrorKind::WouldBlock, "a member lost its connection");
@@ -523,8 +545,8 @@ fn a_stranger_is_refused_whatever_it_sends_to_the_port_for_brokers() {
 }
 
 #[test]
-fn brokers_whose_secrets_differ_say_so() {
-    let (_folder, file) = folder();
+fn brokers_whose_secrets_differ_report_it() {
+    let (_dir, file) = secret_dir();
     let mut cluster = Cluster::planned(3, &[]);
     cluster.spawn(3);
     for id in [1, 2] {
@@ -533,21 +555,21 @@ fn brokers_whose_secrets_differ_say_so() {
         cluster.set_flags(&["--cluster-secret-file", text(&copy)]);
         cluster.spawn(id);
     }
-    let says = |id, text: &str| {
+    let wait_for_event = |id, text: &str| {
         wait_for(text, || {
             let events =
                 support::try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
             events.is_ok_and(|(_, events)| events.contains(text))
         });
     };
-    says(1, "the other broker has another secret");
-    says(1, "the other broker has no secret");
-    says(3, "this one has no secret");
+    wait_for_event(1, "the other broker has another secret");
+    wait_for_event(1, "the other broker has no secret");
+    wait_for_event(3, "this one has no secret");
 }
 
 #[test]
 fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
-    let ((_folder, file), secrets) = (folder(), Secrets::random());
+    let ((_dir, file), secrets) = (secret_dir(), Secrets::random());
     write(&file, &[&secrets]);
     let mut cluster = Cluster::start(3, &[]);
     let load = Load::start(&cluster.clients());
@@ -559,7 +581,10 @@ fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
             cluster.start_one(at.id.0);
             cluster.wait_until_ready();
             load.wait_for_more(20);
-            assert_eq!(status(&Voice::new(cluster_id(&cluster)), &at).is_ok(), takes_plain);
+            assert_eq!(
+                status(&TestPeerClient::new(cluster_id(&cluster)), &at).is_ok(),
+                takes_plain
+            );
         }
     }
     assert_nothing_is_lost(&cluster, load);

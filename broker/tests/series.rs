@@ -15,7 +15,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
-use support::inside::Running;
+use support::in_process::InProcessBroker;
 use support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_for};
 
 const MINUTE_MS: u64 = 60_000;
@@ -42,37 +42,37 @@ fn orders(service: &str, temporality: u8, points: &[Value]) -> String {
 }
 
 fn export(http: SocketAddr, body: &str) -> Value {
-    let (status, answer) = post(http, "/v1/metrics", body);
-    assert_eq!(status, 200, "{answer}");
-    serde_json::from_str(&answer).expect("JSON")
+    let (status, response) = post(http, "/v1/metrics", body);
+    assert_eq!(status, 200, "{response}");
+    serde_json::from_str(&response).expect("JSON")
 }
 
-fn ask(http: SocketAddr, path: &str, query: &str) -> Value {
+fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     json(http, &format!("/api/v1/{path}&query={query}"))
 }
 
 /// Returns the values of an instant query, in the order of their labels.
 fn at(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
-    let answer = ask(http, &format!("query?time={}", ms as f64 / 1000.0), query);
+    let response = promql(http, &format!("query?time={}", ms as f64 / 1000.0), query);
     let number =
         |it: &Value| it["value"][1].as_str().and_then(|text| text.parse().ok()).expect("a number");
-    answer["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
+    response["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
 }
 
 fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
-    let answer = nc.ask(&format!("PRODUCE|{topic}|k|{payload}"));
-    assert!(answer.starts_with("ACK|"), "{answer}");
+    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
+    assert!(response.starts_with("ACK|"), "{response}");
 }
 
 #[test]
 fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
     let first = orders("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     assert_eq!(export(broker.http, &first), json!({}));
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
     export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
     assert!(
@@ -98,39 +98,40 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
 }
 
 #[test]
-fn series_beyond_a_limit_are_named_and_the_others_go_on() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
     let broker =
-        BrokerProcess::start_with(folder.path(), &["--max-series=3", "--max-source-series=2"]);
-    let refused = |service, ms| {
-        let answer = export(
+        BrokerProcess::start_with(dir.path(), &["--max-series=3", "--max-source-series=2"]);
+    let rejected = |service, ms| {
+        let response = export(
             broker.http,
             &orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town))),
         );
-        answer["partialSuccess"].to_string()
+        response["partialSuccess"].to_string()
     };
-    for (service, ms, count, says) in [
+    for (service, ms, count, expected) in [
         ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
         ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
         ("shop", ms + 1, 1, "--max-series"),
         ("shop", ms * 5, 3, "over a day ahead"),
     ] {
-        let answer = refused(service, ms);
+        let response = rejected(service, ms);
         assert!(
-            answer.contains(says) && answer.contains(&format!("\"rejectedDataPoints\":{count}")),
-            "{answer}"
+            response.contains(expected)
+                && response.contains(&format!("\"rejectedDataPoints\":{count}")),
+            "{response}"
         );
     }
     assert_eq!(at(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
 }
 
 #[test]
-fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let broker = BrokerProcess::start(folder.path());
+fn an_invalid_or_oversized_body_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
     let gzip = |bytes: &[u8]| {
-        let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-        packed.write_all(bytes).and_then(|()| packed.finish()).expect("in memory")
+        let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+        compressed.write_all(bytes).and_then(|()| compressed.finish()).expect("in memory")
     };
     let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).expect("in memory");
     let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
@@ -138,7 +139,7 @@ fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
         format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{list}]}}]}}]}}"#)
             .into_bytes()
     };
-    let packed = &format!("{protobuf}\r\nContent-Encoding: gzip");
+    let compressed = &format!("{protobuf}\r\nContent-Encoding: gzip");
     for (path, kind, body, status) in [
         ("/v1/metrics", protobuf, vec![0xff], 400),
         ("/v1/metrics", "text/plain", Vec::new(), 415),
@@ -148,8 +149,8 @@ fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
         ("/v1/metrics", "application/json", with_metrics("{}"), 200),
         ("/v1/metrics", protobuf, vec![0x0a, 5, 0x12, 3, 0x12, 1, 0xff], 400),
         ("/api/v1/write", protobuf, snappy(&[0x0a, 1, 0xff]), 400),
-        ("/v1/metrics", packed, gzip(&[0x0a, 0]), 200),
-        ("/v1/metrics", packed, gzip(&vec![0; 17 << 20]), 413),
+        ("/v1/metrics", compressed, gzip(&[0x0a, 0]), 200),
+        ("/v1/metrics", compressed, gzip(&vec![0; 17 << 20]), 413),
         ("/v1/metrics", protobuf, empty_messages.clone(), 413),
         ("/api/v1/write", protobuf, snappy(&[]), 204),
         ("/api/v1/write", protobuf, snappy(&empty_messages), 413),
@@ -166,13 +167,13 @@ fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
         );
-        let mut answer = [0; 12];
+        let mut response = [0; 12];
         socket
             .write_all(&[head.as_bytes(), &body].concat())
-            .and_then(|()| socket.read_exact(&mut answer))
-            .expect("an answer");
+            .and_then(|()| socket.read_exact(&mut response))
+            .expect("a response");
         assert_eq!(
-            String::from_utf8_lossy(&answer),
+            String::from_utf8_lossy(&response),
             format!("HTTP/1.1 {status}"),
             "{path} {kind} {length}"
         );
@@ -180,39 +181,41 @@ fn a_body_that_is_wrong_or_would_fill_the_memory_is_refused() {
 }
 
 #[test]
-fn a_caller_writes_and_sees_only_the_series_of_its_rights() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
+fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
     let send = |key: &str, path: &str, body: &str| {
         let head = format!(
             "POST {path} HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {key}\r\n"
         );
-        let (status, answer) = try_http(broker.http, &head, body).expect("an answer");
-        (status, serde_json::from_str::<Value>(&answer).expect("JSON"))
+        let (status, response) = try_http(broker.http, &head, body).expect("a response");
+        (status, serde_json::from_str::<Value>(&response).expect("JSON"))
     };
-    let root = Secrets::read(&folder.path().join(SECRET_FILE))
+    let root = Secrets::read(&dir.path().join(SECRET_FILE))
         .expect("readable")
         .expect("a secret")
         .key("root", 0);
-    let rights = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
-    let key =
-        send(&root, "/auth/keys", &rights.to_string()).1["key"].as_str().expect("a key").to_owned();
+    let new_key = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
+    let key = send(&root, "/auth/keys", &new_key.to_string()).1["key"]
+        .as_str()
+        .expect("a key")
+        .to_owned();
     let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
         send(key, "/v1/metrics", &orders(service, 2, &[point(ms, 1, "a")])).0
     });
     assert_eq!(statuses, [200, 403, 200]);
     assert_eq!(send(&root, "/api/v1/label/job/values", "").1["data"], json!(["bank", "shop"]));
     assert_eq!(send(&key, "/api/v1/label/job/values", "").1["data"], json!(["shop"]));
-    let answer =
+    let response =
         send(&key, "/api/v1/query", &format!("query=count(%7Bjob!%3D''%7D)&time={}", ms / 1000)).1;
-    assert_eq!(answer["data"]["result"][0]["value"][1], "1");
+    assert_eq!(response["data"]["result"][0]["value"][1], "1");
 }
 
 #[test]
 fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_samples() {
-    let (folder, end_ms) = (tempfile::tempdir().expect("a folder"), this_hour());
+    let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), this_hour());
     let start_ms = end_ms - 3 * HOUR_MS;
-    let broker = Running::start(folder.path(), -5 * HOUR_MS.cast_signed());
+    let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
     let mut nc = Nc::connect(broker.address);
     // The samples claim an interval of a second. Those that a query of three hours does not need are left out.
     for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
@@ -242,28 +245,28 @@ fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_sa
         (start_ms + 10 * MINUTE_MS) / 1000,
         end_ms / 1000
     );
-    let answer = ask(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
-    let values = answer["data"]["result"][0]["values"].as_array().expect("values");
-    assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{answer}");
-    assert!(answer["infos"][0].is_string());
-    // These samples arrive late and all at once, so the query finds none at the moments at which it samples the log.
+    let response = promql(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
+    let values = response["data"]["result"][0]["values"].as_array().expect("values");
+    assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{response}");
+    assert!(response["infos"][0].is_string());
+    // These samples arrive late and all at once, so the query finds none at the times at which it samples the log.
     let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
     export(broker.http, &orders("late", 2, &late.collect::<Vec<_>>()));
     broker.set_clock(end_ms + 1000);
     export(broker.http, &orders("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
-    let answer = ask(broker.http, &range, "rate(orders_total[15s]) == 1");
+    let response = promql(broker.http, &range, "rate(orders_total[15s]) == 1");
     assert!(
-        answer["data"]["result"][0]["values"].as_array().is_some_and(|it| it.len() > 200),
-        "{answer}"
+        response["data"]["result"][0]["values"].as_array().is_some_and(|it| it.len() > 200),
+        "{response}"
     );
     assert_eq!(at(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms), [181.0]);
-    broker.end();
+    broker.shutdown();
 }
 
 #[test]
 fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = Running::start(folder.path(), -2 * HOUR_MS.cast_signed());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     broker.set_clock(ms);
     let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
     export(
@@ -279,13 +282,13 @@ fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() 
         [500.0]
     );
     assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1), [5.0]);
-    broker.end();
+    broker.shutdown();
 }
 
 #[test]
-fn hourly_values_stand_in_for_samples_that_retention_has_deleted() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start_with(folder.path(), &TWO_SEGMENTS);
+fn hourly_rollups_replace_samples_that_retention_has_deleted() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut nc = broker.connect();
     (0..900).for_each(|_| produce(&mut nc, "else", &json!("x".repeat(4000))));
     export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
@@ -300,8 +303,8 @@ fn hourly_values_stand_in_for_samples_that_retention_has_deleted() {
 
 #[test]
 fn alerts_are_rules_and_series() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     for (back, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
         let ts = ms - back * HOUR_MS;
@@ -313,14 +316,14 @@ fn alerts_are_rules_and_series() {
         .map(|back| at(broker.http, "ALERTS{alertname='hot'}", ms - back * HOUR_MS).len());
     assert_eq!(counts, [0, 1, 0, 1]);
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
-    let shown = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
-    assert_eq!(shown, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
+    let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
+    assert_eq!(actual, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
 }
 
 #[test]
 fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
         let labels = json!({"job": job, "n": value.to_string()});
@@ -342,8 +345,8 @@ fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
 
 #[test]
 fn a_young_series_has_an_increase_over_a_long_range() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
     let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
     export(broker.http, &orders("shop", 2, &points.collect::<Vec<_>>()));
     assert_eq!(at(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
@@ -351,19 +354,19 @@ fn a_young_series_has_an_increase_over_a_long_range() {
 
 #[test]
 fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
-    let answer =
+    let response =
         export(broker.http, &orders("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]));
-    assert_eq!(answer["partialSuccess"]["rejectedDataPoints"], 1);
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1);
     assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
 }
 
 #[test]
 fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
-    let (folder, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     let mut labelled = point(ms, 7, "");
     labelled["attributes"] = json!([
         {"key": "a_b", "value": {"stringValue": "second"}},
@@ -388,8 +391,8 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
 
 #[test]
 fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
     for (name, body, value) in [
         ("nested", r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(), 42.0),
         ("seconds", format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000), 21.5),
@@ -403,8 +406,8 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
 
 #[test]
 fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
-    let (folder, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     for (start, value, rejected) in [(1, 1, json!(null)), (2, 1, json!(null)), (3, -1, json!(1))] {
         let mut delta = point(ms, value, "a");
         delta["startTimeUnixNano"] = json!(start);
@@ -417,8 +420,8 @@ fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
 
 #[test]
 fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
     export(broker.http, &orders("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
     export(broker.http, &orders("shop", 2, &[point(ms, 6, "a")]));
     assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000), [5.0]);
@@ -426,19 +429,19 @@ fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
 
 #[test]
 fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start(folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     produce(&mut nc, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
     produce(&mut nc, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
-    let response = ask(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
+    let response = promql(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
     assert!(response.contains("aaa…aaa") && response.len() < 5_000, "{}", response.len());
 }
 
 #[test]
 fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
     let mut without_value = point(ms, 0, "a");
     without_value["flags"] = 1.into();
     for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {

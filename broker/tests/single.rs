@@ -6,7 +6,7 @@ mod support;
 use serde_json::json;
 use support::cluster::{Cluster, assert_same};
 use support::load::Load;
-use support::{damage, wait_for};
+use support::{corrupt, wait_for};
 
 #[test]
 fn a_shutdown_under_load_loses_and_repeats_no_record() {
@@ -18,7 +18,7 @@ fn a_shutdown_under_load_loses_and_repeats_no_record() {
         cluster.start_one(1);
     }
     load.wait_for_more(50);
-    let clients = load.end();
+    let clients = load.stop();
     let stored = cluster.records(1);
     clients.iter().for_each(|client| client.check(&stored));
 }
@@ -35,7 +35,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     let mut cluster = Cluster::start(1, &flags);
     let mut nc = cluster.nc(1);
     let old = format!("PRODUCE|old|k|{}", "x".repeat(500_000));
-    (0..72).for_each(|_| assert!(nc.ask(&old).starts_with("ACK|")));
+    (0..72).for_each(|_| assert!(nc.request(&old).starts_with("ACK|")));
     wait_for("old records are deleted", || {
         nc.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
     });
@@ -43,7 +43,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     for id in [2, 3] {
         load.wait_for_more(50);
         let peer = cluster.plan([id]).to_string();
-        cluster.done(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
+        cluster.post_ok(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
         cluster.start_one(id);
         wait_for("the new broker votes", || {
             let is_voter = |group| {
@@ -55,7 +55,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
         });
     }
     load.wait_for_more(50);
-    let clients = load.end();
+    let clients = load.stop();
     cluster.kill(1);
     let [second, third] = [2, 3].map(|id| cluster.records_from(id, 72));
     assert_same(&second, &third);
@@ -63,18 +63,18 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
 }
 
 #[test]
-fn a_broker_whose_only_copy_is_damaged_gets_no_other_broker() {
+fn a_broker_whose_only_replica_is_corrupt_gets_no_other_broker() {
     let mut cluster = Cluster::start(1, &["--partitions=1"]);
     let mut nc = cluster.nc(1);
     for payload in ["first", "damaged payload", "last"] {
-        assert!(nc.ask(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+        assert!(nc.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
     }
     cluster.kill(1);
     let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");
-    damage(&segment, b"damaged payload");
+    corrupt(&segment, b"damaged payload");
     cluster.start_one(1);
     let peer = cluster.plan([2]).to_string();
     let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
     assert!(status == 409 && text.contains(&segment.display().to_string()), "{status} {text}");
-    assert!(cluster.nc(1).ask("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
+    assert!(cluster.nc(1).request("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
 }

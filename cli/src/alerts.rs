@@ -1,11 +1,11 @@
-//! `aklight alerts`: shows, acknowledges and mutes alerts, and tests the delivery of alert messages.
+//! `aklight alerts`: shows, acknowledges and mutes alerts, and tests the delivery of notifications.
 //!
-//! The command reads the newest records under three topic prefixes: `alerts/` (the alerts), `consumers/`
-//! (the state of the consumers), and `deliveries/` (whether messages were delivered). Any broker can be
-//! asked. [`acting`] acknowledges and mutes alerts, and [`testing`] sends test messages.
+//! The command reads the newest records under three topic prefixes, from any broker: `alerts/` (the alerts),
+//! `consumers/` (the state of the consumers), and `deliveries/` (notification results). [`actions`] acknowledges and
+//! mutes alerts, and [`send_test`] sends test notifications.
 
-mod acting;
-mod testing;
+mod actions;
+mod send_test;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -13,39 +13,39 @@ use std::process::ExitCode;
 use aklight_common::Pattern;
 use aklight_common::client::Message;
 use aklight_consumer::RetryArgs;
-use aklight_consumer::forgotten::Forgotten;
-use aklight_consumer::notify::figures::{moment, number};
+use aklight_consumer::notify::format::{format_time, format_value};
+use aklight_consumer::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::connect::{BrokerListArgs, block_on};
+use crate::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers, format_mute};
 use crate::output::{Format, Output, OutputArgs, printable};
-use crate::watchers::{NOBODY, Watcher, muted, watchers};
-use acting::{ActionArgs, MuteArgs};
-use testing::TestArgs;
+use actions::{ActionArgs, MuteArgs};
+use send_test::TestArgs;
 
 /// The arguments of `aklight alerts`.
 #[derive(Debug, Args)]
 pub struct AlertsArgs {
     #[command(subcommand)]
-    what: What,
+    what: AlertsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum AlertsCommand {
     /// Show which consumers are running, which alerts are firing, and what is muted
     List(ListArgs),
-    /// Send a test message through every channel and show each result
+    /// Send a test notification through every channel and show each result
     Test(Box<TestArgs>),
     /// Acknowledge an alert: no more reminders until it is resolved
     Ack(ActionArgs),
-    /// Send no messages for a while; alerts that are still firing at the end are sent then
+    /// Suppress notifications for a while; alerts that are still firing at the end are sent then
     Mute(MuteArgs),
     /// End a mute
     Unmute(ActionArgs),
-    /// Show whether messages were delivered
+    /// Show whether notifications were delivered
     Deliveries(DeliveriesArgs),
-    /// Send messages again that could not be delivered
+    /// Resend notifications that could not be delivered
     Retry(Box<RetryArgs>),
 }
 
@@ -74,32 +74,32 @@ struct DeliveriesArgs {
 /// Runs the subcommand.
 pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
     match &args.what {
-        What::List(args) => list(args),
-        What::Ack(args) => acting::acknowledge(args),
-        What::Mute(args) => acting::mute(args),
-        What::Unmute(args) => acting::unmute(args),
-        What::Test(args) => testing::run(args),
-        What::Deliveries(args) => deliveries(args),
-        What::Retry(args) => aklight_consumer::alerts_retry(args),
+        AlertsCommand::List(args) => list(args),
+        AlertsCommand::Ack(args) => actions::acknowledge(args),
+        AlertsCommand::Mute(args) => actions::mute(args),
+        AlertsCommand::Unmute(args) => actions::unmute(args),
+        AlertsCommand::Test(args) => send_test::run(args),
+        AlertsCommand::Deliveries(args) => deliveries(args),
+        AlertsCommand::Retry(args) => aklight_consumer::alerts_retry(args),
     }
 }
 
 fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let (messages, mut consumers) = block_on(async {
         let mut client = args.brokers.connect().await?;
-        let consumers = watchers(&mut client).await?;
+        let consumers = fetch_consumers(&mut client).await?;
         let mut messages = client.last(&Pattern::new("alerts/#")?).await?;
-        let mut machines = client.last(&Pattern::new("info/docker/+")?).await?;
-        machines.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
+        let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
+        hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
         client.quit().await?;
-        let forgotten = Forgotten::among(machines.iter());
+        let forgotten = RemovedHosts::from_records(hosts.iter());
         messages.retain(|message| !forgotten.covers(message.topic.as_str()));
         Ok((messages, consumers))
     })?;
     let mut alerts: Vec<Value> = messages.iter().filter_map(record).collect();
     alerts.retain(|alert| args.all || alert["state"] == "firing");
     alerts.retain(|alert| !consumers.iter().any(|it| it.forgotten && alert["consumer"] == *it.id));
-    consumers.retain(|watcher| !watcher.forgotten);
+    consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert["since"].as_u64());
     let rows: Vec<_> = alerts
         .iter()
@@ -110,10 +110,10 @@ fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
                 text(&alert["severity"]),
                 text(&alert["rule"]),
                 text(&alert["topic"]),
-                number(value, &text(&alert["unit"])),
+                format_value(value, &text(&alert["unit"])),
                 text(&alert["limit"]),
-                alert["since"].as_u64().map(moment).unwrap_or_default(),
-                handled(alert, &consumers),
+                alert["since"].as_u64().map(format_time).unwrap_or_default(),
+                handling_status(alert, &consumers),
             ]
         })
         .collect();
@@ -132,14 +132,15 @@ fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints the consumers and their mutes.
-fn show_consumers(output: &mut Output, consumers: &[Watcher]) -> anyhow::Result<()> {
-    if !consumers.iter().any(|watcher| watcher.works) {
-        output.line(NOBODY)?;
+fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::Result<()> {
+    if !consumers.iter().any(|consumer| consumer.is_active) {
+        output.line(NO_CONSUMER_MESSAGE)?;
     }
-    for watcher in consumers {
-        output.line(&watcher.described())?;
+    for consumer in consumers {
+        output.line(&consumer.describe())?;
     }
-    let mutes: BTreeSet<_> = consumers.iter().flat_map(Watcher::mutes).map(muted).collect();
+    let mutes: BTreeSet<_> =
+        consumers.iter().flat_map(ConsumerStatus::mutes).map(format_mute).collect();
     for mute in mutes {
         output.line(&mute)?;
     }
@@ -147,11 +148,12 @@ fn show_consumers(output: &mut Output, consumers: &[Watcher]) -> anyhow::Result<
 }
 
 /// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
-fn handled(alert: &Value, consumers: &[Watcher]) -> String {
+fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
     let by = alert["acknowledged_by"].as_str().map(|by| format!("by {}", printable(by.as_bytes())));
-    let muted = alert["muted_until"].as_u64().map(|until| format!("muted until {}", moment(until)));
-    let is_gone = consumers.iter().any(|it| !it.works && alert["consumer"] == *it.id);
-    let gone = format!("{} is gone: this may be out of date", text(&alert["consumer"]));
+    let muted =
+        alert["muted_until"].as_u64().map(|until| format!("muted until {}", format_time(until)));
+    let is_gone = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
+    let gone = format!("{} is down: this may be out of date", text(&alert["consumer"]));
     let gone = is_gone.then_some(gone);
     [by, muted, gone].into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
@@ -174,7 +176,7 @@ fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<ExitCode> {
         .map(|(record, topic)| {
             let mut levels = topic.split('/').skip(1).map(str::to_owned);
             vec![
-                record["ts"].as_u64().map(moment).unwrap_or_default(),
+                record["ts"].as_u64().map(format_time).unwrap_or_default(),
                 levels.next().unwrap_or_default(),
                 levels.next().unwrap_or_default(),
                 text(&record["to"]),

@@ -17,17 +17,17 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{getpid, getppid};
 
-/// Returns a command that starts this program. The kernel sends the child the signal `on_our_death` when the parent
-/// dies.
-pub fn command(args: &[String], on_our_death: Signal) -> Command {
+/// Returns a command that starts this program. The kernel sends the child the signal `parent_death_signal` when the
+/// parent dies.
+pub fn command(args: &[String], parent_death_signal: Signal) -> Command {
     // Starts the program that is running now, even if its file has since been replaced by a newer build.
-    let mut command = command_of(Path::new("/proc/self/exe"), args, on_our_death);
+    let mut command = command_for(Path::new("/proc/self/exe"), args, parent_death_signal);
     command.arg0("aklight");
     command
 }
 
 /// Does the same as [`command`] for another program of AKLight.
-pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Command {
+pub fn command_for(program: &Path, args: &[String], parent_death_signal: Signal) -> Command {
     let mut command = Command::new(program);
     command
         .args(args)
@@ -40,7 +40,7 @@ pub fn command_of(program: &Path, args: &[String], on_our_death: Signal) -> Comm
         .env_remove("AKLIGHT_CA")
         .stdin(Stdio::null())
         .process_group(0);
-    tie(&mut command, on_our_death);
+    set_parent_death_signal(&mut command, parent_death_signal);
     command
 }
 
@@ -57,11 +57,11 @@ pub fn without_secrets(mut command: Command) -> Command {
     command
 }
 
-/// Configures `command` so that the kernel sends its process the signal `on_our_death` when this process dies.
-pub fn tie(command: &mut Command, on_our_death: Signal) {
+/// Configures `command` so that the kernel sends its process the signal `parent_death_signal` when this process dies.
+pub fn set_parent_death_signal(command: &mut Command, parent_death_signal: Signal) {
     let parent = getpid();
     let before_exec = move || {
-        set_pdeathsig(on_our_death)?;
+        set_pdeathsig(parent_death_signal)?;
         // If the parent died before the call of `set_pdeathsig`, the kernel will never send the signal.
         if getppid() != parent {
             return Err(Errno::ESRCH.into());

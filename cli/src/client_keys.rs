@@ -8,7 +8,7 @@
 //! DIR/consumer/…              the same for the key `consumer`
 //! ```
 //!
-//! Each kind of client has its own folder, so that a container can be given one key without the other.
+//! Each kind of client has its own directory, so that a container can be given one key without the other.
 //!
 //! This module can derive only the original value of a key from the cluster's secret. `aklight keys renew` makes that
 //! value invalid, and a broker with `--client-keys-dir` or the administrator then writes the new value into the file. So
@@ -20,17 +20,17 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, Secrets};
-use aklight_common::atomic_file::sync_folder;
+use aklight_common::atomic_file::sync_parent_dir;
 use anyhow::Context;
 
 /// The mode of a new file, before the umask. The group may read the file, because a producer that opens a container
 /// engine's socket runs as root without capabilities, in the group of the file's owner.
 const FILE_MODE: u32 = 0o640;
 
-/// The mode of a new folder. An existing folder, such as a volume, keeps its mode.
-const FOLDER_MODE: u32 = 0o700;
+/// The mode of a new directory. An existing directory, such as a volume, keeps its mode.
+const DIR_MODE: u32 = 0o700;
 
-/// A folder with the keys of clients.
+/// A directory with the keys of clients.
 #[derive(Debug, Clone)]
 pub struct ClientKeys(pub PathBuf);
 
@@ -40,34 +40,35 @@ impl ClientKeys {
         self.0.join(id).join(format!("{id}.key"))
     }
 
-    /// Returns the path of `ca.pem`, which holds the cluster's certificate authorities, in the folder of the key `id`.
+    /// Returns the path of `ca.pem`, which holds the cluster's certificate authorities, in the directory of the key
+    /// `id`.
     pub fn ca_file(&self, id: &str) -> PathBuf {
         self.0.join(id).join("ca.pem")
     }
 
-    /// Updates the files of the producer's key, the consumer's key, and the keys whose ids are in `others`. Returns a
-    /// message to the user for each key file that was kept because somebody else wrote it.
-    pub fn write(&self, secrets: &Secrets, others: &[&str]) -> anyhow::Result<Vec<String>> {
-        let mut remarks = Vec::new();
-        for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(others) {
-            let unwritable = || format!("{} cannot be written", self.0.join(id).display());
-            if !self.write_one(id, secrets).with_context(unwritable)? {
-                remarks.push(format!(
+    /// Updates the files of the producer's key, the consumer's key, and the keys whose ids are in `extra_ids`. Returns
+    /// a message to the user for each key file that was kept because somebody else wrote it.
+    pub fn write(&self, secrets: &Secrets, extra_ids: &[&str]) -> anyhow::Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for id in [PRODUCER_KEY, CONSUMER_KEY].iter().chain(extra_ids) {
+            let write_error = || format!("{} cannot be written", self.0.join(id).display());
+            if !self.write_one(id, secrets).with_context(write_error)? {
+                warnings.push(format!(
                     "{} is kept, because a broker or an administrator wrote it. If it is refused, write the \
                      output of `aklight keys show {id}` into it",
                     self.key_file(id).display()
                 ));
             }
         }
-        Ok(remarks)
+        Ok(warnings)
     }
 
     /// Updates the files of one key. Returns false if the key file was kept because this module did not derive its key.
     fn write_one(&self, id: &str, secrets: &Secrets) -> io::Result<bool> {
-        DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(self.0.join(id))?;
+        DirBuilder::new().recursive(true).mode(DIR_MODE).create(self.0.join(id))?;
         // The certificates are always written again. Their signatures are random, so a comparison cannot show whether
         // the file is up to date.
-        replace(&self.ca_file(id), &secrets.authorities_pem())?;
+        replace(&self.ca_file(id), &secrets.ca_certificates_pem())?;
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
         let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
         let (old, new) = (read(&file)?, secrets.key(id, 0));
@@ -99,19 +100,20 @@ fn update(path: &Path, text: &str) -> io::Result<()> {
 pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(&path).ok();
-    let beside = path.with_added_extension(format!("{:x}.new", rand::random::<u64>()));
-    let written = create(&beside, text, old.as_ref()).and_then(|()| fs::rename(&beside, &path));
+    let temp_path = path.with_added_extension(format!("{:x}.new", rand::random::<u64>()));
+    let written =
+        create(&temp_path, text, old.as_ref()).and_then(|()| fs::rename(&temp_path, &path));
     if written.is_err() {
         // The first error is reported, so a failure to remove the unfinished file is ignored.
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temp_path);
     }
-    written.and_then(|()| sync_folder(&path))
+    written.and_then(|()| sync_parent_dir(&path))
 }
 
-fn create(path: &Path, text: &str, like: Option<&Metadata>) -> io::Result<()> {
-    let mode = if like.is_some() { 0o600 } else { FILE_MODE };
+fn create(path: &Path, text: &str, template: Option<&Metadata>) -> io::Result<()> {
+    let mode = if template.is_some() { 0o600 } else { FILE_MODE };
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    if let Some(old) = like {
+    if let Some(old) = template {
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
         file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
     }

@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::process;
 
-use aklight_broker::config::HTTP_ABOVE;
+use aklight_broker::config::HTTP_PORT_OFFSET;
 use aklight_common::client::{Client, ClientConfig, parse_brokers};
 use anyhow::Context;
 use clap::Args;
@@ -12,19 +12,19 @@ use clap::Args;
 use crate::login::CommandLoginArgs;
 use crate::startup::StartupWait;
 
-/// The default address of the first broker on a machine.
-const BROKER: &str = "127.0.0.1:7000";
+/// The default address of the first broker on a host.
+const DEFAULT_BROKER: &str = "127.0.0.1:7000";
 
 /// The default HTTP addresses of the brokers of `aklight up`. All are listed, so that commands still work after one of
 /// the brokers was killed.
-const HTTP: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
+const DEFAULT_HTTP: [&str; 3] = ["127.0.0.1:7070", "127.0.0.1:7071", "127.0.0.1:7072"];
 
 /// The flags that name the brokers and the login, for every command that connects to them.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerListArgs {
     /// The brokers to try: host:port, separated by commas
-    #[arg(long, env = "AKLIGHT_BROKERS", default_value = BROKER,
-          value_name = "HOST:PORT,…", value_parser = brokers)]
+    #[arg(long, env = "AKLIGHT_BROKERS", default_value = DEFAULT_BROKER,
+          value_name = "HOST:PORT,…", value_parser = parse_broker_list)]
     brokers: Brokers,
     /// The key and the certificate authorities.
     #[command(flatten)]
@@ -35,35 +35,35 @@ pub struct BrokerListArgs {
 #[derive(Debug, Clone)]
 struct Brokers(Vec<String>);
 
-fn brokers(list: &str) -> Result<Brokers, String> {
+fn parse_broker_list(list: &str) -> Result<Brokers, String> {
     parse_brokers(list).map(Brokers).map_err(|error| error.to_string())
 }
 
 impl BrokerListArgs {
     /// Returns the configuration of a client.
     pub async fn config(&self) -> anyhow::Result<ClientConfig> {
-        config(self.lines(), &self.login).await
+        config(self.line_addresses(), &self.login).await
     }
 
     /// Returns the configuration for commands that show records with their headers.
     pub async fn config_with_headers(&self) -> anyhow::Result<ClientConfig> {
-        Ok(ClientConfig { shows_headers: true, ..self.config().await? })
+        Ok(ClientConfig { include_headers: true, ..self.config().await? })
     }
 
     /// Returns the addresses at which the brokers serve clients.
-    pub fn lines(&self) -> &[String] {
+    pub fn line_addresses(&self) -> &[String] {
         &self.brokers.0
     }
 
     /// Returns the default HTTP addresses of these brokers.
     pub fn http(&self) -> Vec<String> {
-        if self.brokers.0 == [BROKER] {
-            return HTTP.map(str::to_owned).to_vec();
+        if self.brokers.0 == [DEFAULT_BROKER] {
+            return DEFAULT_HTTP.map(str::to_owned).to_vec();
         }
-        self.brokers.0.iter().filter_map(|address| http_beside(address)).collect()
+        self.brokers.0.iter().filter_map(|address| default_http_address(address)).collect()
     }
 
-    /// Connects to the first broker that answers. Waits for a broker that is starting.
+    /// Connects to the first broker that responds. Waits for a broker that is starting.
     pub async fn connect(&self) -> anyhow::Result<Client> {
         let mut wait = StartupWait::new();
         loop {
@@ -80,16 +80,16 @@ impl BrokerListArgs {
 }
 
 /// Returns the configuration of a client. The client's id is unique among all running commands. It begins with the id
-/// of the login key, because the broker accepts client ids with that prefix without an extra right.
+/// of the login key, because the broker accepts client ids with that prefix without an extra permission.
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
-    Ok(ClientConfig { login: login.at(brokers).await?, prefixes_id: true, ..config })
+    Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
 }
 
 /// Returns the default HTTP address of a broker. `address` is the broker's address for clients.
-pub fn http_beside(address: &str) -> Option<String> {
+pub fn default_http_address(address: &str) -> Option<String> {
     let (host, port) = address.rsplit_once(':')?;
-    let port = port.parse::<u16>().ok()?.checked_add(HTTP_ABOVE)?;
+    let port = port.parse::<u16>().ok()?.checked_add(HTTP_PORT_OFFSET)?;
     Some(format!("{host}:{port}"))
 }
 

@@ -14,11 +14,11 @@ use crate::output::{Output, OutputArgs, printable};
 #[derive(Debug, Args)]
 pub struct DebugArgs {
     #[command(subcommand)]
-    what: What,
+    what: DebugCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum DebugCommand {
     /// Show recent events of one broker, the first of --http
     Events(EventsArgs),
 }
@@ -33,10 +33,10 @@ struct EventsArgs {
 
 /// Prints the events.
 pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
-    let What::Events(args) = &args.what;
-    let answer = block_on(async { args.http.first()?.get("/debug/events").await })?;
-    let Value::Array(events) = answer else {
-        bail!("the answer is not a list of events: is this the HTTP port of a broker?")
+    let DebugCommand::Events(args) = &args.what;
+    let response = block_on(async { args.http.first()?.get("/debug/events").await })?;
+    let Value::Array(events) = response else {
+        bail!("the response is not a list of events: is this the HTTP port of a broker?")
     };
     let text = |event: &Value, name: &str| {
         let value = event.get(name).and_then(Value::as_str).unwrap_or_default();

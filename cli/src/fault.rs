@@ -1,4 +1,4 @@
-//! `aklight fault`: makes a broker fail on purpose, to see how the cluster reacts.
+//! `aklight fault`: injects a fault into a broker, to see how the cluster reacts.
 //!
 //! The request may be sent to any broker, and it names the broker that is to fail. That broker simulates
 //! the fault only if it was started with `--allow-faults`. A broker that simulates its death still
@@ -32,7 +32,7 @@ pub struct FaultArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Fault {
-    /// The broker answers neither brokers nor clients, as if the machine were off.
+    /// The broker responds to neither brokers nor clients, as if its host were down.
     Dead,
     /// All faults of the broker end.
     Alive,
@@ -42,9 +42,9 @@ enum Fault {
     Slow,
 }
 
-/// Tells the broker to simulate the fault, or to end the simulation.
+/// Instructs the broker to simulate the fault, or to end the simulation.
 pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
-    let mut order = match args.fault {
+    let mut request = match args.fault {
         Fault::Dead => json!({ "fault": "dead" }),
         Fault::Alive => json!({ "fault": "alive" }),
         Fault::Isolate => json!({ "fault": "isolate" }),
@@ -54,8 +54,8 @@ pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
         anstream::eprintln!("aklight: only the fault 'slow' takes milliseconds: leave them out");
         return Ok(ExitCode::from(EXIT_USAGE));
     }
-    order["broker"] = args.broker.into();
-    let done = block_on(async { args.http.any()?.post("/fault", &order).await })?;
-    anstream::println!("{done}");
+    request["broker"] = args.broker.into();
+    let result = block_on(async { args.http.any()?.post("/fault", &request).await })?;
+    anstream::println!("{result}");
     Ok(ExitCode::SUCCESS)
 }

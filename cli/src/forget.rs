@@ -1,9 +1,9 @@
-//! `aklight forget`: hides a machine or a consumer in all views, and ends its alerts. It is meant for
-//! machines and consumers that no longer exist.
+//! `aklight forget`: hides a host or a consumer in all views, and ends its alerts. It is meant for
+//! hosts and consumers that no longer exist.
 //!
 //! The command writes a record: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
-//! `forgotten`. Every program that shows or checks machines reads these records. Such a record applies until the
-//! machine or consumer sends records again.
+//! `forgotten`. Every program that shows or checks hosts reads these records. Such a record applies until the
+//! host or consumer sends records again.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -12,79 +12,79 @@ use aklight_common::Pattern;
 use aklight_common::client::{Client, ClientError};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::wire::ErrorCode;
-use aklight_consumer::rules::container::machine_of;
+use aklight_consumer::rules::container::host_of;
 use anyhow::bail;
 use clap::Args;
 use serde_json::json;
 
 use crate::connect::{BrokerListArgs, block_on};
+use crate::consumer_status::fetch_consumers;
 use crate::output::printable;
-use crate::watchers::watchers;
 
 /// The arguments of `aklight forget`.
 #[derive(Debug, Args)]
 pub struct ForgetArgs {
-    /// The name of the machine's producer, or of the consumer
+    /// The name of the host's producer, or of the consumer
     name: String,
     #[command(flatten)]
     brokers: BrokerListArgs,
 }
 
-/// Marks the machine with the given name as forgotten. If there is no such machine, marks the consumer
+/// Marks the host with the given name as forgotten. If there is no such host, marks the consumer
 /// with that name instead.
 pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
     let name = &args.name;
-    let what = block_on(async {
+    let kind = block_on(async {
         let mut client = args.brokers.connect().await?;
         let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
-        let machines: BTreeSet<_> =
-            topics.iter().filter_map(|topic| machine_of(topic.topic.as_str())).collect();
-        let consumers = watchers(&mut client).await?;
-        let what = if machines.contains(name.as_str()) {
-            forget_machine(&mut client, name).await?;
-            "machine"
+        let hosts: BTreeSet<_> =
+            topics.iter().filter_map(|topic| host_of(topic.topic.as_str())).collect();
+        let consumers = fetch_consumers(&mut client).await?;
+        let kind = if hosts.contains(name.as_str()) {
+            forget_host(&mut client, name).await?;
+            "host"
         } else if let Some(consumer) = consumers.iter().find(|it| it.id == *name) {
-            if consumer.works {
+            if consumer.is_active {
                 bail!("the consumer '{name}' is running: stop it first");
             }
-            forget_positions(&mut client, name).await?;
+            delete_offsets(&mut client, name).await?;
             forget_consumer(&mut client, name).await?;
             "consumer"
-        } else if forget_positions(&mut client, name).await? {
+        } else if delete_offsets(&mut client, name).await? {
             "consumer"
         } else {
-            let known = |names: Vec<&str>| printable(names.join(", ").as_bytes());
+            let list_names = |names: Vec<&str>| printable(names.join(", ").as_bytes());
             bail!(
-                "there is no machine and no consumer '{name}'; known machines are: {}; consumers: {}",
-                known(machines.into_iter().collect()),
-                known(consumers.iter().map(|it| it.id.as_str()).collect())
+                "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
+                list_names(hosts.into_iter().collect()),
+                list_names(consumers.iter().map(|it| it.id.as_str()).collect())
             );
         };
         client.quit().await?;
-        Ok(what)
+        Ok(kind)
     })?;
-    anstream::println!("The {what} {name} is forgotten. It is shown again when it is back.");
+    anstream::println!("The {kind} {name} is forgotten. It is shown again when it is back.");
     Ok(ExitCode::SUCCESS)
 }
 
-async fn forget_machine(client: &mut Client, producer: &str) -> anyhow::Result<()> {
-    let own = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
-    // The record produced below marks the machine as forgotten. It gets the same key as the machine's samples (`own`).
+async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {
+    let samples = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
+    // The record produced below marks the host as forgotten. It gets the same key as the host's samples (`samples`).
     // Later samples then go to the same partition and are stored after this record.
-    let key = own.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
+    let key = samples.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
-    let word = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
+    let tombstone = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
     let topic = format!("info/docker/{producer}");
-    client.produce(&topic, key, word.to_string().as_bytes()).await?;
+    client.produce(&topic, key, tombstone.to_string().as_bytes()).await?;
     Ok(())
 }
 
 /// Deletes the offsets that the broker stores for a consumer. Returns whether there were any.
-async fn forget_positions(client: &mut Client, id: &str) -> anyhow::Result<bool> {
+async fn delete_offsets(client: &mut Client, id: &str) -> anyhow::Result<bool> {
     match client.forget_consumer(id).await {
         Ok(()) => Ok(true),
         // No consumer has this name, or the broker's release does not support this command.
-        Err(ClientError::Refused(error))
+        Err(ClientError::Rejected(error))
             if matches!(error.code, ErrorCode::NotRegistered | ErrorCode::BadCommand) =>
         {
             Ok(false)
@@ -95,10 +95,10 @@ async fn forget_positions(client: &mut Client, id: &str) -> anyhow::Result<bool>
 
 async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let now_ms = SystemClock::new().wall_ms();
-    let word = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
+    let tombstone = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
     let topic = format!("consumers/{id}");
     // The consumer writes its status records to this topic. The `forgotten` record uses the same key as they do, so
     // that it is stored in the same partition, after them.
-    client.produce(&topic, topic.as_bytes(), word.to_string().as_bytes()).await?;
+    client.produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes()).await?;
     Ok(())
 }

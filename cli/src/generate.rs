@@ -20,7 +20,7 @@ pub struct CompletionsArgs {
 /// The arguments of `aklight man`.
 #[derive(Debug, Args)]
 pub struct ManArgs {
-    /// An existing folder for the pages of all commands; without it, the first page is printed
+    /// An existing directory for the pages of all commands; without it, the first page is printed
     dir: Option<PathBuf>,
 }
 
@@ -31,7 +31,8 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> anyhow::Resu
     print(&script)
 }
 
-/// Prints the manual page of `aklight` itself. If a folder is given, writes the pages of all commands into it instead.
+/// Prints the manual page of `aklight` itself. If a directory is given, writes the pages of all commands into it
+/// instead.
 pub fn man(args: &ManArgs, command: Command) -> anyhow::Result<ExitCode> {
     let Some(dir) = &args.dir else {
         let mut page = Vec::new();
@@ -44,7 +45,7 @@ pub fn man(args: &ManArgs, command: Command) -> anyhow::Result<ExitCode> {
 
 fn write_pages(dir: &Path, command: Command) -> anyhow::Result<()> {
     clap_mangen::generate_to(command, dir).with_context(|| {
-        format!("no pages could be written into {}: does this folder exist?", dir.display())
+        format!("no pages could be written into {}: does this directory exist?", dir.display())
     })
 }
 

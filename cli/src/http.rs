@@ -1,9 +1,9 @@
-//! Sends the requests of subcommands to brokers over HTTP: queries (GET), and orders that change something.
+//! Sends the requests of subcommands to brokers over HTTP: queries (GET), and mutations.
 //!
-//! Several addresses may be given, one for each broker. A query is sent to one broker after another
-//! until one answers. An order must not be carried out twice, so the next broker is tried only if the
-//! connection to the previous broker could not be opened. If a broker refuses a request, the broker's
-//! message is shown. If no broker is ready for the request, the command waits for one to start (see `startup`).
+//! Several addresses may be given, one for each broker. A query is sent to one broker after another until one responds.
+//! A mutation must not be applied twice, so the next broker is tried only if the connection to the previous one could
+//! not be opened. If a broker rejects a request, its error is shown. If no broker is ready, the command waits for one
+//! to start (see `startup`).
 //!
 //! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. These rules depend on the
 //! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
@@ -30,12 +30,12 @@ use crate::startup::{NoHttpBroker, STARTING, StartupWait};
 /// connection at once. If one broker does not, the next one can be tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a query may take. A healthy broker answers at once.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a query may take. A healthy broker responds at once.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout of an order, such as one that removes a broker. It is longer than the broker's own
+/// The timeout of a mutation, such as one that removes a broker. It is longer than the broker's own
 /// timeout for the work, so it expires only if the broker is paused or disconnected.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flags of every command that uses HTTP.
 #[derive(Debug, Clone, Args)]
@@ -52,35 +52,38 @@ pub struct HttpArgs {
 struct Addresses(Vec<String>);
 
 fn addresses(list: &str) -> Result<Addresses, String> {
-    if list.split(',').any(|place| !place.contains(':')) {
+    if list.split(',').any(|address| !address.contains(':')) {
         return Err("write host:port, as in 127.0.0.1:7070".to_owned());
     }
     parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
 }
 
-/// An HTTP client for a list of brokers. It first tries the broker that answered most recently.
-pub struct Http {
+/// An HTTP client for a list of brokers. It first tries the broker that responded most recently.
+pub struct AdminClient {
     login: CommandLoginArgs,
     addresses: Vec<String>,
     /// Whether a request waits for a broker that is starting. After the first query, none does.
-    waits: bool,
+    waits_for_startup: bool,
 }
 
 impl HttpArgs {
-    /// Returns a client for requests that any of the brokers can answer.
-    pub fn any(&self) -> anyhow::Result<Http> {
-        Ok(Http { login: self.brokers.login.clone(), addresses: self.addresses(), waits: true })
+    /// Returns a client for requests that any of the brokers can serve.
+    pub fn any(&self) -> anyhow::Result<AdminClient> {
+        Ok(AdminClient {
+            login: self.brokers.login.clone(),
+            addresses: self.addresses(),
+            waits_for_startup: true,
+        })
     }
 
     /// Returns a client like [`Self::any`] that never waits for a broker to start, for callers that poll.
-    pub fn polling(&self) -> anyhow::Result<Http> {
-        Ok(Http { waits: false, ..self.any()? })
+    pub fn polling(&self) -> anyhow::Result<AdminClient> {
+        Ok(AdminClient { waits_for_startup: false, ..self.any()? })
     }
 
-    /// Returns a client that asks only the first broker of the list. It is for requests whose answer
-    /// describes one particular broker.
-    pub fn first(&self) -> anyhow::Result<Http> {
-        Ok(Http { addresses: self.addresses().into_iter().take(1).collect(), ..self.any()? })
+    /// Returns a client that uses only the first broker of the list, for responses that describe one particular broker.
+    pub fn first(&self) -> anyhow::Result<AdminClient> {
+        Ok(AdminClient { addresses: self.addresses().into_iter().take(1).collect(), ..self.any()? })
     }
 
     /// Returns the addresses at which the brokers serve HTTP.
@@ -89,123 +92,123 @@ impl HttpArgs {
     }
 }
 
-/// The reason why a request has no successful answer from one broker.
-enum Failure {
+/// Why a request to one broker failed.
+enum RequestError {
     /// The request was not sent, or the broker is still starting. Holds the reason.
     Unsent(String),
-    /// The request may have arrived, but no answer came. Holds the reason.
-    Unanswered(String),
+    /// The request may have arrived, but no response came. Holds the reason.
+    NoResponse(String),
     /// The login failed, or the broker refused the request.
     Refused(anyhow::Error),
 }
 
-impl Failure {
+impl RequestError {
     fn login(address: &str, error: LoginError) -> Self {
         Self::Refused(ClientError::Login { broker: address.to_owned(), error }.into())
     }
 }
 
-impl Http {
-    /// Returns the address that is tried first. After a query, it is that of the broker that answered.
+impl AdminClient {
+    /// Returns the address that is tried first. After a query, it is that of the broker that responded.
     pub fn address(&self) -> &str {
         self.addresses.first().map_or("", String::as_str)
     }
 
-    /// Sends a query and returns the answer.
+    /// Sends a query and returns the response.
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {
-        if !std::mem::take(&mut self.waits) {
+        if !std::mem::take(&mut self.waits_for_startup) {
             return self.try_get(path).await;
         }
         let mut wait = StartupWait::new();
         loop {
             match self.try_get(path).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => wait.pause(error).await?,
             }
         }
     }
 
     async fn try_get(&mut self, path: &str) -> anyhow::Result<Value> {
-        let mut trouble = Vec::new();
+        let mut failures = Vec::new();
         let mut refusal = None;
         for n in 0..self.addresses.len() {
             let url = format!("http://{}{path}", self.addresses[n]);
-            match self.send(&self.addresses[n], Method::GET, path, None, QUESTION_TIMEOUT).await {
+            match self.send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT).await {
                 Ok(response) => {
-                    // Moves the broker that answered to the front of the list, so that the next query does not wait for
-                    // a silent broker again.
+                    // Moves the broker that responded to the front of the list, so that the next query does not wait
+                    // for a silent broker again.
                     self.addresses[..=n].rotate_right(1);
                     return json(&url, response).await;
                 }
-                Err(Failure::Refused(error)) => refusal = refusal.or(Some(error)),
-                Err(Failure::Unsent(why) | Failure::Unanswered(why)) => {
-                    trouble.push(format!("{url} ({why})"));
+                Err(RequestError::Refused(error)) => refusal = refusal.or(Some(error)),
+                Err(RequestError::Unsent(reason) | RequestError::NoResponse(reason)) => {
+                    failures.push(format!("{url} ({reason})"));
                 }
             }
         }
-        Err(refusal.unwrap_or_else(|| nobody(&trouble)))
+        Err(refusal.unwrap_or_else(|| no_broker_error(&failures)))
     }
 
-    /// Sends a request that changes something, and returns the answer.
-    pub async fn order(
+    /// Sends a request that changes something, and returns the response.
+    pub async fn mutate(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        self.once(method, path, body, ORDER_TIMEOUT).await
+        self.send_once(method, path, body, MUTATION_TIMEOUT).await
     }
 
     /// Sends a GET request that takes messages out of a queue. The request changes the queue, so it is never repeated
-    /// once it was sent. The broker may wait up to `wait` before it answers.
-    pub async fn take(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
-        self.once(Method::GET, path, None, ORDER_TIMEOUT + wait).await
+    /// once it was sent. The broker may wait up to `wait` before it responds.
+    pub async fn receive(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
+        self.send_once(Method::GET, path, None, MUTATION_TIMEOUT + wait).await
     }
 
     /// Sends a request to the first broker that accepts a connection.
-    async fn once(
+    async fn send_once(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
-        patience: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Value> {
         let mut wait = StartupWait::new();
         loop {
-            match self.try_once(&method, path, body, patience).await {
-                Err(error) if self.waits => wait.pause(error).await?,
+            match self.try_send_once(&method, path, body, timeout).await {
+                Err(error) if self.waits_for_startup => wait.pause(error).await?,
                 result => return result,
             }
         }
     }
 
-    async fn try_once(
+    async fn try_send_once(
         &self,
         method: &Method,
         path: &str,
         body: Option<&Value>,
-        patience: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Value> {
-        let mut trouble = Vec::new();
+        let mut failures = Vec::new();
         for address in &self.addresses {
             let url = format!("http://{address}{path}");
-            match self.send(address, method.clone(), path, body, patience).await {
+            match self.send(address, method.clone(), path, body, timeout).await {
                 Ok(response) => return json(&url, response).await,
-                Err(Failure::Refused(error)) => return Err(error),
-                Err(Failure::Unsent(why)) => trouble.push(format!("{url} ({why})")),
-                Err(Failure::Unanswered(why)) => bail!(
-                    "{url} got the request and did not answer ({why}): check whether it was done, \
+                Err(RequestError::Refused(error)) => return Err(error),
+                Err(RequestError::Unsent(reason)) => failures.push(format!("{url} ({reason})")),
+                Err(RequestError::NoResponse(reason)) => bail!(
+                    "{url} received the request but did not respond ({reason}): check whether it was done, \
                      for example with `aklight cluster status`"
                 ),
             }
         }
-        Err(nobody(&trouble))
+        Err(no_broker_error(&failures))
     }
 
-    /// Sends a POST request with the body `order`. Returns the broker's description of what was done.
-    pub async fn post(&self, path: &str, order: &Value) -> anyhow::Result<String> {
-        let answer = self.order(Method::POST, path, Some(order)).await?;
-        answer["done"].as_str().map(str::to_owned).with_context(|| {
+    /// Sends a POST request. Returns the broker's description of the result.
+    pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<String> {
+        let response = self.mutate(Method::POST, path, Some(body)).await?;
+        response["done"].as_str().map(str::to_owned).with_context(|| {
             format!("{path} does not report what it did: is this the HTTP port of a broker?")
         })
     }
@@ -217,22 +220,21 @@ impl Http {
         method: Method,
         path: &str,
         body: Option<&Value>,
-        patience: Duration,
-    ) -> Result<Response, Failure> {
+        timeout: Duration,
+    ) -> Result<Response, RequestError> {
         let has_password = body.is_some_and(|body| body.get("password").is_some());
-        let mut request =
-            self.request(address, method, path, has_password).await?.timeout(patience);
+        let mut request = self.request(address, method, path, has_password).await?.timeout(timeout);
         if let Some(body) = body {
             request = request.json(body);
         }
         match request.send().await {
             Ok(response) if response.status().is_success() => Ok(response),
-            Ok(response) => Err(refused(address, path, response).await),
-            Err(error) if error.is_connect() => Err(match LoginError::of_handshake(&error) {
-                Some(error) => Failure::login(address, error),
-                None => Failure::Unsent(reason(&error)),
+            Ok(response) => Err(error_from_response(address, path, response).await),
+            Err(error) if error.is_connect() => Err(match LoginError::from_tls_error(&error) {
+                Some(error) => RequestError::login(address, error),
+                None => RequestError::Unsent(root_cause(&error)),
             }),
-            Err(error) => Err(Failure::Unanswered(reason(&error))),
+            Err(error) => Err(RequestError::NoResponse(root_cause(&error))),
         }
     }
 
@@ -243,34 +245,39 @@ impl Http {
         method: Method,
         path: &str,
         has_password: bool,
-    ) -> Result<RequestBuilder, Failure> {
-        let login = self.login.at(&[address.to_owned()]).await.map_err(Failure::Refused)?;
-        let credentials = login.read().map_err(|error| Failure::login(address, error))?;
+    ) -> Result<RequestBuilder, RequestError> {
+        let login =
+            self.login.resolve(&[address.to_owned()]).await.map_err(RequestError::Refused)?;
+        let credentials = login.read().map_err(|error| RequestError::login(address, error))?;
         let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-            Ok(peers) => peers.map_err(|error| Failure::Unsent(plain(&error)))?.collect(),
-            Err(_) => return Err(Failure::Unsent("its name was not resolved in time".to_owned())),
+            Ok(peers) => peers.map_err(|error| RequestError::Unsent(error_text(&error)))?.collect(),
+            Err(_) => {
+                return Err(RequestError::Unsent("its name was not resolved in time".to_owned()));
+            }
         };
         let mut key = None;
         for peer in &peers {
-            key = credentials.key_for(peer.ip()).map_err(|error| Failure::login(address, error))?;
+            key = credentials
+                .key_for(peer.ip())
+                .map_err(|error| RequestError::login(address, error))?;
             if has_password {
                 let checked = credentials.check_transport("password", peer.ip());
-                checked.map_err(|LoginError(text)| Failure::Refused(anyhow::anyhow!(text)))?;
+                checked.map_err(|LoginError(text)| RequestError::Refused(anyhow::anyhow!(text)))?;
             }
         }
-        // Brokers are asked directly, even if the environment names a proxy.
+        // Brokers are contacted directly, even if the environment names a proxy.
         let client = Client::builder().no_proxy().redirect(Policy::none());
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-        let (scheme, host, client) = match credentials.trust() {
+        let (scheme, host, client) = match credentials.tls_config() {
             Some(trust) => {
                 let tls = Arc::unwrap_or_clone(trust.config());
-                ("https", trust.host_of(address), client.tls_backend_preconfigured(tls))
+                ("https", trust.expected_host(address), client.tls_backend_preconfigured(tls))
             }
             // The empty list keeps the client from reading the system's certificates, which it would not use.
             None => ("http", host, client.tls_certs_only([])),
         };
         let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
-        let client = client.map_err(|error| Failure::Refused(error.into()))?;
+        let client = client.map_err(|error| RequestError::Refused(error.into()))?;
         // With TLS, the URL must use the host name in the broker's certificate. The `Host` header keeps the address
         // that the user gave, because the broker builds links from it.
         let request =
@@ -284,49 +291,52 @@ impl Http {
 
 async fn json(url: &str, response: Response) -> anyhow::Result<Value> {
     response.json().await.with_context(|| {
-        format!("{url} does not answer in JSON: is this the HTTP port of a broker?")
+        format!("{url} did not respond with JSON: is this the HTTP port of a broker?")
     })
 }
 
-async fn refused(address: &str, path: &str, response: Response) -> Failure {
+async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
     let (status, url) =
         (response.status(), format!("{}://{address}{path}", response.url().scheme()));
-    let answer: Value = response.json().await.unwrap_or_default();
-    Failure::Refused(match (answer.get("error").and_then(Value::as_str), status) {
+    let response: Value = response.json().await.unwrap_or_default();
+    RequestError::Refused(match (response.get("error").and_then(Value::as_str), status) {
         (Some(text), StatusCode::UNAUTHORIZED) => {
-            return Failure::login(address, LoginError(format!("the broker answers: {text}")));
+            return RequestError::login(
+                address,
+                LoginError(format!("the broker responds with: {text}")),
+            );
         }
         (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(STARTING) => {
-            return Failure::Unsent(text.to_owned());
+            return RequestError::Unsent(text.to_owned());
         }
         (Some(text), _) => anyhow::anyhow!("{url} refuses: {text}"),
         (None, StatusCode::NOT_FOUND) => {
-            anyhow::anyhow!("{url} is not known there: is this the HTTP port of a broker?")
+            anyhow::anyhow!("{url} was not found: is this the HTTP port of a broker?")
         }
         (None, status) => {
-            anyhow::anyhow!("{url} answers {status}: is this the HTTP port of a broker?")
+            anyhow::anyhow!("{url} returned {status}: is this the HTTP port of a broker?")
         }
     })
 }
 
-fn nobody(trouble: &[String]) -> anyhow::Error {
-    NoHttpBroker(trouble.join(", ")).into()
+fn no_broker_error(failures: &[String]) -> anyhow::Error {
+    NoHttpBroker(failures.join(", ")).into()
 }
 
 /// Returns the root cause of an error, because the root cause is what a user can act on.
-fn reason(error: &reqwest::Error) -> String {
+fn root_cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
-        return "no answer in time".to_owned();
+        return "timed out".to_owned();
     }
     let mut cause: &dyn std::error::Error = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    plain(cause)
+    error_text(cause)
 }
 
 /// Returns the text of an error in lower case, without the suffix `(os error N)`.
-fn plain(error: &dyn std::error::Error) -> String {
+fn error_text(error: &dyn std::error::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }

@@ -15,6 +15,7 @@ mod child;
 mod client_keys;
 mod cluster;
 mod connect;
+mod consumer_status;
 mod debug;
 mod doctor;
 mod fault;
@@ -25,19 +26,18 @@ mod http;
 mod job;
 mod login;
 mod login_link;
+mod merge_reader;
 mod output;
 mod produce;
 mod queue;
 mod rules;
 mod secret;
 mod startup;
-mod stored;
 mod tail;
 mod top;
 mod topics;
 mod up;
 mod verify;
-mod watchers;
 mod work;
 
 use std::io::IsTerminal;
@@ -45,7 +45,7 @@ use std::process::ExitCode;
 
 use aklight_broker::BrokerArgs;
 use aklight_common::logging::LogArgs;
-use aklight_common::settings::{self, EXIT_DONE, EXIT_FAILED};
+use aklight_common::settings::{self, EXIT_FAILED, EXIT_SUCCESS};
 use aklight_consumer::ConsumerArgs;
 use aklight_producer::ProducerArgs;
 use aklight_stress::StressArgs;
@@ -53,7 +53,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::output::OutputError;
 
-/// Watch machines and containers: live metrics, kept in a log, with alerts.
+/// Monitor hosts and containers: live metrics, stored in a log, with alerts.
 ///
 /// Begin with `aklight up`, and in another terminal `aklight tail 'metrics/docker/#'`.
 #[derive(Debug, Parser)]
@@ -69,7 +69,7 @@ struct Cli<C: Subcommand> {
 enum Daemon {
     /// Run a broker
     Broker(Box<BrokerArgs>),
-    /// Measure this machine or container, and send the samples to a broker
+    /// Collect metrics of this host or container, and send them to a broker
     Producer(Box<ProducerArgs>),
     /// Read metrics, check them against rules, and send alerts
     Consumer(Box<ConsumerArgs>),
@@ -77,15 +77,15 @@ enum Daemon {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Watch this machine permanently: run a broker, a producer and a consumer as one service
+    /// Monitor this host permanently: run a broker, a producer and a consumer as one service
     Serve(up::serve::ServeArgs),
-    /// Try AKLight: run three brokers, two producers and a consumer on this machine
+    /// Try AKLight: run three brokers, two producers and a consumer on this host
     Up(up::UpArgs),
     #[command(flatten)]
     Daemon(Daemon),
     /// Run a command for each message of a queue, with retries
     Work(work::WorkArgs),
-    /// Load this machine, to see alerts fire
+    /// Generate load on this host, to see alerts fire
     Stress(StressArgs),
     /// Watch hosts and containers, live, in a terminal
     Top(top::TopArgs),
@@ -97,25 +97,25 @@ enum Command {
     Fetch(fetch::FetchArgs),
     /// Send and receive the messages of queues, and manage queues
     Queue(queue::QueueArgs),
-    /// Answer a query in SQL over metrics, topics and files
+    /// Run a SQL query over metrics, topics and files
     Sql(job::sql::SqlArgs),
     /// Run SQL or programs over topics and files, once or continuously
     Job(job::JobArgs),
     /// List topics
     Topics(topics::TopicsArgs),
-    /// Show brokers, leaders and how far copies are behind; add, remove or replace brokers
+    /// Show brokers, leaders and replica lag; add, remove or replace brokers
     Cluster(cluster::ClusterArgs),
-    /// Print a link that logs a browser in to the page
+    /// Print a login link for the web UI
     LoginLink(login_link::LoginLinkArgs),
-    /// List, add and change the people who may log in, and end their sessions
+    /// List, add and change users, and end their sessions
     Users(accounts::users::UsersArgs),
     /// List, add and change the keys with which programs log in
     Keys(accounts::keys::KeysArgs),
     /// Create or replace the cluster's secret, and print what is derived from it
     Secret(secret::SecretArgs),
-    /// Make a broker fail on purpose, to see how the others react
+    /// Inject a fault into a broker, to see how the others react
     Fault(fault::FaultArgs),
-    /// Break a cluster on purpose, under load, and check that it loses nothing
+    /// Inject faults into a cluster under load, and check that it loses no data
     Chaos(chaos::ChaosArgs),
     /// Check that the stored records are intact, and the same on all brokers
     Verify(verify::VerifyArgs),
@@ -124,7 +124,7 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Restore a backup that `aklight backup` wrote
     Restore(backup::RestoreArgs),
-    /// Find out what keeps records or alerts from arriving, and what to do
+    /// Diagnose why records or alerts do not arrive, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Show recent events of a broker
     Debug(debug::DebugArgs),
@@ -134,24 +134,24 @@ enum Command {
     CheckRules(rules::CheckRulesArgs),
     /// List, acknowledge and mute alerts, and test whether they arrive
     Alerts(alerts::AlertsArgs),
-    /// Remove a machine or a consumer that is gone for good from all views, and end its alerts
+    /// Remove a host or a consumer that was decommissioned from all views, and end its alerts
     Forget(forget::ForgetArgs),
     /// Print the completion script for a shell
     Completions(generate::CompletionsArgs),
-    /// Print the manual page, or write the pages of all commands into a folder
+    /// Print the manual page, or write the pages of all commands into a directory
     Man(generate::ManArgs),
 }
 
 impl Command {
     /// Whether the command runs as a service, so that its log is its main output. Other commands print a result and
     /// exit.
-    fn serves(&self) -> bool {
+    fn is_service(&self) -> bool {
         matches!(self, Self::Serve(_) | Self::Up(_) | Self::Daemon(_) | Self::Work(_))
     }
 
     /// Whether the command draws a full-screen display on the terminal, so that log lines on stderr would garble it.
-    fn draws_over_its_log(&self) -> bool {
-        matches!(self, Self::Top(args) if args.draws()) && std::io::stderr().is_terminal()
+    fn is_full_screen(&self) -> bool {
+        matches!(self, Self::Top(args) if args.is_full_screen()) && std::io::stderr().is_terminal()
     }
 }
 
@@ -171,17 +171,17 @@ fn main() -> ExitCode {
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
     let Cli { log, command } = parse();
-    if command.serves() {
+    if command.is_service() {
         log.init();
-    } else if !command.draws_over_its_log() {
+    } else if !command.is_full_screen() {
         log.init_quiet();
     }
     run(command, &log).unwrap_or_else(|error| match error.downcast_ref() {
-        Some(OutputError::Closed) => ExitCode::from(EXIT_DONE),
+        Some(OutputError::Closed) => ExitCode::from(EXIT_SUCCESS),
         _ => {
             anstream::eprintln!("aklight: {error:#}");
-            if login::has_failed(&error) {
-                anstream::eprintln!("{}", login::ADVICE);
+            if login::is_login_error(&error) {
+                anstream::eprintln!("{}", login::LOGIN_HINT);
             }
             ExitCode::from(EXIT_FAILED)
         }
@@ -189,7 +189,7 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let whole = || settings::with_config_flag(Cli::<Command>::command());
+    let full_command = || settings::with_config_flag(Cli::<Command>::command());
     match command {
         Command::Serve(args) => up::serve::run(&args, log),
         Command::Up(args) => up::run(&args, log),
@@ -222,7 +222,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Rules(args) => rules::run(&args),
         Command::Alerts(args) => alerts::run(&args),
         Command::Forget(args) => forget::run(&args),
-        Command::Completions(args) => generate::completions(&args, whole()),
-        Command::Man(args) => generate::man(&args, whole()),
+        Command::Completions(args) => generate::completions(&args, full_command()),
+        Command::Man(args) => generate::man(&args, full_command()),
     }
 }

@@ -1,4 +1,4 @@
-//! Prints the results of commands: tables for people, JSON for programs.
+//! Prints the results of commands: tables for humans, JSON for programs.
 //!
 //! Invariant: bytes that came from outside reach a terminal only through [`printable`], so that no record can move the
 //! cursor or change the window title. There is no paging, because `| less` does it.
@@ -7,13 +7,13 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use aklight_common::client::Message;
-use aklight_common::text::steers;
+use aklight_common::text::is_control_char;
 use anstream::AutoStream;
 use anstyle::{AnsiColor, Style};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::stored::{time_of, zoned};
+use crate::merge_reader::{timestamp_ms, zoned};
 
 /// The format of a record's time in a table, which is local time.
 const TIME: &str = "%F %T";
@@ -22,7 +22,7 @@ const TIME_WIDTH: usize = "2026-12-17 22:00:00".len();
 /// How a command prints its results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Columns, for people.
+    /// Columns, for humans.
     // `aklight consumer` calls its format `text`. All commands accept this name, because they all read AKLIGHT_OUTPUT.
     #[value(alias = "text")]
     Table,
@@ -94,9 +94,10 @@ impl Output {
             Format::Table => {
                 let topic = printable(message.topic.as_str().as_bytes());
                 self.topic_width = self.topic_width.max(topic.chars().count());
-                let place = format!("p{}@{}", message.partition, message.offset);
-                let time =
-                    time_of(message).and_then(zoned).map(|time| time.strftime(TIME).to_string());
+                let position = format!("p{}@{}", message.partition, message.offset);
+                let time = timestamp_ms(message)
+                    .and_then(zoned)
+                    .map(|time| time.strftime(TIME).to_string());
                 self.has_times |= time.is_some();
                 let time = if self.has_times {
                     format!("{:<TIME_WIDTH$}  ", time.unwrap_or_default())
@@ -105,7 +106,7 @@ impl Output {
                 };
                 let style = Style::new().fg_color(Some(AnsiColor::Cyan.into()));
                 let line = format!(
-                    "{time}{place:<10}  {style}{topic:<width$}{style:#}  {}  {}",
+                    "{time}{position:<10}  {style}{topic:<width$}{style:#}  {}  {}",
                     printable(&message.key),
                     printable(&message.payload),
                     width = self.topic_width,
@@ -140,18 +141,18 @@ impl Output {
 
 /// Returns a record as JSON. Keys and payloads are strings if they are valid UTF-8, and arrays of bytes otherwise.
 pub fn message_json(message: &Message) -> Value {
-    let extras = message.extras.get();
+    let attributes = message.attributes.get();
     let value = |bytes, is_null| if is_null { Value::Null } else { bytes_json(bytes) };
     let mut record = json!({
         "topic": message.topic.as_str(),
         "partition": message.partition.get(),
         "offset": message.offset.get(),
-        "key": value(&message.key, extras.has_null_key()),
-        "payload": value(&message.payload, extras.has_null_payload()),
+        "key": value(&message.key, attributes.has_null_key()),
+        "payload": value(&message.payload, attributes.has_null_payload()),
     });
     // Header names may repeat, so the headers are printed as a list of pairs in their original order.
     let headers: Vec<_> =
-        extras.headers().map(|(name, value)| json!([name, bytes_json(value)])).collect();
+        attributes.headers().map(|(name, value)| json!([name, bytes_json(value)])).collect();
     if !headers.is_empty() {
         record["headers"] = headers.into();
     }
@@ -165,15 +166,15 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
 
 /// Returns bytes as text that is safe to print on a terminal. Control characters are escaped.
 pub fn printable(bytes: &[u8]) -> String {
-    let mut shown = String::with_capacity(bytes.len());
+    let mut escaped = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
-        if steers(c) {
-            let _ = write!(shown, "{}", c.escape_default());
+        if is_control_char(c) {
+            let _ = write!(escaped, "{}", c.escape_default());
         } else {
-            shown.push(c);
+            escaped.push(c);
         }
     }
-    shown
+    escaped
 }
 
 /// Formats rows under a header. Each column is as wide as its widest cell.
@@ -204,13 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn a_record_cannot_speak_to_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(printable(b"a\x1b[2Jb\n"), "a\\u{1b}[2Jb\\n");
         assert_eq!(printable("naïve ✓".as_bytes()), "naïve ✓");
     }
 
     #[test]
-    fn bytes_that_are_no_text_stay_bytes() {
+    fn invalid_utf8_is_printed_as_a_byte_array() {
         assert_eq!(bytes_json(b"x"), json!("x"));
         assert_eq!(bytes_json(b"\xff\x00"), json!([255, 0]));
     }

@@ -12,7 +12,7 @@ use std::thread;
 use aklight_common::Topic;
 use aklight_common::client::Client;
 use aklight_common::limits::LINE_BYTES_MAX;
-use aklight_common::record::ExtrasBuf;
+use aklight_common::record::RecordAttributesBuf;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use nix::sys::stat::{SFlag, fstat};
@@ -23,7 +23,7 @@ use crate::connect::{BrokerListArgs, block_on};
 use crate::output::{Format, Output, OutputArgs};
 
 /// The maximum number of lines in one batch. It is large enough that the round trip to the broker adds
-/// little time per line. It is small enough that the first answers arrive while more input is being
+/// little time per line. It is small enough that the first responses arrive while more input is being
 /// read.
 pub const BATCH_LINES_MAX: usize = 500;
 
@@ -35,7 +35,7 @@ pub struct ProduceArgs {
     #[arg(value_parser = Topic::new)]
     topic: Topic,
     /// The value, or a key and the value. If the value is - or left out, each line of standard input becomes a
-    /// record. The key selects the partition; without one, the partitions are used in turn
+    /// record. The key selects the partition; without one, the partitions are used round-robin
     #[arg(value_name = "KEY_OR_VALUE")]
     first: Option<String>,
     /// The value, if a key is given
@@ -91,7 +91,7 @@ pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
         let mut client = args.brokers.connect().await?;
         let mut sender =
-            Sender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
+            BatchSender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
         match value {
             "-" => {
                 let mut lines = stdin_lines()?;
@@ -114,7 +114,7 @@ pub fn run(args: &ProduceArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-struct Sender<'a> {
+struct BatchSender<'a> {
     args: &'a ProduceArgs,
     key: &'a str,
     output: Output,
@@ -122,32 +122,34 @@ struct Sender<'a> {
     refused: u64,
 }
 
-impl Sender<'_> {
+impl BatchSender<'_> {
     async fn send(&mut self, client: &mut Client, values: &[Vec<u8>]) -> anyhow::Result<()> {
         let topic = self.args.topic.as_str();
         let key = self.key.as_bytes();
         let records: Vec<(&str, &[u8], &[u8])> =
             values.iter().map(|value| (topic, key, value.as_slice())).collect();
-        let mut extras = ExtrasBuf::default();
-        self.args.header.iter().for_each(|(name, value)| extras.push(name, value.as_bytes()));
-        let answers = client.produce_with(&extras, &records).await.with_context(|| {
-            format!(
-                "{} records are stored; it is not known whether the next {} are stored too",
-                self.sent - self.refused,
-                records.len()
-            )
-        })?;
-        for answer in answers {
+        let mut attributes = RecordAttributesBuf::default();
+        self.args.header.iter().for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        let results =
+            client.produce_with_attributes(&attributes, &records).await.with_context(|| {
+                format!(
+                    "{} records are stored; it is not known whether the next {} are stored too",
+                    self.sent - self.refused,
+                    records.len()
+                )
+            })?;
+        for result in results {
             self.sent += 1;
-            match answer {
-                Ok(stored) if self.output.format() == Format::Json => {
-                    let (partition, offset) = (stored.partition.get(), stored.offset.get());
-                    let told = json!({ "topic": topic, "partition": partition, "offset": offset });
-                    self.output.line(&told.to_string())?;
+            match result {
+                Ok(metadata) if self.output.format() == Format::Json => {
+                    let (partition, offset) = (metadata.partition.get(), metadata.offset.get());
+                    let metadata_json =
+                        json!({ "topic": topic, "partition": partition, "offset": offset });
+                    self.output.line(&metadata_json.to_string())?;
                 }
-                Ok(stored) => {
+                Ok(metadata) => {
                     self.output
-                        .line(&format!("p{}@{}  {topic}", stored.partition, stored.offset))?;
+                        .line(&format!("p{}@{}  {topic}", metadata.partition, metadata.offset))?;
                 }
                 Err(error) => {
                     self.refused += 1;
@@ -215,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_a_record_and_the_last_needs_no_end() {
+    fn each_line_is_a_record_and_the_last_needs_no_newline() {
         assert_eq!(lines(b"a\n\nb|c\xff"), [&b"a"[..], b"", b"b|c\xff"]);
         assert_eq!(lines(b"a\n"), [b"a"]);
     }
 
     #[test]
-    fn a_line_that_no_broker_would_take_is_an_error() {
+    fn an_oversized_line_is_an_error() {
         let long = vec![b'x'; LINE_BYTES_MAX + 2];
         let error = read_line(&mut long.as_slice(), 7).expect_err("too long");
         assert!(error.to_string().contains("line 7 is longer"), "{error}");

@@ -5,30 +5,30 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use aklight_common::Pattern;
-use aklight_consumer::notify::figures::moment;
+use aklight_consumer::backtest::{Backtest, BacktestAlert};
+use aklight_consumer::notify::format::format_time;
 use aklight_consumer::notify::message::line;
-use aklight_consumer::replay::{Replay, Rung};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::connect::{BrokerListArgs, block_on};
+use crate::merge_reader::{self, MergeReader, StartPosition};
 use crate::output::{Format, Output, OutputArgs, printable};
-use crate::stored::{self, From, Stored};
 
 /// The arguments of `aklight rules`.
 #[derive(Debug, Args)]
 pub struct RulesArgs {
     #[command(subcommand)]
-    what: What,
+    what: RulesCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum RulesCommand {
     /// Print the built-in rules, with an explanation of everything that a rule can contain
     Defaults,
     /// Check a file of rules
     Check(CheckRulesArgs),
-    /// Show when the rules of a file would have fired on stored records; no messages are sent
+    /// Show when the rules of a file would have fired on stored records; no notifications are sent
     Test(TestArgs),
 }
 
@@ -46,8 +46,8 @@ pub struct TestArgs {
     file: PathBuf,
     /// Where to begin: an offset (in each partition), a time (2026-11-26T02:00, 22:00), or how
     /// long ago (2h)
-    #[arg(long, default_value = "0", value_name = "OFFSET|TIME", value_parser = stored::from)]
-    from: From,
+    #[arg(long, default_value = "0", value_name = "OFFSET|TIME", value_parser = merge_reader::parse_start)]
+    from: StartPosition,
     /// The topics to read; the rules choose among them. The default is +/docker/#, or # if your rules match other topics
     #[arg(long, value_parser = Pattern::new)]
     pattern: Option<Pattern>,
@@ -60,16 +60,16 @@ pub struct TestArgs {
 /// Runs the subcommand.
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
     match &args.what {
-        What::Defaults => {
+        RulesCommand::Defaults => {
             anstream::print!("{}", aklight_consumer::rules::DEFAULTS);
             Ok(ExitCode::SUCCESS)
         }
-        What::Check(args) => check(args),
-        What::Test(args) => test(args),
+        RulesCommand::Check(args) => check(args),
+        RulesCommand::Test(args) => test(args),
     }
 }
 
-/// Checks a file of rules and reports every mistake.
+/// Checks a file of rules and reports every error.
 pub fn check(args: &CheckRulesArgs) -> anyhow::Result<ExitCode> {
     aklight_consumer::check_rules(&args.file)
 }
@@ -77,29 +77,30 @@ pub fn check(args: &CheckRulesArgs) -> anyhow::Result<ExitCode> {
 fn test(args: &TestArgs) -> anyhow::Result<ExitCode> {
     let rules = aklight_consumer::load::load_rules(&args.file)?;
     let docker = Pattern::new("+/docker/#")?;
-    let is_usual =
+    let is_default_scope =
         rules.list.iter().all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern());
-    let pattern = args.pattern.clone().unwrap_or(if is_usual { docker } else { Pattern::all() });
-    let mut replay = Replay::new(rules);
+    let pattern =
+        args.pattern.clone().unwrap_or(if is_default_scope { docker } else { Pattern::all() });
+    let mut replay = Backtest::new(rules);
     let mut output = Output::new(&args.output);
     let (mut records, mut fired, mut resolved) = (0_u64, 0, 0);
     block_on(async {
         let client = args.brokers.connect().await?;
-        let mut stored = Stored::open(client, &pattern, args.from, &[]).await?;
-        while let Some((at_ms, message)) = stored.next().await? {
+        let mut reader = MergeReader::open(client, &pattern, args.from, &[]).await?;
+        while let Some((at_ms, message)) = reader.next().await? {
             records += 1;
-            for rung in replay.play(&message.topic, &message.payload, at_ms) {
-                match rung.alert.state() {
+            for event in replay.process_record(&message.topic, &message.payload, at_ms) {
+                match event.alert.state() {
                     "ok" => resolved += 1,
                     _ => fired += 1,
                 }
-                print(&mut output, &rung)?;
+                print(&mut output, &event)?;
             }
         }
         Ok(())
     })?;
-    for mistake in replay.mistakes() {
-        anstream::eprintln!("{}", printable(mistake.as_bytes()));
+    for error in replay.label_errors() {
+        anstream::eprintln!("{}", printable(error.as_bytes()));
     }
     if output.format() == Format::Table {
         anstream::eprintln!("{records} records: {fired} alerts fired and {resolved} ended");
@@ -107,9 +108,9 @@ fn test(args: &TestArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(output: &mut Output, rung: &Rung) -> anyhow::Result<()> {
-    let Rung { alert, loud } = rung;
-    let at = moment(alert.at_ms);
+fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
+    let BacktestAlert { alert, is_sent: loud } = event;
+    let at = format_time(alert.at_ms);
     match output.format() {
         Format::Table => {
             let quiet = if *loud { "" } else { " (nobody is notified)" };

@@ -1,5 +1,5 @@
 //! `aklight secret`: creates and replaces the file of the cluster's secret, and prints what is derived from it.
-//! No broker is asked.
+//! No broker is contacted.
 //!
 //! A secret is replaced in three steps, so that every broker accepts the new one before any broker uses it:
 //!
@@ -25,10 +25,10 @@ const EXAMPLES: &str = "\
 Examples:
   aklight secret new cluster.secret     then copy the file to every broker
   aklight secret ca > ca.pem            for the --ca of clients
-  aklight secret add                    begins to replace the secret, and says how to go on";
+  aklight secret add                    begins to replace the secret, and prints the next steps";
 
 /// The instructions that are printed after each change of the secret's file.
-const COPY: &str =
+const COPY_INSTRUCTIONS: &str =
     "Copy the file to every other broker. Brokers read it within two seconds, without a restart.";
 
 /// The arguments of `aklight secret`.
@@ -36,11 +36,11 @@ const COPY: &str =
 #[command(after_help = EXAMPLES)]
 pub struct SecretArgs {
     #[command(subcommand)]
-    what: What,
+    what: SecretCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum SecretCommand {
     /// Create a file with a new secret; an existing file is never replaced
     New {
         /// The file to create
@@ -58,12 +58,12 @@ enum What {
     Remove(IdArgs),
     /// Create the secret if it is missing, and write the keys producer and consumer and the certificates for clients
     ///
-    /// The files are DIR/producer/producer.key, DIR/consumer/consumer.key, and a ca.pem beside each. Run the command
+    /// The files are DIR/producer/producer.key, DIR/consumer/consumer.key, and a ca.pem next to each. Run the command
     /// again after each change of the secret. It never replaces a key that it has not written itself. After `aklight
     /// keys renew producer`, a broker with --client-keys-dir writes the new key into the file; without that flag, do it
     /// yourself.
     ClientKeys {
-        /// The folder for the clients' files
+        /// The directory for the clients' files
         dir: PathBuf,
         /// The file of the secret
         #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
@@ -73,7 +73,7 @@ enum What {
 
 #[derive(Debug, Args)]
 struct FileArgs {
-    /// The file of the secret [default: that of a broker on this machine]
+    /// The file of the secret [default: that of a broker on this host]
     #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
 }
@@ -89,21 +89,21 @@ struct IdArgs {
 
 /// Runs the subcommand.
 pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
-    let said = match &args.what {
-        What::New { file } => new(file)?,
-        What::Ca(file) => file.read()?.1.authorities_pem(),
-        What::RootKey(file) => file.read()?.1.key(ROOT, 0),
-        What::Add(file) => add(file)?,
-        What::Use(args) => take_into_use(args)?,
-        What::Remove(args) => remove(args)?,
-        What::ClientKeys { dir, cluster_secret_file } => {
+    let output = match &args.what {
+        SecretCommand::New { file } => new(file)?,
+        SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
+        SecretCommand::RootKey(file) => file.read()?.1.key(ROOT, 0),
+        SecretCommand::Add(file) => add(file)?,
+        SecretCommand::Use(args) => activate(args)?,
+        SecretCommand::Remove(args) => remove(args)?,
+        SecretCommand::ClientKeys { dir, cluster_secret_file } => {
             let secrets = Secrets::read_or_create(cluster_secret_file)?;
             let mut lines = ClientKeys(dir.clone()).write(&secrets, &[])?;
             lines.push(format!("The keys of the clients are in {}.", dir.display()));
             lines.join("\n")
         }
     };
-    Output::new(&OutputArgs { output: Format::Table }).line(said.trim_end())?;
+    Output::new(&OutputArgs { output: Format::Table }).line(output.trim_end())?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -140,17 +140,18 @@ impl FileArgs {
 
 /// One secret, with its id and its line in the secret's file. This type has no `Debug`, so that a secret cannot reach a
 /// log by accident.
-struct Line {
+struct SecretLine {
     id: String,
     text: String,
 }
 
-fn lines(secrets: &Secrets) -> Vec<Line> {
-    let line = |(id, text): (&str, &str)| Line { id: id.to_owned(), text: format!("{text}\n") };
+fn lines(secrets: &Secrets) -> Vec<SecretLine> {
+    let line =
+        |(id, text): (&str, &str)| SecretLine { id: id.to_owned(), text: format!("{text}\n") };
     secrets.ids().zip(secrets.text().lines()).map(line).collect()
 }
 
-fn write(file: &Path, lines: &[Line]) -> anyhow::Result<()> {
+fn write(file: &Path, lines: &[SecretLine]) -> anyhow::Result<()> {
     let text: String = lines.iter().map(|line| line.text.as_str()).collect();
     client_keys::replace(file, &text)
         .with_context(|| format!("{} cannot be written", file.display()))
@@ -158,7 +159,7 @@ fn write(file: &Path, lines: &[Line]) -> anyhow::Result<()> {
 
 /// Returns the index of the secret `id` in `lines`. The error does not repeat `id`, which may be a secret that was
 /// pasted by mistake.
-fn position(file: &Path, lines: &[Line], id: &str) -> anyhow::Result<usize> {
+fn position(file: &Path, lines: &[SecretLine], id: &str) -> anyhow::Result<usize> {
     lines.iter().position(|line| line.id == id).with_context(|| {
         let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();
         format!("{} has no secret with this id: it has {}", file.display(), ids.join(" and "))
@@ -174,7 +175,7 @@ fn new(file: &Path) -> anyhow::Result<String> {
     Secrets::read_or_create(file)?;
     Ok(format!(
         "{} is created. Copy it to every broker with its mode 0600, and name it with --cluster-secret-file. Whoever \
-         can read it may do everything. No backup holds it, so keep a copy.",
+         can read it may do everything. Backups do not contain it, so keep a copy.",
         file.display()
     ))
 }
@@ -184,7 +185,7 @@ fn add(args: &FileArgs) -> anyhow::Result<String> {
     let mut all = lines(&secrets);
     if let [used, other] = &all[..] {
         bail!(
-            "{} already has two secrets, and {} is in use. Go on with `{}` if the other one is newer, \
+            "{} already has two secrets, and {} is in use. Continue with `{}` if the other one is newer, \
              or else with `{}`",
             file.display(),
             used.id,
@@ -196,7 +197,7 @@ fn add(args: &FileArgs) -> anyhow::Result<String> {
     write(&file, &all)?;
     Ok(format!(
         "Step 1 of 3 is done: {} has a new secret, which is accepted but not used.\n\
-         1. {COPY}\n\
+         1. {COPY_INSTRUCTIONS}\n\
          2. Give every client with --ca the new output of `aklight secret ca`.\n\
          3. Run: {}",
         file.display(),
@@ -204,7 +205,7 @@ fn add(args: &FileArgs) -> anyhow::Result<String> {
     ))
 }
 
-fn take_into_use(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
+fn activate(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
     let (file, secrets) = args.read()?;
     let mut all = lines(&secrets);
     ensure!(
@@ -217,7 +218,7 @@ fn take_into_use(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
     write(&file, &all)?;
     Ok(format!(
         "Step 2 of 3 is done: the secret {id} in {} is used, and the other one is still accepted.\n\
-         1. {COPY}\n\
+         1. {COPY_INSTRUCTIONS}\n\
          2. Every key now has a new secret: give every client the output of `aklight keys show ID`.\n\
          3. Run: {}",
         file.display(),
@@ -236,7 +237,7 @@ fn remove(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
     Ok(format!(
         "Step 3 of 3 is done: the secret {id} is removed from {}. Its keys, links and sessions are refused. Passwords \
          stay valid.\n\
-         1. {COPY}\n\
+         1. {COPY_INSTRUCTIONS}\n\
          2. Give every client with --ca the new output of `aklight secret ca`, which lacks the old certificate.\n\
          3. Replace the copy of the file that you keep.",
         file.display()

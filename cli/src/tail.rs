@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aklight_common::client::{Client, Subscription, SubscriptionEvent};
 use aklight_common::limits::FETCH_RECORDS_MAX;
-use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
+use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_common::{Offset, PartitionId, Pattern};
 use anyhow::bail;
 use clap::Args;
@@ -19,8 +19,8 @@ use std::os::fd::AsFd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::connect::{BrokerListArgs, block_on};
+use crate::merge_reader::{MergeReader, StartPosition, parse_time};
 use crate::output::{Output, OutputArgs};
-use crate::stored::{From, Stored, moment};
 
 /// How often to check whether standard output still has a reader. Without this check, a closed pipe
 /// would be noticed only when the next record arrives and the write fails.
@@ -39,7 +39,7 @@ pub struct TailArgs {
     #[arg(long, conflicts_with = "from_start")]
     offset: Option<u64>,
     /// Begin at a time (2026-12-17T22:00, 22:00), or this long ago (2h)
-    #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with_all = ["from_start", "offset"])]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_start", "offset"])]
     from: Option<u64>,
     /// Begin with the newest N records
     #[arg(long, value_name = "N", conflicts_with_all = ["from_start", "offset", "from"],
@@ -57,10 +57,10 @@ pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
-            ended = watch(args) => ended,
+            result = watch(args) => result,
             () = received(&mut interrupt) => Ok(EXIT_INTERRUPTED),
-            () = received(&mut terminate) => Ok(EXIT_DONE),
-            () = reader_gone() => Ok(EXIT_DONE),
+            () = received(&mut terminate) => Ok(EXIT_SUCCESS),
+            () = reader_gone() => Ok(EXIT_SUCCESS),
         }
     })?;
     Ok(ExitCode::from(end))
@@ -76,16 +76,16 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
     let patterns = vec![args.pattern.clone()];
     let mut live = Subscription::open(config, false, patterns);
     let history = match args {
-        TailArgs { from_start: true, .. } => Some(From::Offset(0)),
-        TailArgs { offset: Some(offset), .. } => Some(From::Offset(*offset)),
-        TailArgs { from: Some(from), .. } => Some(From::Time(*from)),
-        TailArgs { last: Some(last), .. } => Some(From::Newest(*last)),
+        TailArgs { from_start: true, .. } => Some(StartPosition::Offset(0)),
+        TailArgs { offset: Some(offset), .. } => Some(StartPosition::Offset(*offset)),
+        TailArgs { from: Some(from), .. } => Some(StartPosition::Time(*from)),
+        TailArgs { last: Some(last), .. } => Some(StartPosition::Newest(*last)),
         _ => None,
     };
     if let Some(from) = history {
         let ends = positions(&mut live).await?;
-        let mut stored = Stored::open(client, &args.pattern, from, &ends).await?;
-        while let Some((_, message)) = stored.next().await? {
+        let mut reader = MergeReader::open(client, &args.pattern, from, &ends).await?;
+        while let Some((_, message)) = reader.next().await? {
             output.message(&message)?;
         }
     } else {
@@ -105,10 +105,10 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
             SubscriptionEvent::Connected { broker, .. } => {
                 tracing::debug!(broker, "connected");
             }
-            SubscriptionEvent::Refused(error) => bail!("refused: {error}"),
+            SubscriptionEvent::Rejected(error) => bail!("refused: {error}"),
         }
     }
-    Ok(EXIT_DONE)
+    Ok(EXIT_SUCCESS)
 }
 
 /// Returns the offset at which the subscription begins in each partition.
@@ -116,7 +116,7 @@ async fn positions(live: &mut Subscription) -> anyhow::Result<Vec<(PartitionId, 
     while let Some(event) = live.next().await {
         match event {
             SubscriptionEvent::Connected { positions, .. } => return Ok(positions),
-            SubscriptionEvent::Refused(error) => bail!("refused: {error}"),
+            SubscriptionEvent::Rejected(error) => bail!("refused: {error}"),
             SubscriptionEvent::Message(_) | SubscriptionEvent::Disconnected { .. } => {}
         }
     }
@@ -135,11 +135,11 @@ async fn reader_gone() {
     let mut check = tokio::time::interval(READER_CHECK);
     loop {
         check.tick().await;
-        // A pipe without a reader causes `POLLERR`. `poll` reports that event without being asked, so no events are
+        // A pipe without a reader causes `POLLERR`. `poll` reports that event unconditionally, so no events are
         // requested.
         let mut fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        let told = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|told| told > 0);
-        if told && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR)) {
+        let ready = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0);
+        if ready && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR)) {
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! Tests of `aklight users`, `keys`, `login-link` and `secret`, and of `serve` and `up` with closed brokers.
+//! Tests of `aklight users`, `keys`, `login-link` and `secret`, and of `serve` and `up` with authentication required.
 
 #[path = "accounts/recovery.rs"]
 mod recovery;
@@ -13,30 +13,37 @@ use std::process::{Command, Output, Stdio};
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use support::{Running, aklight, children, free_port, free_ports, run, stdout_of, wait_until};
+use support::{
+    RunningProcess, aklight, children, free_port, free_ports, run, stdout_of, wait_until,
+};
 use tempfile::TempDir;
 
-/// `aklight serve` on a folder and ports of its own.
-struct Machine {
-    serve: Running,
+/// `aklight serve` on a directory and ports of its own.
+struct TestServer {
+    serve: RunningProcess,
     dir: TempDir,
     port: u16,
 }
 
-impl Machine {
+impl TestServer {
     /// Starts `aklight serve`, and waits until its consumer has got a sample of its producer.
-    fn start(host: &str, more: &[&str]) -> Self {
-        Self::start_in(tempfile::tempdir().expect("a folder"), host, more, &[])
+    fn start(host: &str, extra_args: &[&str]) -> Self {
+        Self::start_in(tempfile::tempdir().expect("a directory"), host, extra_args, &[])
     }
 
-    fn start_in(dir: TempDir, host: &str, more: &[&str], variables: &[(&str, &Path)]) -> Self {
+    fn start_in(
+        dir: TempDir,
+        host: &str,
+        extra_args: &[&str],
+        variables: &[(&str, &Path)],
+    ) -> Self {
         let port = free_port();
         let (line, http) =
             (format!("--listen={host}:{port}"), format!("--listen-http={host}:{}", port + 70));
-        let mut command = aklight(&[&["serve", &line, &http], more].concat());
+        let mut command = aklight(&[&["serve", &line, &http], extra_args].concat());
         command.env("AKLIGHT_DIR", dir.path()).env("AKLIGHT_DOCKER", "off");
         command.env("AKLIGHT_SAMPLES", "true").envs(variables.iter().copied());
-        let mut serve = Running::start(command);
+        let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer | ", "metrics/docker/", "/cpu "]);
         Self { serve, dir, port }
     }
@@ -49,12 +56,12 @@ impl Machine {
         command
     }
 
-    fn says(&self, line: &[&str]) -> String {
-        said(&self.command(line).output().expect("ran"))
+    fn stdout(&self, line: &[&str]) -> String {
+        stdout_text(&self.command(line).output().expect("ran"))
     }
 
     fn json(&self, line: &[&str]) -> Value {
-        serde_json::from_str(&self.says(&[line, &["--output=json"]].concat())).expect("JSON")
+        serde_json::from_str(&self.stdout(&[line, &["--output=json"]].concat())).expect("JSON")
     }
 
     /// Runs a command that reads a password.
@@ -63,7 +70,7 @@ impl Machine {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("started");
         child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("written");
-        said(&child.wait_with_output().expect("ended"))
+        stdout_text(&child.wait_with_output().expect("ended"))
     }
 
     fn may_write(&self, key: &str, topic: &str) -> bool {
@@ -73,7 +80,7 @@ impl Machine {
 
     /// Sends a POST request without a credential, and returns the status.
     fn post(&self, path: &str, body: &Value) -> u16 {
-        let (body, mut answer) = (body.to_string(), String::new());
+        let (body, mut response) = (body.to_string(), String::new());
         let mut stream = TcpStream::connect(("127.0.0.1", self.port + 70)).expect("connected");
         let head = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
         let request = format!(
@@ -81,12 +88,12 @@ impl Machine {
             body.len()
         );
         stream.write_all(request.as_bytes()).expect("sent");
-        stream.read_to_string(&mut answer).expect("answered");
-        answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+        stream.read_to_string(&mut response).expect("a response");
+        response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
     }
 
-    fn follow(&self, link: &str) -> u16 {
-        self.post("/auth/link", &json!({ "token": link.split_once("/#login=").expect("a link").1 }))
+    fn follow(&self, conn: &str) -> u16 {
+        self.post("/auth/link", &json!({ "token": conn.split_once("/#login=").expect("a link").1 }))
     }
 
     fn log_in(&self, name: &str, password: &str) -> u16 {
@@ -98,7 +105,7 @@ impl Machine {
     }
 }
 
-fn said(output: &Output) -> String {
+fn stdout_text(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
 }
@@ -112,36 +119,36 @@ fn mode(path: &Path) -> u32 {
 }
 
 /// Extracts the words of the next command from the output of one step of a secret rotation.
-fn next_step(said: &str) -> Vec<&str> {
-    said.split_once("Run: aklight ").expect("a next step").1.split_whitespace().collect()
+fn next_step(text: &str) -> Vec<&str> {
+    text.split_once("Run: aklight ").expect("a next step").1.split_whitespace().collect()
 }
 
 #[test]
-fn a_service_that_others_can_reach_is_closed_and_says_how_to_log_in() {
-    let mut machine = Machine::start("0.0.0.0", &["--public-url=http://mon.lan:8080"]);
-    assert!(!run(&["topics", &format!("--brokers=127.0.0.1:{}", machine.port)]).status.success());
-    assert!(machine.says(&["topics"]).contains("/cpu"));
+fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
+    let mut server = TestServer::start("0.0.0.0", &["--public-url=http://mon.lan:8080"]);
+    assert!(!run(&["topics", &format!("--brokers=127.0.0.1:{}", server.port)]).status.success());
+    assert!(server.stdout(&["topics"]).contains("/cpu"));
 
     let printed =
-        machine.serve.seen.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
+        server.serve.seen.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
     let printed = printed.expect("a link");
-    assert_eq!((machine.follow(printed), machine.follow(printed)), (200, 401));
-    let asked = machine.says(&["login-link", "--wait"]);
+    assert_eq!((server.follow(printed), server.follow(printed)), (200, 401));
+    let link = server.stdout(&["login-link", "--wait"]);
     assert!(
-        asked.starts_with("http://mon.lan:8080/#login=") && machine.follow(&asked) == 200,
-        "{asked}"
+        link.starts_with("http://mon.lan:8080/#login=") && server.follow(&link) == 200,
+        "{link}"
     );
 
-    let key = read(&machine.file("keys/producer/producer.key"));
-    assert_eq!(key, machine.says(&["keys", "show", "producer"]));
-    assert_eq!(mode(&machine.file("keys/producer/producer.key")), 0o600);
-    let family = children(machine.serve.child.id());
-    assert!(!format!("{family:?} {:?}", machine.serve.seen).contains(&key), "{family:?}");
+    let key = read(&server.file("keys/producer/producer.key"));
+    assert_eq!(key, server.stdout(&["keys", "show", "producer"]));
+    assert_eq!(mode(&server.file("keys/producer/producer.key")), 0o600);
+    let processes = children(server.serve.child.id());
+    assert!(!format!("{processes:?} {:?}", server.serve.seen).contains(&key), "{processes:?}");
 
-    let secret_file = machine.file("data/cluster.secret");
-    let (secret, backup) = (read(&secret_file), machine.file("backup.tar.gz"));
+    let secret_file = server.file("data/cluster.secret");
+    let (secret, backup) = (read(&secret_file), server.file("backup.tar.gz"));
     let backup = backup.to_str().expect("text");
-    machine.says(&["backup", backup]);
+    server.stdout(&["backup", backup]);
     let mut content = Vec::new();
     let mut unpacked = flate2::read::GzDecoder::new(fs::File::open(backup).expect("a backup"));
     unpacked.read_to_end(&mut content).expect("unpacked");
@@ -150,108 +157,107 @@ fn a_service_that_others_can_reach_is_closed_and_says_how_to_log_in() {
         content.contains("broker.json") && !content.contains(&secret) && !content.contains(&key)
     );
 
-    machine.serve.signal(Signal::SIGTERM);
-    assert_eq!(machine.serve.wait().code(), Some(0));
-    assert!(!machine.says(&["restore", "--replace", backup]).contains("cluster.secret"));
+    server.serve.signal(Signal::SIGTERM);
+    assert_eq!(server.serve.wait().code(), Some(0));
+    assert!(!server.stdout(&["restore", "--replace", backup]).contains("cluster.secret"));
     assert_eq!(read(&secret_file), secret);
-    let elsewhere = format!("--dir={}", machine.file("elsewhere").display());
-    assert!(machine.says(&["restore", backup, &elsewhere]).contains("holds no cluster.secret"));
+    let elsewhere = format!("--dir={}", server.file("elsewhere").display());
+    assert!(server.stdout(&["restore", backup, &elsewhere]).contains("holds no cluster.secret"));
 
     let flag = format!("--cluster-secret-file={}", secret_file.display());
-    let offline = machine.says(&["login-link", &flag, "--public-url=https://a.example/"]);
+    let offline = server.stdout(&["login-link", &flag, "--public-url=https://a.example/"]);
     assert!(offline.starts_with("https://a.example/#login="), "{offline}");
 }
 
 #[test]
 fn keys_are_added_changed_renewed_and_removed() {
-    let machine = Machine::start("127.0.0.1", &["--closed"]);
-    let key = machine.says(&["keys", "add", "shop", "--right=write shop/#", "--connections=5"]);
-    assert!(key.starts_with("shop.") && key == machine.says(&["keys", "show", "shop"]), "{key}");
-    assert!(machine.may_write(&key, "shop/a") && !machine.may_write(&key, "other/a"));
-    let listed = machine.says(&["keys"]);
+    let server = TestServer::start("127.0.0.1", &["--closed"]);
+    let key = server.stdout(&["keys", "add", "shop", "--right=write shop/#", "--connections=5"]);
+    assert!(key.starts_with("shop.") && key == server.stdout(&["keys", "show", "shop"]), "{key}");
+    assert!(server.may_write(&key, "shop/a") && !server.may_write(&key, "other/a"));
+    let listed = server.stdout(&["keys"]);
     assert!(
         listed.contains("write shop/#")
             && listed.contains("5 connections")
             && !listed.contains(&key)
     );
 
-    let changed = machine.json(&["keys", "set", "shop", "--requests-per-second=100"]);
+    let changed = server.json(&["keys", "set", "shop", "--requests-per-second=100"]);
     assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
     assert_eq!(changed["rights"], json!(["write shop/#"]));
-    let changed =
-        machine.json(&["keys", "set", "shop", "--right=write other/#", "--connections=0"]);
+    let changed = server.json(&["keys", "set", "shop", "--right=write other/#", "--connections=0"]);
     assert_eq!(changed["limits"], json!({ "requests_per_second": 100 }));
-    assert!(!machine.may_write(&key, "shop/a") && machine.may_write(&key, "other/a"));
+    assert!(!server.may_write(&key, "shop/a") && server.may_write(&key, "other/a"));
 
-    let renewed = machine.says(&["keys", "renew", "shop"]);
-    assert!(!machine.may_write(&key, "other/a") && machine.may_write(&renewed, "other/a"));
-    machine.says(&["keys", "remove", "shop"]);
-    assert!(!machine.may_write(&renewed, "other/a"));
+    let renewed = server.stdout(&["keys", "renew", "shop"]);
+    assert!(!server.may_write(&key, "other/a") && server.may_write(&renewed, "other/a"));
+    server.stdout(&["keys", "remove", "shop"]);
+    assert!(!server.may_write(&renewed, "other/a"));
 
-    for wrong in
+    for invalid in
         [&["add", "a"][..], &["add", "a", "--right=eat x"], &["set", "a"], &["show", "../users"]]
     {
-        assert_eq!(run(&[&["keys"], wrong].concat()).status.code(), Some(2), "{wrong:?}");
+        assert_eq!(run(&[&["keys"], invalid].concat()).status.code(), Some(2), "{invalid:?}");
     }
 }
 
 #[test]
 fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
-    let machine = Machine::start("127.0.0.1", &["--closed"]);
-    let link = machine.says(&["users", "add", "Ada", "--role=admin"]);
+    let server = TestServer::start("127.0.0.1", &["--closed"]);
+    let conn = server.stdout(&["users", "add", "Ada", "--role=admin"]);
     // The command has used TLS, but a browser does not trust the cluster's own certificate.
-    assert!(link.starts_with(&format!("http://127.0.0.1:{}/#", machine.port + 70)), "{link}");
-    assert_eq!(machine.follow(&link), 200);
-    assert_eq!(machine.follow(&machine.says(&["login-link", "--user=ada"])), 200);
-    assert_eq!(machine.follow(&machine.says(&["login-link"])), 200);
+    assert!(conn.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{conn}");
+    assert_eq!(server.follow(&conn), 200);
+    assert_eq!(server.follow(&server.stdout(&["login-link", "--user=ada"])), 200);
+    assert_eq!(server.follow(&server.stdout(&["login-link"])), 200);
 
-    let sessions = || machine.json(&["users", "sessions"]).as_array().expect("a list").clone();
+    let sessions = || server.json(&["users", "sessions"]).as_array().expect("a list").clone();
     let of_ada =
         sessions().into_iter().find(|session| session["name"] == "ada").expect("a session");
-    machine.says(&["users", "logout", "--session", of_ada["id"].as_str().expect("an id")]);
+    server.stdout(&["users", "logout", "--session", of_ada["id"].as_str().expect("an id")]);
     assert_eq!(sessions().len(), 2);
-    machine.says(&["users", "logout", "ada"]);
-    assert!(machine.says(&["users", "sessions"]).contains(" root "));
-    machine.says(&["users", "logout", "root"]);
+    server.stdout(&["users", "logout", "ada"]);
+    assert!(server.stdout(&["users", "sessions"]).contains(" root "));
+    server.stdout(&["users", "logout", "root"]);
     assert!(sessions().is_empty());
 
-    machine.with_input(&["users", "add", "bob", "--with-password"], "first password\n");
-    assert_eq!(machine.log_in("bob", "first password"), 200);
-    machine.with_input(&["users", "password", "bob"], "second password");
-    assert_eq!(machine.log_in("bob", "first password"), 401);
-    assert_eq!(machine.log_in("bob", "second password"), 200);
-    assert_eq!(machine.json(&["users", "list"])[1]["rights"], json!(["viewer"]));
-    machine.says(&["users", "remove", "bob"]);
-    assert_eq!(machine.log_in("bob", "second password"), 401);
+    server.with_input(&["users", "add", "bob", "--with-password"], "first password\n");
+    assert_eq!(server.log_in("bob", "first password"), 200);
+    server.with_input(&["users", "password", "bob"], "second password");
+    assert_eq!(server.log_in("bob", "first password"), 401);
+    assert_eq!(server.log_in("bob", "second password"), 200);
+    assert_eq!(server.json(&["users", "list"])[1]["rights"], json!(["viewer"]));
+    server.stdout(&["users", "remove", "bob"]);
+    assert_eq!(server.log_in("bob", "second password"), 401);
 }
 
 #[test]
 fn the_secret_of_a_service_is_replaced_while_it_runs() {
-    let mut machine = Machine::start("127.0.0.1", &["--closed", "--tls=required"]);
+    let mut server = TestServer::start("127.0.0.1", &["--closed", "--tls=required"]);
     let (key_file, ca_file) =
-        (machine.file("keys/producer/producer.key"), machine.file("keys/producer/ca.pem"));
+        (server.file("keys/producer/producer.key"), server.file("keys/producer/ca.pem"));
     let old_key = read(&key_file);
-    let added = machine.says(&["secret", "add"]);
+    let added = server.stdout(&["secret", "add"]);
     wait_until("both certificates are written", || read(&ca_file).matches("BEGIN").count() == 2);
-    let used = machine.says(&next_step(&added));
+    let used = server.stdout(&next_step(&added));
     wait_until("the new key is written", || read(&key_file) != old_key);
-    machine.says(&next_step(&used));
+    server.stdout(&next_step(&used));
     wait_until("the old key is refused", || {
-        let mut topics = machine.command(&["produce", "metrics/a", "k", "1"]);
+        let mut topics = server.command(&["produce", "metrics/a", "k", "1"]);
         topics.env("AKLIGHT_KEY", &old_key).env("AKLIGHT_CA", &ca_file);
         String::from_utf8_lossy(&topics.output().expect("ran").stderr).contains("unauthorized")
     });
     // The producer and the consumer have lost their connections, because these were made with the old keys.
-    machine.says(&["produce", "metrics/docker/marker/cpu", "k", r#"{"value":1}"#]);
-    machine.serve.wait_for(&["consumer | ", "metrics/docker/marker/cpu"]);
+    server.stdout(&["produce", "metrics/docker/marker/cpu", "k", r#"{"value":1}"#]);
+    server.serve.wait_for(&["consumer | ", "metrics/docker/marker/cpu"]);
     for _ in 0..2 {
-        machine.serve.wait_for(&["consumer | ", "/memory "]);
+        server.serve.wait_for(&["consumer | ", "/memory "]);
     }
 }
 
 #[test]
-fn a_step_of_a_rotation_that_is_repeated_or_left_out_loses_no_secret() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("cluster.secret");
     let (name, flag) =
         (file.to_str().expect("text"), format!("--cluster-secret-file={}", file.display()));
@@ -271,13 +277,13 @@ fn a_step_of_a_rotation_that_is_repeated_or_left_out_loses_no_secret() {
     let removed = stdout_of(&next_step(&used));
     assert!(fails(&next_step(&used)));
     assert_eq!((read(&file), mode(&file)), (new.clone(), 0o600));
-    assert!([added, used, removed].iter().all(|said| !said.contains(&old) && !said.contains(&new)));
+    assert!([added, used, removed].iter().all(|text| !text.contains(&old) && !text.contains(&new)));
     assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
 }
 
 #[test]
 fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let flag = format!("--cluster-secret-file={}", path("secret").display());
     let write =
@@ -297,59 +303,60 @@ fn the_keys_of_clients_follow_the_secret_unless_somebody_else_wrote_them() {
 }
 
 #[test]
-fn an_insecure_service_has_no_secret_and_the_doctor_says_so() {
-    let machine = Machine::start("0.0.0.0", &["--insecure"]);
-    assert!(!machine.file("data/cluster.secret").exists() && !machine.file("keys").exists());
-    let output = machine.command(&["doctor"]).output().expect("ran");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.contains("runs with --insecure"), "{said}");
+fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
+    let server = TestServer::start("0.0.0.0", &["--insecure"]);
+    assert!(!server.file("data/cluster.secret").exists() && !server.file("keys").exists());
+    let output = server.command(&["doctor"]).output().expect("ran");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("runs with --insecure"), "{text}");
 }
 
 #[test]
-fn a_closed_demonstration_has_no_workers_because_their_ports_are_open() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn up_with_authentication_refuses_workers() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut up = aklight(&["up", "--closed", "--workers=1", &format!("--port={}", free_ports(3))]);
     let ended = up.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran");
     assert!(String::from_utf8_lossy(&ended.stderr).contains("use --workers 0"), "{ended:?}");
 }
 
 #[test]
-fn a_demonstration_can_be_closed() {
-    let (dir, port) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+fn up_can_require_authentication() {
+    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_ports(3));
     let mut command = aklight(&["up", "--closed", "--samples", &format!("--port={port}")]);
     command.env("AKLIGHT_UP_DIR", dir.path());
-    let mut up = Running::start(command);
+    let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     let mut topics = aklight(&["topics", &format!("--brokers=127.0.0.1:{port}")]);
     assert!(!topics.output().expect("ran").status.success());
     assert!(
-        said(&topics.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran")).contains("/cpu")
+        stdout_text(&topics.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran"))
+            .contains("/cpu")
     );
 }
 
 #[test]
 fn a_restore_names_the_credentials_that_it_makes_valid_again() {
-    let mut machine = Machine::start("0.0.0.0", &[]);
+    let mut server = TestServer::start("0.0.0.0", &[]);
     for key in ["leaked", "renewed", "reduced", "untouched"] {
-        machine.says(&["keys", "add", key, "--role=admin"]);
+        server.stdout(&["keys", "add", key, "--role=admin"]);
     }
     for user in ["ada", "bob", "eve"] {
-        machine.with_input(&["users", "add", user, "--with-password"], "the first password\n");
+        server.with_input(&["users", "add", user, "--with-password"], "the first password\n");
     }
-    assert_eq!(machine.log_in("bob", "the first password"), 200);
-    let file = machine.file("backup.tar.gz").display().to_string();
-    machine.says(&["backup", &file]);
+    assert_eq!(server.log_in("bob", "the first password"), 200);
+    let file = server.file("backup.tar.gz").display().to_string();
+    server.stdout(&["backup", &file]);
 
-    machine.says(&["keys", "remove", "leaked"]);
-    machine.says(&["keys", "renew", "renewed"]);
-    machine.says(&["keys", "set", "reduced", "--role=viewer"]);
-    machine.with_input(&["users", "password", "ada"], "the second password\n");
-    machine.says(&["users", "logout", "bob"]);
-    machine.says(&["users", "remove", "eve"]);
-    machine.serve.signal(Signal::SIGTERM);
-    machine.serve.wait();
+    server.stdout(&["keys", "remove", "leaked"]);
+    server.stdout(&["keys", "renew", "renewed"]);
+    server.stdout(&["keys", "set", "reduced", "--role=viewer"]);
+    server.with_input(&["users", "password", "ada"], "the second password\n");
+    server.stdout(&["users", "logout", "bob"]);
+    server.stdout(&["users", "remove", "eve"]);
+    server.serve.signal(Signal::SIGTERM);
+    server.serve.wait();
 
-    let restored = machine.says(&["restore", &file, "--replace"]);
+    let restored = server.stdout(&["restore", &file, "--replace"]);
     let commands: Vec<_> =
         restored.lines().filter_map(|line| Some(line.split_once(": aklight ")?.1)).collect();
     let expected = [
@@ -361,7 +368,7 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
         "users remove eve",
     ];
     assert_eq!(commands, expected, "{restored}");
-    // A new machine knows nothing about revocations.
-    let elsewhere = format!("--dir={}", machine.file("new").display());
-    assert!(machine.says(&["restore", &file, &elsewhere]).contains("keys remove untouched"));
+    // A new host knows nothing about revocations.
+    let elsewhere = format!("--dir={}", server.file("new").display());
+    assert!(server.stdout(&["restore", &file, &elsewhere]).contains("keys remove untouched"));
 }

@@ -22,7 +22,7 @@ use aklight_common::Pattern;
 use aklight_common::client::{Client, ClientConfig};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use support::{DEADLINE, Running, aklight, free_port, run, stdout_of, wait_until};
+use support::{DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until};
 
 const RULES: &str = r#"
 [[rule]]
@@ -38,7 +38,7 @@ fn now_ms() -> u128 {
 }
 
 /// Starts a webhook that accepts everything, and returns its address.
-fn hook() -> String {
+fn start_webhook() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/hook", listener.local_addr().expect("an address"));
     std::thread::spawn(move || {
@@ -51,32 +51,32 @@ fn hook() -> String {
     url
 }
 
-struct Scene {
+struct Fixture {
     port: u16,
     brokers: String,
-    broker: Running,
+    broker: RunningProcess,
     dir: tempfile::TempDir,
 }
 
-impl Scene {
-    fn open() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+impl Fixture {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
         let port = free_port();
         let broker = Self::broker(&dir, port);
         let brokers = format!("--brokers=127.0.0.1:{port}");
-        wait_until("the broker answers", || run(&["topics", "#", &brokers]).status.success());
+        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
         std::fs::write(dir.path().join("rules.toml"), RULES).expect("written");
         Self { port, brokers, broker, dir }
     }
 
-    fn broker(dir: &tempfile::TempDir, port: u16) -> Running {
+    fn broker(dir: &tempfile::TempDir, port: u16) -> RunningProcess {
         let data = format!("--data-dir={}", dir.path().join("data").display());
         let listen = format!("--listen=127.0.0.1:{port}");
-        Running::start(aklight(&["broker", &data, &listen]))
+        RunningProcess::start(aklight(&["broker", &data, &listen]))
     }
 
     /// Kills the broker with SIGKILL, and starts another one on the same disk.
-    fn break_broker(&mut self) {
+    fn crash_broker(&mut self) {
         self.broker.signal(Signal::SIGKILL);
         self.broker.wait();
         self.broker = Self::broker(&self.dir, self.port);
@@ -110,7 +110,7 @@ impl Scene {
         stdout_of(&["produce", &topic, &key, &payload, &self.brokers]);
     }
 
-    fn until_registered(&self, consumer: &mut Running) {
+    fn until_registered(&self, consumer: &mut RunningProcess) {
         wait_until("the consumer is registered", || {
             self.sample("seen", now_ms(), 1.0);
             consumer.poll().is_some_and(|line| line.contains("seen/cpu 1.0 %"))
@@ -124,31 +124,31 @@ impl Scene {
 }
 
 #[test]
-fn an_alert_is_listed_acknowledged_muted_and_its_messages_seen() {
-    let scene = Scene::open();
-    let mut consumer = scene.consumer();
-    consumer.env("AKLIGHT_WEBHOOK_URL", hook());
-    let mut consumer = Running::start(consumer);
-    scene.until_registered(&mut consumer);
-    assert!(scene.list().is_empty());
-    scene.sample("web", now_ms(), 90.0);
-    wait_until("it is listed", || scene.list().len() == 1);
-    let table = stdout_of(&["alerts", "list", &scene.brokers]);
+fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
+    let fixture = Fixture::start();
+    let mut consumer = fixture.consumer();
+    consumer.env("AKLIGHT_WEBHOOK_URL", start_webhook());
+    let mut consumer = RunningProcess::start(consumer);
+    fixture.until_registered(&mut consumer);
+    assert!(fixture.list().is_empty());
+    fixture.sample("web", now_ms(), 90.0);
+    wait_until("it is listed", || fixture.list().len() == 1);
+    let table = stdout_of(&["alerts", "list", &fixture.brokers]);
     for part in ["firing", "critical", "hot", "metrics/docker/p/web/cpu", "90.0 %", "> 80"] {
         assert!(table.contains(part), "{part}: {table}");
     }
-    stdout_of(&["alerts", "ack", "hot", "metrics/docker/p/web/#", "--by=anna", &scene.brokers]);
-    wait_until("it is acknowledged", || scene.list()[0]["acknowledged_by"] == "anna");
-    stdout_of(&["alerts", "mute", "+", "--for=1h", "--by=anna", &scene.brokers]);
-    wait_until("it is muted", || scene.list()[0]["muted_until"].is_u64());
-    stdout_of(&["alerts", "unmute", "+", &scene.brokers]);
-    wait_until("it is muted no more", || scene.list()[0]["muted_until"].is_null());
+    stdout_of(&["alerts", "ack", "hot", "metrics/docker/p/web/#", "--by=anna", &fixture.brokers]);
+    wait_until("it is acknowledged", || fixture.list()[0]["acknowledged_by"] == "anna");
+    stdout_of(&["alerts", "mute", "+", "--for=1h", "--by=anna", &fixture.brokers]);
+    wait_until("it is muted", || fixture.list()[0]["muted_until"].is_u64());
+    stdout_of(&["alerts", "unmute", "+", &fixture.brokers]);
+    wait_until("it is muted no more", || fixture.list()[0]["muted_until"].is_null());
     let refused = |args: &[&str]| {
-        let output = run(&[&["alerts"], args, &[&*scene.brokers]].concat());
+        let output = run(&[&["alerts"], args, &[&*fixture.brokers]].concat());
         assert_eq!(output.status.code(), Some(1), "{args:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    for (args, said) in [
+    for (args, text) in [
         (&["mute", "web"][..], "write --container web"),
         (&["mute", "hott"], "did you mean 'hot'?"),
         (&["mute", "--container=wep"], "did you mean 'web'?"),
@@ -157,55 +157,55 @@ fn an_alert_is_listed_acknowledged_muted_and_its_messages_seen() {
         (&["unmute", "hot"], "nothing is muted"),
     ] {
         let error = refused(args);
-        assert!(error.contains(said), "{args:?}: {error}");
+        assert!(error.contains(text), "{args:?}: {error}");
     }
-    stdout_of(&["alerts", "mute", "--container=web", "--reason=deploy", &scene.brokers]);
-    wait_until("it is muted again", || scene.list()[0]["muted_until"].is_u64());
-    let listed = || stdout_of(&["alerts", "list", &scene.brokers]);
+    stdout_of(&["alerts", "mute", "--container=web", "--reason=deploy", &fixture.brokers]);
+    wait_until("it is muted again", || fixture.list()[0]["muted_until"].is_u64());
+    let listed = || stdout_of(&["alerts", "list", &fixture.brokers]);
     wait_until("the mute is listed", || listed().contains("metrics/docker/+/web/# (deploy)"));
-    assert!(listed().contains("c1 watches 2 containers on 1 machine by "), "{}", listed());
-    let there = refused(&["unmute", "hot"]);
-    assert!(there.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"), "{there}");
-    stdout_of(&["alerts", "unmute", "--container=web", &scene.brokers]);
-    let tested = stdout_of(&["alerts", "test", "--by=anna", &scene.brokers]);
+    assert!(listed().contains("Alerting active: c1, 2 containers on 1 host,"), "{}", listed());
+    let error = refused(&["unmute", "hot"]);
+    assert!(error.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"), "{error}");
+    stdout_of(&["alerts", "unmute", "--container=web", &fixture.brokers]);
+    let tested = stdout_of(&["alerts", "test", "--by=anna", &fixture.brokers]);
     assert!(tested.contains("webhook") && tested.contains("delivered"), "{tested}");
-    let deliveries = || stdout_of(&["alerts", "deliveries", &scene.brokers]);
+    let deliveries = || stdout_of(&["alerts", "deliveries", &fixture.brokers]);
     wait_until("the message is delivered", || deliveries().contains("delivered"));
     let lines = deliveries();
     assert!(lines.contains("queued") && lines.contains("c1        webhook"), "{lines}");
     let mail =
         r#"{"ts":1,"id":"c1-0","status":"failed","to":"ben@example.org","reason":"unknown"}"#;
-    stdout_of(&["produce", "deliveries/c1/email", "deliveries/c1/email", mail, &scene.brokers]);
+    stdout_of(&["produce", "deliveries/c1/email", "deliveries/c1/email", mail, &fixture.brokers]);
     let lines = deliveries();
     assert!(lines.contains("email    ben@example.org  c1-0     failed"), "{lines}");
-    scene.sample("web", now_ms(), 50.0);
-    wait_until("it is over", || scene.list().is_empty());
-    assert!(stdout_of(&["alerts", "list", "--all", &scene.brokers]).contains("ok"));
+    fixture.sample("web", now_ms(), 50.0);
+    wait_until("it is over", || fixture.list().is_empty());
+    assert!(stdout_of(&["alerts", "list", "--all", &fixture.brokers]).contains("ok"));
 }
 
-/// If no consumer is working, the command must say so. Otherwise an empty list of alerts would suggest
+/// If no consumer is working, the command must report it. Otherwise an empty list of alerts would suggest
 /// that all is well.
 #[test]
-fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten() {
-    let scene = Scene::open();
-    let list = || stdout_of(&["alerts", "list", &scene.brokers]);
+fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
+    let fixture = Fixture::start();
+    let list = || stdout_of(&["alerts", "list", &fixture.brokers]);
     assert!(list().starts_with("No consumer is running"), "{}", list());
-    let nobody = run(&["alerts", "test", &scene.brokers]);
-    assert_eq!(nobody.status.code(), Some(1));
-    let mut consumer = Running::start(scene.consumer());
-    scene.until_registered(&mut consumer);
-    scene.sample("web", now_ms(), 90.0);
-    wait_until("it fires", || scene.list().len() == 1);
+    let no_consumer = run(&["alerts", "test", &fixture.brokers]);
+    assert_eq!(no_consumer.status.code(), Some(1));
+    let mut consumer = RunningProcess::start(fixture.consumer());
+    fixture.until_registered(&mut consumer);
+    fixture.sample("web", now_ms(), 90.0);
+    wait_until("it fires", || fixture.list().len() == 1);
     // The webhook is deliberately configured only for the command `aklight alerts test`, and not for the consumer. The
-    // command must fail and say that no consumer has this channel.
-    let url = hook();
-    let mut test = aklight(&["alerts", "test", &scene.brokers]);
+    // command must fail and report that no consumer has this channel.
+    let url = start_webhook();
+    let mut test = aklight(&["alerts", "test", &fixture.brokers]);
     let output = test.env("AKLIGHT_WEBHOOK_URL", url).output().expect("run");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
-    assert!(said.contains("No consumer has this channel: webhook. Start c1 again"), "{said}");
+    assert!(text.contains("No consumer has this channel: webhook. Start c1 again"), "{text}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("sent"));
-    let running = run(&["forget", "c1", &scene.brokers]);
+    let running = run(&["forget", "c1", &fixture.brokers]);
     assert!(String::from_utf8_lossy(&running.stderr).contains("stop it first"));
     consumer.signal(Signal::SIGTERM);
     consumer.wait();
@@ -214,13 +214,13 @@ fn it_is_said_when_nobody_watches_and_a_consumer_that_is_gone_can_be_forgotten()
         listed.starts_with("No consumer is running") && listed.contains("c1 has not run"),
         "{listed}"
     );
-    assert!(listed.contains("c1 is gone: this may be out of date"), "{listed}");
-    stdout_of(&["forget", "c1", &scene.brokers]);
-    assert!(!list().contains("c1") && scene.list().is_empty(), "{}", list());
+    assert!(listed.contains("c1 is down: this may be out of date"), "{listed}");
+    stdout_of(&["forget", "c1", &fixture.brokers]);
+    assert!(!list().contains("c1") && fixture.list().is_empty(), "{}", list());
 }
 
 /// Stores one CPU sample for each of `containers` containers, all in one batch.
-async fn burst(scene: &Scene, containers: usize, value: f64) {
+async fn burst(fixture: &Fixture, containers: usize, value: f64) {
     let payload = format!("{{\"ts\":{},\"value\":{value},\"unit\":\"percent\"}}", now_ms());
     let names: Vec<_> = (0..containers).map(|n| format!("p/web{n}")).collect();
     let topics: Vec<_> = names.iter().map(|name| format!("metrics/docker/{name}/cpu")).collect();
@@ -229,15 +229,15 @@ async fn burst(scene: &Scene, containers: usize, value: f64) {
         (topic, name.as_bytes(), payload.as_bytes())
     };
     let records: Vec<_> = topics.iter().zip(&names).map(record).collect();
-    let answers = scene.client().await.produce_all(&records).await.expect("answers");
-    assert!(answers.iter().all(Result::is_ok));
+    let responses = fixture.client().await.produce_all(&records).await.expect("responses");
+    assert!(responses.iter().all(Result::is_ok));
 }
 
 /// Returns the recorded states of each topic, in order.
-async fn recorded(scene: &Scene) -> BTreeMap<String, Vec<String>> {
+async fn recorded(fixture: &Fixture) -> BTreeMap<String, Vec<String>> {
     let pattern = Pattern::new("alerts/hot/#").expect("a pattern");
     let mut states: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for message in scene.client().await.fetch_all(&pattern).await.expect("records") {
+    for message in fixture.client().await.fetch_all(&pattern).await.expect("records") {
         let record: Value = serde_json::from_slice(&message.payload).expect("JSON");
         let state = record["state"].as_str().expect("a state").to_owned();
         states.entry(message.topic.to_string()).or_default().push(state);
@@ -245,41 +245,41 @@ async fn recorded(scene: &Scene) -> BTreeMap<String, Vec<String>> {
     states
 }
 
-async fn until_recorded(scene: &Scene, containers: usize, state: &str) {
+async fn until_recorded(fixture: &Fixture, containers: usize, state: &str) {
     let started = Instant::now();
     loop {
-        let states = recorded(scene).await;
-        let there = states.values().filter(|states| states.last().is_some_and(|s| s == state));
-        let there = there.count();
-        if there == containers {
+        let states = recorded(fixture).await;
+        let matching = states.values().filter(|states| states.last().is_some_and(|s| s == state));
+        let matching = matching.count();
+        if matching == containers {
             return;
         }
-        assert!(started.elapsed() < DEADLINE, "{there} of {containers} are recorded as {state}");
+        assert!(started.elapsed() < DEADLINE, "{matching} of {containers} are recorded as {state}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// The test fires so many alerts at once that their records overflow the consumer's queue (`ANNOUNCEMENTS_MAX`). It
+/// The test fires so many alerts at once that their records overflow the consumer's queue of alert events. It
 /// also kills the broker while these records are being stored. Each record must still be stored once, in order.
 #[tokio::test]
 async fn thousands_of_alerts_at_once_are_recorded_each_once_and_in_order() {
     const CONTAINERS: usize = 5_000;
-    let mut scene = Scene::open();
-    let mut consumer = Running::start(scene.consumer());
-    scene.until_registered(&mut consumer);
-    burst(&scene, CONTAINERS, 90.0).await;
-    wait_until("the first are recorded", || !scene.list().is_empty());
-    scene.break_broker();
-    wait_until("the broker answers", || run(&["topics", "#", &scene.brokers]).status.success());
-    until_recorded(&scene, CONTAINERS, "firing").await;
-    burst(&scene, CONTAINERS, 50.0).await;
-    until_recorded(&scene, CONTAINERS, "ok").await;
-    for (topic, states) in recorded(&scene).await {
+    let mut fixture = Fixture::start();
+    let mut consumer = RunningProcess::start(fixture.consumer());
+    fixture.until_registered(&mut consumer);
+    burst(&fixture, CONTAINERS, 90.0).await;
+    wait_until("the first are recorded", || !fixture.list().is_empty());
+    fixture.crash_broker();
+    wait_until("the broker responds", || run(&["topics", "#", &fixture.brokers]).status.success());
+    until_recorded(&fixture, CONTAINERS, "firing").await;
+    burst(&fixture, CONTAINERS, 50.0).await;
+    until_recorded(&fixture, CONTAINERS, "ok").await;
+    for (topic, states) in recorded(&fixture).await {
         assert_eq!(states, ["firing", "ok"], "{topic}");
     }
 }
 
-const GOING: &str = r#"
+const HOST_RULES: &str = r#"
 [[rule]]
 name = "used"
 match = "metrics/docker/+/memory"
@@ -291,23 +291,23 @@ match = "metrics/docker/+/cpu"
 absent = "1s"
 "#;
 
-/// The test kills a producer, runs `aklight forget` for its machine, and then starts the producer again. The producer's
+/// The test kills a producer, runs `aklight forget` for its host, and then starts the producer again. The producer's
 /// interval (1.5 s) is deliberately longer than the time limit of the rule `silent` (1 s). That rule must still not
 /// fire while the producer runs.
 #[test]
-fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
-    let scene = Scene::open();
-    std::fs::write(scene.path("rules.toml"), GOING).expect("written");
-    let mut consumer = Running::start(scene.consumer());
-    scene.until_registered(&mut consumer);
+fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
+    let fixture = Fixture::start();
+    std::fs::write(fixture.path("rules.toml"), HOST_RULES).expect("written");
+    let mut consumer = RunningProcess::start(fixture.consumer());
+    fixture.until_registered(&mut consumer);
     let producer = || {
-        let spool = format!("--spool-dir={}", scene.path("spool"));
+        let spool = format!("--spool-dir={}", fixture.path("spool"));
         let args = ["producer", "--id=old", "--docker=off", "--interval=1500ms", &spool];
-        Running::start(aklight(&[&args[..], &[&scene.brokers]].concat()))
+        RunningProcess::start(aklight(&[&args[..], &[&fixture.brokers]].concat()))
     };
     let firing = || -> Vec<String> {
         let rule = |alert: &Value| alert["rule"].as_str().expect("a rule").to_owned();
-        scene.list().iter().map(rule).collect()
+        fixture.list().iter().map(rule).collect()
     };
     let mut running = producer();
     let mut samples = 0;
@@ -319,62 +319,62 @@ fn a_machine_is_silent_when_it_stops_and_is_gone_when_somebody_forgets_it() {
     assert_eq!(firing(), ["used"]);
     running.signal(Signal::SIGKILL);
     running.wait();
-    // The producer was killed, so the machine's memory use is unknown. This ends the alert of the rule `used`, which
+    // The producer was killed, so the host's memory use is unknown. This ends the alert of the rule `used`, which
     // watches memory use. Only the rule `silent`, which detects missing samples, then fires.
     wait_until("it is silent", || firing() == ["silent"]);
-    let unknown = run(&["forget", "older", &scene.brokers]);
-    let said = String::from_utf8_lossy(&unknown.stderr).into_owned();
-    assert!(!unknown.status.success() && said.contains("known machines are: old"), "{said}");
-    stdout_of(&["forget", "old", &scene.brokers]);
-    assert_eq!(firing(), [""; 0], "no alerts of a forgotten machine");
+    let unknown = run(&["forget", "older", &fixture.brokers]);
+    let text = String::from_utf8_lossy(&unknown.stderr).into_owned();
+    assert!(!unknown.status.success() && text.contains("known hosts: old"), "{text}");
+    stdout_of(&["forget", "old", &fixture.brokers]);
+    assert_eq!(firing(), [""; 0], "no alerts of a forgotten host");
     let _running = producer();
     wait_until("it is back", || firing() == ["used"]);
 }
 
-/// A machine that was removed with `aklight forget` must reappear when it sends samples again. This must work with any
+/// A host that was removed with `aklight forget` must reappear when it sends samples again. This must work with any
 /// record key, because a script that sends samples may choose its own key.
 #[test]
-fn a_forgotten_machine_is_back_whatever_the_key_of_its_samples() {
-    let scene = Scene::open();
-    std::fs::write(scene.path("rules.toml"), GOING).expect("written");
-    let mut consumer = Running::start(scene.consumer());
-    scene.until_registered(&mut consumer);
+fn a_forgotten_host_returns_whatever_the_key_of_its_samples() {
+    let fixture = Fixture::start();
+    std::fs::write(fixture.path("rules.toml"), HOST_RULES).expect("written");
+    let mut consumer = RunningProcess::start(fixture.consumer());
+    fixture.until_registered(&mut consumer);
     // `aklight forget` must write its record to the partition that holds the samples (key `k`). If it wrongly used the
-    // machine's name as the key, at least one of these six names would select another partition.
-    let machines = ["a", "b", "c", "d", "e", "f"];
+    // host's name as the key, at least one of these six names would select another partition.
+    let hosts = ["a", "b", "c", "d", "e", "f"];
     let send = |value: &str| {
-        for machine in machines {
-            let topic = format!("metrics/docker/{machine}/memory");
-            stdout_of(&["produce", &topic, "k", value, &scene.brokers]);
+        for host in hosts {
+            let topic = format!("metrics/docker/{host}/memory");
+            stdout_of(&["produce", &topic, "k", value, &fixture.brokers]);
         }
     };
     send(r#"{"value":1}"#);
-    wait_until("all fire", || scene.list().len() == machines.len());
-    for machine in machines {
-        stdout_of(&["forget", machine, &scene.brokers]);
+    wait_until("all fire", || fixture.list().len() == hosts.len());
+    for host in hosts {
+        stdout_of(&["forget", host, &fixture.brokers]);
     }
-    assert!(scene.list().is_empty());
+    assert!(fixture.list().is_empty());
     send(r#"{"value":1}"#);
-    wait_until("all fire again", || scene.list().len() == machines.len());
+    wait_until("all fire again", || fixture.list().len() == hosts.len());
 }
 
 #[test]
-fn rules_are_tried_on_what_is_stored_from_an_offset_or_a_time_on() {
-    let scene = Scene::open();
+fn rules_are_replayed_from_an_offset_or_a_time() {
+    let fixture = Fixture::start();
     let t0 = now_ms() - 600_000;
     for (second, value) in [(0, 90.0), (1, 50.0), (300, 95.0), (301, 96.0), (302, 10.0)] {
-        scene.sample("web", t0 + second * 1000, value);
+        fixture.sample("web", t0 + second * 1000, value);
     }
-    let rules = scene.path("rules.toml");
-    let test = |from: &str| stdout_of(&["rules", "test", &rules, "--from", from, &scene.brokers]);
+    let rules = fixture.path("rules.toml");
+    let test = |from: &str| stdout_of(&["rules", "test", &rules, "--from", from, &fixture.brokers]);
     let all = test("0");
     let marks: Vec<_> = all.lines().filter_map(|line| line.split_whitespace().nth(1)).collect();
     assert_eq!(marks, ["FIRING", "RESOLVED", "FIRING", "RESOLVED"], "{all}");
     assert!(all.contains("[critical] hot: web on p: CPU use is 90.0 %, limit > 80"), "{all}");
     assert_eq!(test("6m").lines().count(), 2, "the first five minutes are left out");
     assert_eq!(test("1").lines().count(), 2, "without the first record");
-    assert!(stdout_of(&["rules", "check", &rules]).contains("no mistake"));
-    assert!(stdout_of(&["check-rules", &rules]).contains("no mistake"));
-    let wrong = run(&["rules", "test", &rules, "--from", "soon", &scene.brokers]);
-    assert_eq!(wrong.status.code(), Some(2));
+    assert!(stdout_of(&["rules", "check", &rules]).contains("no errors"));
+    assert!(stdout_of(&["check-rules", &rules]).contains("no errors"));
+    let invalid = run(&["rules", "test", &rules, "--from", "soon", &fixture.brokers]);
+    assert_eq!(invalid.status.code(), Some(2));
 }

@@ -6,28 +6,28 @@ use std::io::Write;
 use std::process::Stdio;
 
 use nix::sys::signal::Signal;
-use support::{Running, aklight, free_port, run, stdout_of, wait_for_end, wait_until};
+use support::{RunningProcess, aklight, free_port, run, stdout_of, wait_for_end, wait_until};
 
-struct Broker {
-    process: Running,
+struct TestBroker {
+    process: RunningProcess,
     port: u16,
     brokers: String,
     _dir: tempfile::TempDir,
 }
 
-/// Starts a broker and waits until it answers.
-fn broker() -> Broker {
-    let dir = tempfile::tempdir().expect("a folder");
+/// Starts a broker and waits until it responds.
+fn broker() -> TestBroker {
+    let dir = tempfile::tempdir().expect("a directory");
     let port = free_port();
     let data = format!("--data-dir={}", dir.path().display());
     let listen = format!("--listen=127.0.0.1:{port}");
-    let process = Running::start(aklight(&["broker", &data, &listen]));
+    let process = RunningProcess::start(aklight(&["broker", &data, &listen]));
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker answers", || run(&["topics", "#", &brokers]).status.success());
-    Broker { process, port, brokers, _dir: dir }
+    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+    TestBroker { process, port, brokers, _dir: dir }
 }
 
-fn produce_lines(broker: &Broker, topic: &str, lines: &str) -> String {
+fn produce_lines(broker: &TestBroker, topic: &str, lines: &str) -> String {
     let mut child = aklight(&["produce", topic, "k", "-", "--output=json", &broker.brokers])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -40,23 +40,23 @@ fn produce_lines(broker: &Broker, topic: &str, lines: &str) -> String {
 }
 
 #[test]
-fn what_is_produced_can_be_fetched_listed_and_looked_up() {
+fn produced_records_can_be_fetched_and_listed() {
     let mut broker = broker();
     let to = broker.brokers.clone();
     assert_eq!(stdout_of(&["produce", "a/b", "key", "one|1", &to]).trim_end(), "p0@0  a/b");
     let stored = produce_lines(&broker, "a/c", "two\nthree");
     assert_eq!(stored.lines().count(), 2, "{stored}");
 
-    let fetched = stdout_of(&["fetch", "a/+", "--output=json", &to]);
-    let payloads: Vec<serde_json::Value> = fetched
+    let output = stdout_of(&["fetch", "a/+", "--output=json", &to]);
+    let payloads: Vec<serde_json::Value> = output
         .lines()
         .map(|line| {
             serde_json::from_str::<serde_json::Value>(line).expect("json")["payload"].take()
         })
         .collect();
-    assert_eq!(payloads.len(), 3, "{fetched}");
+    assert_eq!(payloads.len(), 3, "{output}");
     for payload in ["one|1", "two", "three"] {
-        assert!(payloads.iter().any(|p| p == payload), "{fetched}");
+        assert!(payloads.iter().any(|p| p == payload), "{output}");
     }
     let one = stdout_of(&["fetch", "a/b", "--max=1", &to]);
     assert!(one.starts_with("p0@0") && one.contains("one|1"), "{one}");
@@ -103,7 +103,7 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
     assert_eq!(values(&printed(&["fetch", "shop/#", "--last=50"])), (0..12).collect::<Vec<_>>());
     assert_eq!(printed(&["fetch", "shop/#", "--from=1h"]), "");
 
-    let mut tail = Running::start(aklight(&["tail", "shop/#", "--last=2", to]));
+    let mut tail = RunningProcess::start(aklight(&["tail", "shop/#", "--last=2", to]));
     tail.wait_for(&["\"value\":11"]);
     produce_lines(&broker, "shop/new", "fresh\n");
     tail.wait_for(&["fresh"]);
@@ -111,11 +111,12 @@ fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
 }
 
 #[test]
-fn tail_sews_what_is_stored_to_what_comes() {
+fn tail_joins_stored_and_live_records_without_gaps() {
     let broker = broker();
     let to = broker.brokers.as_str();
     produce_lines(&broker, "a/b", &(0..1500).map(|n| format!("{n}\n")).collect::<String>());
-    let mut tail = Running::start(aklight(&["tail", "a/#", "--from-start", "--output=json", to]));
+    let mut tail =
+        RunningProcess::start(aklight(&["tail", "a/#", "--from-start", "--output=json", to]));
     tail.wait_for(&["\"payload\":\"1499\""]);
     produce_lines(&broker, "a/b", "fresh\n");
     tail.wait_for(&["\"payload\":\"fresh\""]);
@@ -125,11 +126,11 @@ fn tail_sews_what_is_stored_to_what_comes() {
 }
 
 #[test]
-fn tail_begins_with_what_is_new_and_ends_with_its_reader() {
+fn tail_starts_at_the_end_and_exits_with_its_reader() {
     let broker = broker();
     let to = broker.brokers.as_str();
     produce_lines(&broker, "a/b", "old\n");
-    let mut tail = Running::start(aklight(&["tail", "a/b", "--output=json", to]));
+    let mut tail = RunningProcess::start(aklight(&["tail", "a/b", "--output=json", to]));
     let mut n = 0;
     // The test stores records until one is shown, because the command misses those that are stored before it
     // has subscribed.
@@ -147,7 +148,7 @@ fn tail_begins_with_what_is_new_and_ends_with_its_reader() {
 }
 
 #[test]
-fn a_refused_record_is_told_and_makes_the_exit_code_1() {
+fn a_refused_request_is_reported_with_exit_code_1() {
     let broker = broker();
     let output = run(&["fetch", "a", "--partition", "99", &broker.brokers]);
     assert_eq!(output.status.code(), Some(1));
@@ -160,8 +161,8 @@ fn headers_are_shown_in_their_order_and_names_may_repeat() {
     let broker = broker();
     let to = &broker.brokers;
     stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", to]);
-    let fetched = stdout_of(&["fetch", "t", "--output=json", to]);
-    let record: serde_json::Value = serde_json::from_str(&fetched).expect("json");
+    let output = stdout_of(&["fetch", "t", "--output=json", to]);
+    let record: serde_json::Value = serde_json::from_str(&output).expect("json");
     assert_eq!(record["headers"], serde_json::json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
 }
 
@@ -216,7 +217,7 @@ fn a_single_argument_of_produce_is_the_value() {
     let piped = piped.stdin(Stdio::piped()).output().expect("ran");
     assert!(!piped.status.success());
     assert!(String::from_utf8_lossy(&piped.stderr).contains("produce notes/a KEY -"));
-    let fetched = stdout_of(&["fetch", "notes/a", "--output=json", &broker.brokers]);
-    let record: serde_json::Value = serde_json::from_str(&fetched).expect("one record");
+    let output = stdout_of(&["fetch", "notes/a", "--output=json", &broker.brokers]);
+    let record: serde_json::Value = serde_json::from_str(&output).expect("one record");
     assert_eq!(record["payload"], "hello");
 }

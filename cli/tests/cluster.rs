@@ -1,4 +1,4 @@
-//! Tests of `aklight cluster` and `aklight fault`, with a fake server that answers like the HTTP
+//! Tests of `aklight cluster` and `aklight fault`, with a fake server that responds like the HTTP
 //! port of a broker.
 
 mod support;
@@ -9,44 +9,43 @@ use std::process::Output;
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use support::{Running, aklight, run, stdout_of};
+use support::{RunningProcess, aklight, run, stdout_of};
 
-/// An answer: a status and a body, or `None` to close the connection without an answer.
-type Answer = Option<(u16, Value)>;
+/// A status and a body, or `None` to close the connection without a response.
+type CannedResponse = Option<(u16, Value)>;
 
-/// A fake HTTP server with a list of prepared answers. Each request gets the next answer. When the list
-/// is used up, the last answer is repeated.
-struct Http {
+/// A fake HTTP server that returns the given responses in order, and then repeats the last one.
+struct FakeBroker {
     address: String,
-    heard: Arc<Mutex<Vec<(String, Value)>>>,
+    requests: Arc<Mutex<Vec<(String, Value)>>>,
 }
 
-impl Http {
-    fn start(answers: Vec<Answer>) -> Self {
+impl FakeBroker {
+    fn start(responses: Vec<CannedResponse>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("an address").to_string();
-        let heard = Arc::new(Mutex::new(Vec::new()));
-        let shared = Arc::clone(&heard);
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let shared = Arc::clone(&requests);
         std::thread::spawn(move || {
-            let mut answers = answers.into_iter().peekable();
+            let mut responses = responses.into_iter().peekable();
             for stream in listener.incoming() {
                 let stream = stream.expect("a connection");
                 let request = request(&stream);
                 shared.lock().expect("no panic").push(request);
-                let answer = answers.next().expect("an answer");
-                if answers.peek().is_none() {
-                    answers = vec![answer.clone()].into_iter().peekable();
+                let response = responses.next().expect("a response");
+                if responses.peek().is_none() {
+                    responses = vec![response.clone()].into_iter().peekable();
                 }
-                if let Some((status, body)) = answer {
+                if let Some((status, body)) = response {
                     respond(&stream, status, &body.to_string());
                 }
             }
         });
-        Self { address, heard }
+        Self { address, requests }
     }
 
-    fn heard(&self) -> Vec<(String, Value)> {
-        self.heard.lock().expect("no panic").clone()
+    fn requests(&self) -> Vec<(String, Value)> {
+        self.requests.lock().expect("no panic").clone()
     }
 }
 
@@ -97,12 +96,12 @@ fn view(leader: Option<u64>, term: u64) -> Value {
     })
 }
 
-fn ok(body: Value) -> Answer {
+fn ok(body: Value) -> CannedResponse {
     Some((200, body))
 }
 
 /// Returns an address on which no server listens.
-fn nowhere() -> String {
+fn unused_address() -> String {
     aklight_common::ports::reserve(0).expect("a port").to_string()
 }
 
@@ -113,55 +112,55 @@ fn failed(args: &[&str]) -> String {
 }
 
 #[test]
-fn the_status_is_shown_as_tables_and_as_the_broker_tells_it() {
-    let http = Http::start(vec![ok(view(Some(3), 7))]);
+fn the_status_is_shown_as_tables_and_as_json() {
+    let http = FakeBroker::start(vec![ok(view(Some(3), 7))]);
     let flag = format!("--http={}", http.address);
     for words in [&["cluster"][..], &["cluster", "status"]] {
         let shown = stdout_of(&[words, &[&flag]].concat());
         let lines: Vec<Vec<&str>> =
             shown.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[1], ["1", "broker1:7000", "alive", "voter", "-"], "{shown}");
-        assert_eq!(lines[5], ["metadata", "3", "7", "93", "2", "1", "leads"], "{shown}");
-        let told = stdout_of(&[words, &[&flag, "--output=json"]].concat());
-        assert_eq!(serde_json::from_str::<Value>(&told).expect("json"), view(Some(3), 7));
+        assert_eq!(lines[5], ["metadata", "3", "7", "93", "2", "1", "leader"], "{shown}");
+        let json_output = stdout_of(&[words, &[&flag, "--output=json"]].concat());
+        assert_eq!(serde_json::from_str::<Value>(&json_output).expect("json"), view(Some(3), 7));
     }
-    assert!(http.heard().iter().all(|(target, _)| target == "get /cluster"));
+    assert!(http.requests().iter().all(|(target, _)| target == "get /cluster"));
 }
 
 #[test]
-fn a_question_goes_on_to_a_broker_that_answers() {
+fn a_query_fails_over_to_a_broker_that_responds() {
     let unformed = Some((503, json!({ "error": "not formed yet: broker 3 is missing" })));
-    let first = Http::start(vec![unformed]);
-    let second = Http::start(vec![ok(view(Some(1), 1))]);
-    let gone = nowhere();
-    let all = format!("--http={gone},{},{}", first.address, second.address);
+    let first = FakeBroker::start(vec![unformed]);
+    let second = FakeBroker::start(vec![ok(view(Some(1), 1))]);
+    let unreachable = unused_address();
+    let all = format!("--http={unreachable},{},{}", first.address, second.address);
     assert!(stdout_of(&["cluster", &all]).contains("broker2:7000"));
-    let some = format!("--http={gone},{}", first.address);
+    let some = format!("--http={unreachable},{}", first.address);
     let text = failed(&["cluster", &some]);
     assert!(text.contains("refuses: not formed yet: broker 3 is missing"), "{text}");
-    let text = failed(&["cluster", &format!("--http={gone}")]);
-    assert!(text.contains("no broker answers") && text.contains("connection refused"), "{text}");
+    let text = failed(&["cluster", &format!("--http={unreachable}")]);
+    assert!(text.contains("no broker responds") && text.contains("connection refused"), "{text}");
 }
 
 #[test]
-fn orders_are_posted_as_they_are_meant() {
-    let http = Http::start(vec![ok(json!({ "done": "as you wish" }))]);
+fn mutations_are_posted_with_the_right_body() {
+    let http = FakeBroker::start(vec![ok(json!({ "done": "accepted" }))]);
     let flag = format!("--http={}", http.address);
     let check = |words: &[&str], path: &str, body: Value| {
-        assert_eq!(stdout_of(&[words, &[&flag]].concat()), "as you wish\n");
-        let (target, heard) = http.heard().pop().expect("a request");
-        assert_eq!((target, heard), (format!("post {path}"), body), "{words:?}");
+        assert_eq!(stdout_of(&[words, &[&flag]].concat()), "accepted\n");
+        let (target, received) = http.requests().pop().expect("a request");
+        assert_eq!((target, received), (format!("post {path}"), body), "{words:?}");
     };
     let member = json!({ "id": 4, "peer": "broker4:7090" });
     check(&["cluster", "add", "4@broker4:7090"], "/cluster/add", member);
     check(&["cluster", "remove", "broker2"], "/cluster/remove", json!({ "id": 2 }));
-    let instead = json!({ "dead": 2, "id": 4, "peer": "broker4:7090" });
-    check(&["cluster", "replace", "2", "4@broker4:7090"], "/cluster/replace", instead);
+    let replacement = json!({ "dead": 2, "id": 4, "peer": "broker4:7090" });
+    check(&["cluster", "replace", "2", "4@broker4:7090"], "/cluster/replace", replacement);
     for (group, name) in
         [("metadata", "metadata"), ("1", "partition 1"), ("partition 1", "partition 1")]
     {
-        let order = json!({ "group": name, "to": 3 });
-        check(&["cluster", "transfer-leader", group, "3"], "/cluster/transfer-leader", order);
+        let body = json!({ "group": name, "to": 3 });
+        check(&["cluster", "transfer-leader", group, "3"], "/cluster/transfer-leader", body);
     }
     for fault in ["dead", "alive", "isolate"] {
         check(&["fault", "broker2", fault], "/fault", json!({ "broker": 2, "fault": fault }));
@@ -171,9 +170,9 @@ fn orders_are_posted_as_they_are_meant() {
 }
 
 #[test]
-fn what_a_broker_refuses_is_told_in_its_words() {
+fn the_brokers_error_message_is_shown() {
     let refusal = json!({ "error": "start broker 2 with --allow-faults" });
-    let http = Http::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
+    let http = FakeBroker::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
     let flag = format!("--http={}", http.address);
     let text = failed(&["fault", "2", "dead", &flag]);
     assert!(text.contains("refuses: start broker 2 with --allow-faults"), "{text}");
@@ -182,28 +181,36 @@ fn what_a_broker_refuses_is_told_in_its_words() {
 }
 
 #[test]
-fn an_order_that_may_have_arrived_is_given_to_nobody_else() {
-    let first = Http::start(vec![None]);
-    let second = Http::start(vec![ok(json!({ "done": "twice" }))]);
+fn a_mutation_that_may_have_arrived_is_not_retried() {
+    let first = FakeBroker::start(vec![None]);
+    let second = FakeBroker::start(vec![ok(json!({ "done": "twice" }))]);
     let flag = format!("--http={},{}", first.address, second.address);
     let text = failed(&["cluster", "remove", "2", &flag]);
-    assert!(text.contains("got the request and did not answer"), "{text}");
-    assert_eq!((first.heard().len(), second.heard().len()), (1, 0));
-    let flag = format!("--http={},{}", nowhere(), second.address);
-    assert_eq!(stdout_of(&["cluster", "remove", "2", &flag]), "twice\n", "the first got no order");
+    assert!(text.contains("received the request but did not respond"), "{text}");
+    assert_eq!((first.requests().len(), second.requests().len()), (1, 0));
+    let flag = format!("--http={},{}", unused_address(), second.address);
+    assert_eq!(
+        stdout_of(&["cluster", "remove", "2", &flag]),
+        "twice\n",
+        "the first got no request"
+    );
 }
 
 #[test]
-fn a_watcher_sees_the_election() {
-    let nobody = Some((503, json!({ "error": "not now" })));
-    let http =
-        Http::start(vec![ok(view(Some(1), 7)), nobody, ok(view(None, 8)), ok(view(Some(2), 9))]);
+fn watch_reports_an_election() {
+    let unavailable = Some((503, json!({ "error": "not now" })));
+    let http = FakeBroker::start(vec![
+        ok(view(Some(1), 7)),
+        unavailable,
+        ok(view(None, 8)),
+        ok(view(Some(2), 9)),
+    ]);
     let flag = format!("--http={}", http.address);
-    let mut watch = Running::start(aklight(&["cluster", "status", "--watch", &flag]));
+    let mut watch = RunningProcess::start(aklight(&["cluster", "status", "--watch", &flag]));
     watch.wait_for(&["metadata", "1", "7"]);
     watch.wait_for(&["* broker 1 is dead"]);
     watch.wait_for(&["* metadata: no leader, after broker 1"]);
     watch.wait_for(&["* broker 1 is alive"]);
     watch.wait_for(&["* metadata: broker 2 was elected in term 9"]);
-    watch.wait_for(&["metadata", "leads"]);
+    watch.wait_for(&["metadata", "leader"]);
 }

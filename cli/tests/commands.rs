@@ -1,4 +1,4 @@
-//! Tests of the command line: help, mistakes, exit codes, completions and manual pages.
+//! Tests of the command line: help, usage errors, exit codes, completions and manual pages.
 
 use std::fs;
 use std::io::Write;
@@ -46,18 +46,18 @@ fn aklight(args: &[&str]) -> Output {
         .expect("ran")
 }
 
-fn check(args: &[&str], code: i32, says: &[&str]) {
+fn check(args: &[&str], code: i32, expected: &[&str]) {
     let output = aklight(args);
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     assert_eq!(output.status.code(), Some(code), "{args:?}: {text}");
-    for part in says {
-        assert!(text.contains(part), "{args:?} does not say {part:?}:\n{text}");
+    for part in expected {
+        assert!(text.contains(part), "{args:?} does not print {part:?}:\n{text}");
     }
 }
 
 /// Returns an address on which no server listens now.
-fn nowhere() -> String {
+fn unused_address() -> String {
     aklight_common::ports::reserve(0).expect("a port").to_string()
 }
 
@@ -78,9 +78,9 @@ fn a_daemon_has_the_same_flags_with_and_without_the_shortcut_of_the_parser() {
 }
 
 #[test]
-fn mistakes_on_the_command_line_are_exit_code_2() {
+fn usage_errors_exit_with_code_2() {
     check(&[], 2, &["Usage:"]);
-    check(&["nonsense"], 2, &["unrecognized subcommand"]);
+    check(&["invalid"], 2, &["unrecognized subcommand"]);
     check(&["tail"], 2, &["PATTERN"]);
     check(&["tail", "a#"], 2, &["stand for whole levels"]);
     check(&["tail", "a", "--from-start", "--offset", "3"], 2, &["cannot be used with"]);
@@ -108,13 +108,13 @@ fn mistakes_on_the_command_line_are_exit_code_2() {
 }
 
 #[test]
-fn a_broker_that_is_not_there_is_named_with_what_to_do() {
-    let address = nowhere();
+fn an_unreachable_broker_is_reported_with_a_hint() {
+    let address = unused_address();
     let line = (format!("--brokers={address}"), "is one running");
     let http = (format!("--http={address}"), "HTTP port");
     // The commands run in parallel, because most of them wait a few seconds for the broker to start.
     std::thread::scope(|scope| {
-        for (command, (flag, advice)) in [
+        for (command, (flag, hint)) in [
             (&["topics"][..], &line),
             (&["top", "--once"], &line),
             (&["tail", "a"], &line),
@@ -125,15 +125,15 @@ fn a_broker_that_is_not_there_is_named_with_what_to_do() {
             (&["fault", "2", "dead"], &http),
         ] {
             let (args, address) = ([command, &[flag]].concat(), &address);
-            scope.spawn(move || check(&args, 1, &["no broker answers", address, advice]));
+            scope.spawn(move || check(&args, 1, &["no broker responds", address, hint]));
         }
     });
 }
 
 #[test]
-fn a_settings_file_is_read_and_its_mistakes_told_at_once() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("broker.toml");
+fn a_config_file_is_read_and_all_errors_are_reported_at_once() {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let file = temp_dir.path().join("broker.toml");
     fs::write(&file, "data-dri = 'x'\nmax_connections = 'many'\n").expect("written");
     let path = file.to_str().expect("text");
     check(
@@ -148,7 +148,7 @@ fn a_settings_file_is_read_and_its_mistakes_told_at_once() {
 /// The sample files in `config/` contain every setting, commented out. If the comment signs are
 /// removed, every setting must be known, and the value shown must be accepted.
 #[test]
-fn the_sample_settings_are_true_and_complete() {
+fn the_sample_config_files_are_valid_and_complete() {
     for command in ["broker", "producer", "consumer"] {
         let sample =
             Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../config/{command}.toml"));
@@ -185,17 +185,17 @@ fn completions_and_manual_pages_know_every_command() {
         check(&["completions", shell], 0, &["aklight", "check-rules", "from-start"]);
     }
     check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
-    let folder = tempfile::tempdir().expect("a folder");
-    let dir = folder.path().to_str().expect("text");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().to_str().expect("text");
     check(&["man", dir], 0, &[]);
     for command in COMMANDS {
-        assert!(folder.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+        assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
-    check(&["man", "/no/such/folder"], 1, &["/no/such/folder", "does this folder exist?"]);
+    check(&["man", "/no/such/directory"], 1, &["/no/such/directory", "does this directory exist?"]);
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_failure() {
+fn a_closed_pipe_is_not_a_failure() {
     let mut child = Command::new(cargo_bin("aklight"))
         .args(["completions", "bash"])
         .stdout(Stdio::piped())

@@ -14,8 +14,8 @@ fn root() -> PathBuf {
 
 /// Returns the path and the text of each Markdown file in the repository's root and in `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
-    let markdown = |folder: PathBuf| {
-        let entries = fs::read_dir(folder).expect("a folder");
+    let markdown = |dir: PathBuf| {
+        let entries = fs::read_dir(dir).expect("a directory");
         let paths = entries.map(|entry| entry.expect("listed").path());
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "md"))
     };
@@ -28,14 +28,15 @@ fn anchors(text: &str) -> BTreeSet<String> {
     let heading =
         |line: &str| Some(line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase());
     let anchor = |heading: String| {
-        let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        kept.collect::<String>().replace(' ', "-")
+        let allowed =
+            heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+        allowed.collect::<String>().replace(' ', "-")
     };
     text.lines().filter_map(heading).map(anchor).collect()
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let mut broken = Vec::new();
     for (page, text) in pages() {
         for part in text.split("](").skip(1) {
@@ -46,15 +47,15 @@ fn every_link_leads_somewhere() {
             let (path, anchor) = to.split_once('#').unwrap_or((to, ""));
             let target = match path {
                 "" => page.clone(),
-                path => page.parent().expect("a folder").join(path),
+                path => page.parent().expect("a directory").join(path),
             };
-            let leads = match anchor {
+            let resolves = match anchor {
                 "" => target.exists(),
                 anchor => {
                     fs::read_to_string(&target).is_ok_and(|text| anchors(&text).contains(anchor))
                 }
             };
-            if !leads {
+            if !resolves {
                 broken.push(format!("{}: {to}", page.display()));
             }
         }
@@ -69,11 +70,11 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().take_while(ends).collect()
 }
 
-/// Every subcommand and flag in the documentation must exist, because people run the commands exactly as
+/// Every subcommand and flag in the documentation must exist, because users run the commands exactly as
 /// they are shown.
 #[test]
-fn every_command_that_is_shown_is_one() {
-    let mut wrong = Vec::new();
+fn every_documented_command_is_valid() {
+    let mut invalid = Vec::new();
     let mut count = 0;
     for (page, text) in pages() {
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
@@ -109,10 +110,10 @@ fn every_command_that_is_shown_is_one() {
                 .collect();
             count += 1;
             if help.is_empty() || !unknown.is_empty() {
-                wrong.push(format!("{}: {line}: {unknown:?}", page.display()));
+                invalid.push(format!("{}: {line}: {unknown:?}", page.display()));
             }
         }
     }
     assert!(count > 60, "{count} commands");
-    assert!(wrong.is_empty(), "these are not valid commands:\n{}", wrong.join("\n"));
+    assert!(invalid.is_empty(), "these are not valid commands:\n{}", invalid.join("\n"));
 }

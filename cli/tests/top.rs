@@ -10,29 +10,29 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use aklight_common::client::{Client, ClientConfig};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use support::{Running, aklight, free_port, is_alive, run, send, stdout_of, wait_until};
+use support::{RunningProcess, aklight, free_port, is_alive, run, send, stdout_of, wait_until};
 use terminal::Terminal;
 
-struct Broker {
-    process: Running,
+struct TestBroker {
+    process: RunningProcess,
     port: u16,
     dir: tempfile::TempDir,
 }
 
-fn start(port: u16, dir: &tempfile::TempDir) -> Running {
+fn start(port: u16, dir: &tempfile::TempDir) -> RunningProcess {
     let data = format!("--data-dir={}", dir.path().join("data").display());
     let listen = format!("--listen=127.0.0.1:{port}");
     let http = format!("--listen-http=127.0.0.1:{}", port + 70);
     let peer = format!("--listen-peer=127.0.0.1:{}", port + 90);
-    let process = Running::start(aklight(&["broker", &data, &listen, &http, &peer]));
+    let process = RunningProcess::start(aklight(&["broker", &data, &listen, &http, &peer]));
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker answers", || run(&["topics", "#", &brokers]).status.success());
+    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
     process
 }
 
-impl Broker {
+impl TestBroker {
     fn start() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let port = free_port();
         Self { process: start(port, &dir), port, dir }
     }
@@ -62,8 +62,8 @@ impl Broker {
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let mut client = Client::connect(config).await.expect("connected");
-            let answers = client.produce_all(&lines).await.expect("answered");
-            assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+            let responses = client.produce_all(&lines).await.expect("responses");
+            assert!(responses.iter().all(Result::is_ok), "{responses:?}");
         });
     }
 
@@ -98,12 +98,12 @@ fn container(name: &str, cpu: f64, bytes: u64) -> Vec<(String, Value)> {
 
 /// Starts `aklight top` from a shell, which prints the exit code afterwards. The shell saves the
 /// terminal settings (`stty -g`) before and after the run.
-fn top(broker: &Broker) -> Terminal {
-    top_by(broker, "")
+fn top(broker: &TestBroker) -> Terminal {
+    top_via(broker, "")
 }
 
 /// Starts `aklight top` like the function `top`, but through the program `starter`, such as `setsid`.
-fn top_by(broker: &Broker, starter: &str) -> Terminal {
+fn top_via(broker: &TestBroker, starter: &str) -> Terminal {
     let command = format!(
         "stty -g > {dir}/before; {starter} {program} top {brokers} --http=127.0.0.1:{http}; \
          echo \"ended with $?\"; stty -g > {dir}/after; echo done",
@@ -117,11 +117,11 @@ fn top_by(broker: &Broker, starter: &str) -> Terminal {
 
 /// Waits until `aklight top` has ended, and checks that it has restored the terminal to its original
 /// state.
-fn check_end(broker: &Broker, terminal: &Terminal, code: i32) {
+fn check_end(broker: &TestBroker, terminal: &Terminal, code: i32) {
     terminal.wait_for_log("done");
     let screen = terminal.screen();
     assert!(screen.log.contains(&format!("ended with {code}")), "{}", screen.log);
-    assert!(!screen.taken && !screen.hidden, "the terminal was not given back");
+    assert!(!screen.is_alternate && !screen.hidden, "the terminal was not restored");
     let modes = |name: &str| fs::read_to_string(broker.dir.path().join(name)).expect("modes");
     assert_eq!(modes("before"), modes("after"));
 }
@@ -133,13 +133,15 @@ fn line_of(text: &str, part: &str) -> usize {
 
 #[test]
 fn it_shows_sorts_filters_opens_and_acknowledges() {
-    let broker = Broker::start();
+    let broker = TestBroker::start();
     broker.fill();
     let mut terminal = top(&broker);
     let text = terminal.wait_for(&["db", "api", "49.9", "12.5", "▲1", "Containers 2"]);
     assert!(line_of(&text, "49.9") < line_of(&text, "12.5"), "{text}");
     // The cursor is hidden at the end of the first frame.
-    wait_until("the screen is taken", || terminal.screen().taken && terminal.screen().hidden);
+    wait_until("the screen is taken", || {
+        terminal.screen().is_alternate && terminal.screen().hidden
+    });
 
     terminal.press("r");
     wait_until("the order is reversed", || {
@@ -161,12 +163,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
         line_of(&text, "49.9") < line_of(&text, "12.5") && text.contains("NAME▲")
     });
     terminal.press("\x1b[B\r");
-    terminal.wait_for(&[
-        "web/db",
-        "limit 2 CPUs",
-        "limit 256M",
-        "exit code 137, killed for memory",
-    ]);
+    terminal.wait_for(&["web/db", "limit 2 CPUs", "limit 256M", "exit code 137, OOM-killed"]);
     terminal.wait_for(&["the last minute before die", "99.0%"]);
     broker.store(&container("db", 77.7, 1));
     terminal.wait_for(&["77.7%"]);
@@ -186,7 +183,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     assert_eq!((&stored["key"], payload["rule"].as_str()), (&json!("alerts"), Some("memory-high")));
 
     terminal.press("3");
-    terminal.wait_for(&["Brokers", "alive", "voter", "partition 0", "LAG OF 1", "leads"]);
+    terminal.wait_for(&["Brokers", "alive", "voter", "partition 0", "LAG OF 1", "leader"]);
     terminal.press("?");
     terminal.wait_for(&["Everywhere"]);
     terminal.press("q");
@@ -195,7 +192,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
 
 #[test]
 fn it_survives_a_broker_that_is_killed_and_started_again() {
-    let mut broker = Broker::start();
+    let mut broker = TestBroker::start();
     broker.fill();
     let mut terminal = top(&broker);
     terminal.wait_for(&["Containers 2", "12.5"]);
@@ -212,7 +209,7 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
 
 #[test]
 fn signals_end_it_and_the_terminal_is_as_it_was() {
-    let broker = Broker::start();
+    let broker = TestBroker::start();
     broker.fill();
     let ends = [(Signal::SIGTERM, 0), (Signal::SIGINT, 130), (Signal::SIGHUP, 0)];
     for (signal, code) in ends {
@@ -228,8 +225,8 @@ fn signals_end_it_and_the_terminal_is_as_it_was() {
 }
 
 #[test]
-fn it_makes_place_for_the_shell_and_comes_back() {
-    let broker = Broker::start();
+fn it_suspends_and_resumes() {
+    let broker = TestBroker::start();
     broker.fill();
     let mut terminal = Terminal::start("PS1='> ' bash --norc --noprofile -i");
     let program = assert_cmd::cargo::cargo_bin("aklight");
@@ -247,7 +244,7 @@ fn it_makes_place_for_the_shell_and_comes_back() {
         terminal.press("echo still $((40 + 2)) here; fg\r");
         terminal.wait_for_log("still 42 here");
         terminal.wait_for(&["Containers 2", "49.9"]);
-        assert!(terminal.screen().taken);
+        assert!(terminal.screen().is_alternate);
     }
     terminal.press("q");
     wait_for_prompt(&terminal);
@@ -260,18 +257,18 @@ fn it_makes_place_for_the_shell_and_comes_back() {
 fn wait_for_prompt(terminal: &Terminal) {
     wait_until("the shell is back", || {
         let screen = terminal.screen();
-        !screen.taken && !screen.hidden && screen.log.ends_with("\n> ")
+        !screen.is_alternate && !screen.hidden && screen.log.ends_with("\n> ")
     });
 }
 
 #[test]
 fn it_ends_when_its_terminal_is_closed() {
-    let broker = Broker::start();
+    let broker = TestBroker::start();
     broker.fill();
     // `setsid` starts `top` in a new session, where it gets no SIGHUP when the terminal is closed. It must
     // then end because its writes to the terminal fail.
     for starter in ["", "setsid -w"] {
-        let mut terminal = top_by(&broker, starter);
+        let mut terminal = top_via(&broker, starter);
         terminal.wait_for(&["Containers 2"]);
         let process = terminal.process("aklight");
         terminal.close();
@@ -281,7 +278,7 @@ fn it_ends_when_its_terminal_is_closed() {
 
 #[test]
 fn it_follows_the_size_of_its_terminal() {
-    let broker = Broker::start();
+    let broker = TestBroker::start();
     broker.fill();
     let terminal = top(&broker);
     terminal.wait_for(&["Containers 2"]);
@@ -299,8 +296,8 @@ fn it_follows_the_size_of_its_terminal() {
 }
 
 #[test]
-fn where_there_is_no_terminal_it_prints_once_or_says_what_does() {
-    let broker = Broker::start();
+fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
+    let broker = TestBroker::start();
     broker.fill();
     let output = run(&["top", &broker.flag()]);
     let text = String::from_utf8_lossy(&output.stderr);

@@ -1,4 +1,4 @@
-//! Tests of `aklight up` as users run it: with real processes, which measure this machine.
+//! Tests of `aklight up` as users run it: with real processes, which measure this host.
 
 mod support;
 
@@ -10,24 +10,27 @@ use std::path::{Path, PathBuf};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use support::{
-    Running, aklight, children, free_port, free_ports, is_alive, run, send, stdout_of, wait_until,
+    RunningProcess, aklight, children, free_port, free_ports, is_alive, run, send, stdout_of,
+    wait_until,
 };
 
-fn up(port: u16, dir: &Path, more: &[&str]) -> Running {
+fn up(port: u16, dir: &Path, more: &[&str]) -> RunningProcess {
     let dir = dir.to_str().expect("text");
     let port = port.to_string();
-    Running::start(aklight(&[&["up", "--samples", "--port", &port, "--dir", dir], more].concat()))
+    RunningProcess::start(aklight(
+        &[&["up", "--samples", "--port", &port, "--dir", dir], more].concat(),
+    ))
 }
 
 const ONE: [&str; 1] = ["--brokers=1"];
 
-/// Returns the paths of a folder and of everything in it, recursively.
-fn everything_in(folder: &Path) -> Vec<PathBuf> {
-    let mut found = vec![folder.to_owned()];
+/// Returns the paths of a directory and of everything in it, recursively.
+fn everything_in(dir: &Path) -> Vec<PathBuf> {
+    let mut found = vec![dir.to_owned()];
     let mut next = 0;
     while let Some(path) = found.get(next).cloned() {
         if path.is_dir() {
-            let entries = std::fs::read_dir(&path).expect("a folder");
+            let entries = std::fs::read_dir(&path).expect("a directory");
             found.extend(entries.map(|entry| entry.expect("listed").path()));
         }
         next += 1;
@@ -35,14 +38,14 @@ fn everything_in(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn child_of(up: &Running, word: &str) -> u32 {
+fn child_of(up: &RunningProcess, word: &str) -> u32 {
     let all = children(up.child.id());
     let found = all.iter().find(|(_, line)| line.split(' ').any(|part| part == word));
     found.unwrap_or_else(|| panic!("no child with {word}: {all:?}")).0
 }
 
 /// Returns the partitions and offsets that consumer1 has printed. It prints them as in "(p0@12)".
-fn places(lines: &[String]) -> Vec<(String, u64)> {
+fn positions(lines: &[String]) -> Vec<(String, u64)> {
     lines
         .iter()
         .filter(|line| line.starts_with("consumer1"))
@@ -56,7 +59,7 @@ fn places(lines: &[String]) -> Vec<(String, u64)> {
 
 #[test]
 fn everything_runs_and_ctrl_c_ends_it_in_order() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let mut up = up(free_ports(3), dir.path(), &[]);
     for producer in ["producer1", "producer2"] {
         for metric in ["cpu", "memory", "disk", "network"] {
@@ -66,11 +69,11 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
             }
         }
     }
-    let family = children(up.child.id());
-    assert_eq!(family.len(), 6, "{family:?}");
+    let processes = children(up.child.id());
+    assert_eq!(processes.len(), 6, "{processes:?}");
     up.signal(Signal::SIGINT);
     assert_eq!(up.wait().code(), Some(130));
-    assert!(family.iter().all(|(pid, _)| !is_alive(*pid)), "{family:?}");
+    assert!(processes.iter().all(|(pid, _)| !is_alive(*pid)), "{processes:?}");
     let ended = |name: &str| {
         let text = format!("{name} ended with exit code 0");
         let found = up.seen.iter().position(|line| line.starts_with("up ") && line.contains(&text));
@@ -82,8 +85,8 @@ fn everything_runs_and_ctrl_c_ends_it_in_order() {
 }
 
 #[test]
-fn started_again_the_consumer_goes_on_where_it_was() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn the_consumer_resumes_after_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
     let port = free_ports(3);
     let mut seen = Vec::new();
     for _ in 0..2 {
@@ -93,7 +96,7 @@ fn started_again_the_consumer_goes_on_where_it_was() {
         }
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0), "SIGTERM is a clean end");
-        seen.extend(places(&up.seen));
+        seen.extend(positions(&up.seen));
     }
     let distinct: BTreeSet<_> = seen.iter().cloned().collect();
     assert_eq!(distinct.len(), seen.len(), "printed twice: {seen:?}");
@@ -108,19 +111,20 @@ fn started_again_the_consumer_goes_on_where_it_was() {
     let mut compared = 0;
     for line in stored.lines() {
         let record: serde_json::Value = serde_json::from_str(line).expect("json");
-        let place = (record["partition"].to_string(), record["offset"].as_u64().expect("offset"));
-        let last = seen.iter().filter(|(p, _)| *p == place.0).map(|(_, offset)| *offset).max();
-        if last.is_some_and(|last| place.1 <= last) {
+        let position =
+            (record["partition"].to_string(), record["offset"].as_u64().expect("offset"));
+        let last = seen.iter().filter(|(p, _)| *p == position.0).map(|(_, offset)| *offset).max();
+        if last.is_some_and(|last| position.1 <= last) {
             compared += 1;
-            assert!(distinct.contains(&place), "never printed: {place:?}");
+            assert!(distinct.contains(&position), "never printed: {position:?}");
         }
     }
     assert_eq!(compared, distinct.len());
 }
 
 #[test]
-fn what_dies_is_said_and_started_again() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn a_dead_process_is_reported_and_restarted() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
     let producer = child_of(&up, "--id=producer1");
@@ -131,24 +135,24 @@ fn what_dies_is_said_and_started_again() {
 
     for broker in 1..=3 {
         send(child_of(&up, &format!("--node-id={broker}")), Signal::SIGKILL);
-        let said = format!("broker{broker} was killed by SIGKILL");
-        up.wait_for(&["up ", &said, "started again"]);
+        let output = format!("broker{broker} was killed by SIGKILL");
+        up.wait_for(&["up ", &output, "started again"]);
         up.wait_for(&[&format!("broker{broker}"), "serves clients"]);
         up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
         up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     }
-    let seen = places(&up.seen);
+    let seen = positions(&up.seen);
     let distinct: BTreeSet<_> = seen.iter().collect();
     assert_eq!(distinct.len(), seen.len(), "printed twice:\n{}", up.seen.join("\n"));
 }
 
 #[test]
-fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn a_cluster_keeps_its_broker_count_across_restarts() {
+    let dir = tempfile::tempdir().expect("a directory");
     let port = free_ports(3);
     for more in [&["--brokers=3"][..], &[]] {
-        // An earlier version of AKLight let other users read its folders and files. The test sets those permissions, to
-        // check that `aklight up` makes everything private.
+        // An earlier version of AKLight let other users read its directories and files. The test sets those
+        // permissions, to check that `aklight up` makes everything private.
         for path in everything_in(dir.path()) {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
@@ -161,23 +165,23 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
         );
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0));
-        let kept = everything_in(dir.path());
+        let paths = everything_in(dir.path());
         let mode = |path: &Path| std::fs::metadata(path).expect("there").permissions().mode();
-        let open: Vec<_> = kept.iter().filter(|path| mode(path) & 0o077 != 0).collect();
-        assert!(kept.len() > 20 && open.is_empty(), "others can read {open:?}");
+        let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
+        assert!(paths.len() > 20 && open.is_empty(), "others can read {open:?}");
     }
     let refused = run(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
     let text = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.status.code() == Some(1) && text.contains("--brokers 3"), "{text}");
 
-    // `aklight up` must also accept the folder layout of AKLight's first version: one broker, with its files directly
-    // in `data/`. The test creates such a folder.
-    let old = tempfile::tempdir().expect("a folder");
+    // `aklight up` must also accept the directory layout of AKLight's first version: one broker, with its files
+    // directly in `data/`. The test creates such a directory.
+    let old = tempfile::tempdir().expect("a directory");
     let data = format!("--data-dir={}", old.path().join("data").display());
     let listen = format!("--listen=127.0.0.1:{port}");
-    let mut broker = Running::start(aklight(&["broker", &data, &listen]));
+    let mut broker = RunningProcess::start(aklight(&["broker", &data, &listen]));
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker answers", || {
+    wait_until("the broker responds", || {
         run(&["produce", "a", "k", "kept", &brokers]).status.success()
     });
     broker.signal(Signal::SIGTERM);
@@ -188,12 +192,12 @@ fn a_cluster_of_three_goes_on_as_three_and_one_of_one_as_one() {
     assert!(stdout_of(&["fetch", "a", &brokers]).contains("kept"));
 }
 
-/// Tests `aklight serve` as an init system would run it. The command must keep all data in one folder.
+/// Tests `aklight serve` as an init system would run it. The command must keep all data in one directory.
 /// If it is killed, its child processes must end too, and the next start must continue with the same
 /// data.
 #[test]
-fn a_machine_is_watched_by_one_service_that_goes_on_after_a_kill() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn serve_monitors_a_host_and_resumes_after_a_kill() {
+    let dir = tempfile::tempdir().expect("a directory");
     let port = free_port();
     let serve = || {
         let dir = format!("--dir={}", dir.path().display());
@@ -201,31 +205,31 @@ fn a_machine_is_watched_by_one_service_that_goes_on_after_a_kill() {
             format!("--listen=127.0.0.1:{port}"),
             format!("--listen-http=127.0.0.1:{}", port + 70),
         );
-        Running::start(aklight(&["serve", &dir, &line, &http]))
+        RunningProcess::start(aklight(&["serve", &dir, &line, &http]))
     };
     let brokers = format!("--brokers=127.0.0.1:{port}");
     let mut first = serve();
-    first.wait_for(&["consumer ", "watching ", " on 1 machine by "]);
-    let family = children(first.child.id());
-    assert_eq!(family.len(), 3, "{family:?}");
+    first.wait_for(&["consumer ", "alerting active: ", ", 1 host, "]);
+    let processes = children(first.child.id());
+    assert_eq!(processes.len(), 3, "{processes:?}");
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
-    assert!(family.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{family:?}");
+    assert!(processes.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{processes:?}");
     first.signal(Signal::SIGKILL);
     first.wait();
-    wait_until("all children are gone", || family.iter().all(|(pid, _)| !is_alive(*pid)));
+    wait_until("all children are gone", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
     assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
-    let kept = |name: &str| dir.path().join(name).exists();
-    assert!(kept("data") && kept("spool") && kept("offsets"));
+    let exists = |name: &str| dir.path().join(name).exists();
+    assert!(exists("data") && exists("spool") && exists("offsets"));
 }
 
 /// The test only waits for the consumer's log, so the webhook need not exist.
 #[test]
 fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("data"), "x").expect("written");
     let port = free_port();
     let mut command = aklight(&["serve"]);
@@ -234,8 +238,8 @@ fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start
         .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
         .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
         .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/");
-    let mut serve = Running::start(command);
-    serve.wait_for(&["consumer ", "no broker answers"]);
+    let mut serve = RunningProcess::start(command);
+    serve.wait_for(&["consumer ", "no broker responds"]);
     std::fs::remove_file(dir.path().join("data")).expect("removed");
     serve.wait_for(&["up ", "ready"]);
     serve.wait_for(&["producer "]);
@@ -254,13 +258,13 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
             .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
             .env("AKLIGHT_DOCKER", "off")
             .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
-        let mut serve = Running::start(command);
-        serve.wait_for(&["consumer ", "following"]);
-        let count = |serve: &Running, mark: &str| {
+        let mut serve = RunningProcess::start(command);
+        serve.wait_for(&["consumer ", "subscribing to"]);
+        let count = |serve: &RunningProcess, mark: &str| {
             let lines = serve.seen.iter();
             lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
         };
-        let signal_consumer = |serve: &Running, signal| {
+        let signal_consumer = |serve: &RunningProcess, signal| {
             for (pid, line) in children(serve.child.id()) {
                 if line.contains(" consumer ") {
                     // The process may have ended since it was listed.
@@ -294,12 +298,12 @@ fn a_service_reports_a_producer_that_cannot_start() {
         .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/")
         .env("AKLIGHT_WATCHDOG_TIMEOUT", "10s")
         .env("AKLIGHT_SCRAPE", "ht!tp:/x y");
-    Running::start(command).wait_for(&["alerting-down", "producer ended with exit code 2"]);
+    RunningProcess::start(command).wait_for(&["alerting-down", "producer ended with exit code 2"]);
 }
 
 #[test]
 fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("own.toml");
     let mut built_in = include_str!("../../config/rules.toml").split("[[rule]]");
     let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
@@ -309,8 +313,8 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
     command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);
     command.env("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
-    let mut up = Running::start(command);
-    up.wait_for(&["consumer1 | ", "following"]);
+    let mut up = RunningProcess::start(command);
+    up.wait_for(&["consumer1 | ", "subscribing to"]);
     let brokers = children(up.child.id());
     let signal = |port: u16, signal| {
         let listens = |line: &str| line.contains(&format!("--listen=127.0.0.1:{port} "));
@@ -331,37 +335,37 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
 }
 
 #[test]
-fn nobody_outlives_up() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn no_process_outlives_up() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
-    let mut family: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
+    let mut processes: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
     let collectors: Vec<u32> =
-        family.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
+        processes.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
     // Each producer has three child processes that take measurements. The first producer has a fourth one,
     // which watches containers.
-    assert_eq!((family.len(), collectors.len()), (6, 7));
-    family.extend(collectors);
+    assert_eq!((processes.len(), collectors.len()), (6, 7));
+    processes.extend(collectors);
     up.signal(Signal::SIGKILL);
-    wait_until("all children are gone", || family.iter().all(|pid| !is_alive(*pid)));
+    wait_until("all children are gone", || processes.iter().all(|pid| !is_alive(*pid)));
 }
 
 #[test]
 fn brokers_that_cannot_start_end_it_with_the_reason() {
     for brokers in ["--brokers=1", "--brokers=3"] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("data"), "x").expect("written");
         let mut up = up(free_ports(3), dir.path(), &[brokers]);
         assert_eq!(up.wait().code(), Some(1));
-        let said = up.seen.join("\n");
-        assert!(said.starts_with("broker") && said.contains("/data"), "{said}");
-        assert!(said.contains("before it was ready"), "{said}");
-        assert!(!said.contains("producer1 | "), "{said}");
+        let output = up.seen.join("\n");
+        assert!(output.starts_with("broker") && output.contains("/data"), "{output}");
+        assert!(output.contains("before it was ready"), "{output}");
+        assert!(!output.contains("producer1 | "), "{output}");
     }
 }
 
 #[test]
-fn a_taken_port_is_said_at_once() {
+fn a_port_in_use_is_reported_at_once() {
     let port = free_ports(3);
     for (taken, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")] {
         let _taken = std::net::TcpListener::bind(("127.0.0.1", taken)).expect("bound");
@@ -374,8 +378,8 @@ fn a_taken_port_is_said_at_once() {
 }
 
 #[test]
-fn wrong_rules_are_told_before_anything_starts() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn invalid_rules_are_reported_before_anything_starts() {
+    let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, "[[rule]]\nnam = \"x\"\n").expect("written");
     let rules = format!("--rules={}", rules.display());

@@ -160,7 +160,7 @@ fn time_is_passed_in() {
             door("store/src/partition/", "how long records may wait"),
             door("store/src/queues/", "how long workers wait for messages"),
             door("store/src/writer.rs", "the time by which a caller gets an answer"),
-            door("store/src/replication/asking.rs", "the time limit for asking a leader"),
+            door("store/src/replication/leader_rpc.rs", "the time limit for asking a leader"),
             door("store/src/cluster/", "how long brokers have been silent or back"),
             door(
                 "store/src/control/",
@@ -189,17 +189,20 @@ fn files_are_opened_in_few_rooms() {
             door("common/src/client/login.rs", "the files of a client's key and certificates"),
             door("common/src/private.rs", "makes files unreadable for other users"),
             door("common/src/settings.rs", "the file of settings, read once at the start"),
-            door("producer/src/readings/", "the readings of /proc and cgroups are files"),
-            door("producer/src/title.rs", "the process's own name is read from /proc/self"),
+            door("producer/src/host/", "the readings of /proc and cgroups are files"),
+            door("producer/src/proctitle.rs", "the process's own name is read from /proc/self"),
             door("producer/src/collector.rs", "counts its threads in /proc/self before it forks"),
             door("producer/src/spool/", "samples wait on the disk while no broker answers"),
             door(
-                "producer/src/docker/roster.rs",
+                "producer/src/docker/state_file.rs",
                 "the next process must know the containers of this one",
             ),
             door("consumer/src/load.rs", "the rules file and a token file: what the user wrote"),
             door("consumer/src/alerts/store.rs", "offsets and alert state: read, or set aside"),
-            door("consumer/src/alerts/dead.rs", "appends lines to alerts.dead, which is no log"),
+            door(
+                "consumer/src/alerts/dead_letter.rs",
+                "appends lines to alerts.dead, which is no log",
+            ),
             door("cli/src/backup/", "copies folders, and puts them back"),
             door("cli/src/client_keys.rs", "writes the files of keys, with their owner and mode"),
             door("cli/src/job/", "reads the files of jobs and queries, and writes results"),
@@ -226,7 +229,7 @@ fn the_environment_is_read_in_mains_and_settings() {
             door("cli/src/job/program.rs", "finds aklight-jobs beside this program or in PATH"),
             door("jobs/src/worker.rs", "starts itself again with the same arguments"),
             door("bench/src/programs.rs", "finds the servers of other products in PATH"),
-            door("bench/src/peers/aklight.rs", "hides the users' variables from our broker"),
+            door("bench/src/systems/aklight.rs", "hides the users' variables from our broker"),
         ],
     );
 }
@@ -284,14 +287,14 @@ fn rooms_import_one_way() {
     let of_store = |room: &str| match room {
         "replication" => Some(0),
         "partition" => Some(1),
-        "read" | "sessions" => Some(2),
+        "read" | "metadata" => Some(2),
         "queues" => Some(3),
         "cluster" | "retention" => Some(4),
         "store" => Some(5),
         "writer" => Some(6),
         "control" | "history" => Some(7),
         // These modules form the top layer. The crate `broker` uses them, and the rest of the store does not.
-        "access" | "node" => Some(8),
+        "handle" | "node" => Some(8),
         _ => None,
     };
     // Every module that the doors do not share is a door, so a new door is checked without a change here.
@@ -353,12 +356,12 @@ fn only_the_gate_of_the_broker_creates_callers() {
     );
 }
 
-/// Everything that concerns records, consumers or accounts must be a method of `Access`, which has a `Caller`. This
-/// test lists the public methods of `Store` itself, so that nobody adds such a method by accident.
+/// Everything that concerns records, consumers or accounts must be a method of `KeyProvisioner`, which has a `Caller`.
+/// This test lists the public methods of `Store` itself, so that nobody adds such a method by accident.
 #[test]
 fn the_store_does_nothing_for_a_client_without_a_caller() {
-    let admitting = "access admit follow_link gate log_in";
-    let about_the_broker = "addresses cluster_name costly ending events fault is_removed partitions readiness_failures stats status stopping";
+    let admitting = "authenticate authenticator handle log_in redeem_login_link";
+    let about_the_broker = "addresses blocking_executor cluster_name events fault is_removed partitions readiness_failures shutdown_reason stats status stopping";
     let allowed: Vec<_> = admitting.split(' ').chain(about_the_broker.split(' ')).collect();
     let mut found = Vec::new();
     for source in sources().iter().filter(|source| source.path.starts_with("store/")) {
@@ -369,9 +372,9 @@ fn the_store_does_nothing_for_a_client_without_a_caller() {
             public.filter_map(|(_, rest)| rest.split(['(', '<']).next().map(str::to_owned)),
         );
     }
-    assert!(found.iter().any(|name| name == "access"), "{found:?}");
+    assert!(found.iter().any(|name| name == "handle"), "{found:?}");
     found.retain(|name| !allowed.contains(&name.as_str()));
-    assert!(found.is_empty(), "these methods of Store should be methods of Access: {found:?}");
+    assert!(found.is_empty(), "these methods of Store should be methods of StoreHandle: {found:?}");
 }
 
 #[test]

@@ -9,10 +9,10 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync + 'static {
-    /// Microseconds since the Unix epoch. May jump when the machine's clock is set.
+    /// Microseconds since the Unix epoch. May jump when the system clock is set.
     fn wall_us(&self) -> u64;
 
-    /// Microseconds since some fixed moment of this process; never goes back.
+    /// Microseconds since an arbitrary fixed point; never decreases.
     fn monotonic_us(&self) -> u64;
 
     /// Milliseconds since the Unix epoch.
@@ -20,7 +20,7 @@ pub trait Clock: Send + Sync + 'static {
         self.wall_us() / 1000
     }
 
-    /// Milliseconds since some fixed moment of this process; never goes back.
+    /// Milliseconds since an arbitrary fixed point; never decreases.
     fn monotonic_ms(&self) -> u64 {
         self.monotonic_us() / 1000
     }
@@ -29,7 +29,7 @@ pub trait Clock: Send + Sync + 'static {
 /// A clock shared by many parts.
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The machine's own clock.
+/// The operating system's clock.
 #[derive(Debug, Clone)]
 pub struct SystemClock {
     started: Instant,
@@ -67,7 +67,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that is set by hand: for tests and simulations.
+/// A manually advanced clock, for tests and simulations.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     us: AtomicU64,

@@ -1,6 +1,6 @@
 //! Numeric ids and positions, each with a type of its own so that they cannot be confused.
 //!
-//! The worst mistake would be to use a Raft index as an offset. They are *not* the same: the Raft log also holds
+//! The worst error would be to use a Raft index as an offset. They are *not* the same: the Raft log also holds
 //! membership changes and blank entries, which have an index but hold no record.
 
 use std::fmt;

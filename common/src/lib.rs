@@ -7,9 +7,11 @@
 //! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
 
 pub mod atomic_file;
+mod byte_scan;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod clock;
+pub mod file_mode;
 pub mod ids;
 #[cfg(feature = "client")]
 pub mod jobs;
@@ -20,7 +22,6 @@ pub mod metrics;
 pub mod partitioner;
 pub mod pattern;
 pub mod ports;
-pub mod private;
 pub mod queue;
 pub mod record;
 #[cfg(feature = "client")]
@@ -28,7 +29,6 @@ pub mod series;
 pub mod settings;
 pub mod text;
 pub mod tls;
-mod together;
 pub mod topic;
 pub mod tree;
 pub mod wire;

@@ -19,9 +19,9 @@ pub const TOPIC_LEVELS_MAX: usize = 32;
 /// `metrics/docker/{id}/{container}/{metric}` must still fit into a topic.
 pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
-/// The maximum number of sequence numbers that a partition remembers for each producer. The partition forgets the
-/// lowest numbers first. It refuses records with a forgotten number, because they may be duplicates. So a client must
-/// not have more unanswered records than this, because it may have to resend all of them. Source: PROTOCOL.md.
+/// The maximum number of sequence numbers that a partition retains for each producer. The lowest numbers are evicted
+/// first. Records with an evicted number are rejected, because they may be duplicates. So a client must not have more
+/// unacknowledged records than this, because it may have to resend all of them. Source: PROTOCOL.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
 /// The maximum number of headers of a record. The limit is low because every reader has to process all
@@ -34,10 +34,10 @@ pub const HEADER_NAME_BYTES_MAX: usize = 255;
 /// The maximum number of records that a FETCH returns if the request does not give a maximum.
 pub const FETCH_RECORDS_DEFAULT: u64 = 1000;
 
-/// The maximum number of records that one FETCH may ask for. With this limit, one reply blocks its
+/// The maximum number of records that one FETCH may request. With this limit, one reply blocks its
 /// connection for at most about a second, even on a slow network.
 pub const FETCH_RECORDS_MAX: u64 = 100_000;
 
 /// The maximum time that a FETCH may wait for its first record, in milliseconds. It is long enough that idle clients
-/// rarely have to ask again, and short enough that a dead client is noticed within minutes.
+/// rarely have to poll again, and short enough that a dead client is noticed within minutes.
 pub const FETCH_WAIT_MS_MAX: u64 = 300_000;

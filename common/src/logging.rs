@@ -26,15 +26,15 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::clock::{Clock, SystemClock};
 use crate::settings;
-use crate::text::steers;
+use crate::text::is_control_char;
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum LogFormat {
-    /// For people: one plain line.
+    /// Human-readable: one plain line per event.
     #[default]
     Text,
-    /// For programs: one JSON object a line.
+    /// Machine-readable: one JSON object per line.
     Json,
 }
 
@@ -66,38 +66,38 @@ impl LogArgs {
     }
 
     fn init_from(&self, default: &str) {
-        let wanted = self.log_level.clone().or_else(settings::rust_log);
+        let level = self.log_level.clone().or_else(settings::rust_log);
         // The value of `--log-level` was already checked, but `RUST_LOG` may hold directives that only other
         // programs understand. If the directives cannot be parsed, the level `info` is used.
-        let filter: Targets = directives(wanted.as_deref().unwrap_or(default))
+        let filter: Targets = directives(level.as_deref().unwrap_or(default))
             .parse()
             .unwrap_or_else(|_| Targets::new().with_default(LevelFilter::INFO));
-        let lines = tracing_subscriber::fmt()
+        let builder = tracing_subscriber::fmt()
             .with_max_level(LevelFilter::TRACE)
-            .with_writer(|| Lines)
+            .with_writer(|| LineWriter)
             // Failures to write a log line are not reported. The report would go to stderr too, and would end the
             // process if stderr is closed.
             .log_internal_errors(false)
-            .with_timer(Utc(SystemClock::new()));
+            .with_timer(UtcTimer(SystemClock::new()));
         // An error means that logging is already set up. The first setup stays.
-        let is_first = match self.log_format {
-            LogFormat::Json => lines.json().flatten_event(true).finish().with(filter).try_init(),
+        let result = match self.log_format {
+            LogFormat::Json => builder.json().flatten_event(true).finish().with(filter).try_init(),
             LogFormat::Text => {
                 let colour = std::io::stderr().is_terminal() && !settings::no_color();
-                lines.with_ansi(colour).finish().with(filter).try_init()
+                builder.with_ansi(colour).finish().with(filter).try_init()
             }
         };
-        if is_first.is_ok() {
-            settings::seen_by_all().iter().for_each(|said| tracing::warn!("{said}"));
+        if result.is_ok() {
+            settings::secret_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
     }
 }
 
 /// Standard error, with one line per event. Line breaks inside an event, such as in the name of a client or in a label,
 /// are escaped.
-struct Lines;
+struct LineWriter;
 
-impl Write for Lines {
+impl Write for LineWriter {
     /// Writes one event. The caller always passes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
@@ -115,37 +115,37 @@ impl Write for Lines {
 /// already replaced any ESC in the logged text.
 fn one_line(event: &str) -> Cow<'_, str> {
     let (line, end) = event.strip_suffix('\n').map_or((event, ""), |line| (line, "\n"));
-    let is_broken = |c: char| steers(c) && c != '\u{1b}';
-    if !line.contains(is_broken) {
+    let needs_escape = |c: char| is_control_char(c) && c != '\u{1b}';
+    if !line.contains(needs_escape) {
         return Cow::Borrowed(event);
     }
-    let spelled =
-        |c: char| if is_broken(c) { c.escape_default().to_string() } else { c.to_string() };
-    Cow::Owned(line.chars().map(spelled).collect::<String>() + end)
+    let escape =
+        |c: char| if needs_escape(c) { c.escape_default().to_string() } else { c.to_string() };
+    Cow::Owned(line.chars().map(escape).collect::<String>() + end)
 }
 
 /// Converts the log level setting into `tracing` filter directives. A single level such as `debug` applies only to
 /// AKLight's own modules. openraft is limited to errors, because it logs a warning for every failed heartbeat, ten
 /// times a second while a broker is unreachable. AKLight's own modules log an unreachable broker only once. rustls is
 /// also limited to errors, because any client could fill the log with its warnings about malformed handshakes.
-fn directives(wanted: &str) -> String {
-    match wanted.parse::<LevelFilter>() {
+fn directives(filter: &str) -> String {
+    match filter.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {
             format!("warn,openraft=error,rustls=error,aklight={level}")
         }
-        _ => wanted.to_owned(),
+        _ => filter.to_owned(),
     }
 }
 
 /// Checks a level or a list of directives. A single word must be a level. Otherwise a typing error such as `deubg`
 /// would silently be taken for the name of a module.
 fn check_level(text: &str) -> Result<String, String> {
-    let good = text.split(',').all(|one| {
+    let is_valid = text.split(',').all(|one| {
         let one = one.trim();
         (!one.is_empty() && one.parse::<LevelFilter>().is_ok())
             || (one.contains('=') && one.parse::<Targets>().is_ok())
     });
-    if good {
+    if is_valid {
         return Ok(text.to_owned());
     }
     Err("write off, error, warn, info, debug or trace, or directives such as \
@@ -154,13 +154,13 @@ fn check_level(text: &str) -> Result<String, String> {
 }
 
 /// Writes the time of an event in RFC 3339 and UTC, to the microsecond.
-struct Utc(SystemClock);
+struct UtcTimer(SystemClock);
 
-impl FormatTime for Utc {
+impl FormatTime for UtcTimer {
     fn format_time(&self, w: &mut Writer<'_>) -> fmt::Result {
         let us = i64::try_from(self.0.wall_us()).unwrap_or(i64::MAX);
-        let moment = jiff::Timestamp::from_microsecond(us).map_err(|_| fmt::Error)?;
-        write!(w, "{moment:.6}")
+        let timestamp = jiff::Timestamp::from_microsecond(us).map_err(|_| fmt::Error)?;
+        write!(w, "{timestamp:.6}")
     }
 }
 
@@ -169,16 +169,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_level_concerns_our_own_modules() {
+    fn a_plain_level_applies_to_our_own_modules() {
         assert_eq!(directives("debug"), "warn,openraft=error,rustls=error,aklight=debug");
         assert_eq!(directives("error"), "error");
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
     }
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
-        for good in ["off", "WARN", "info,openraft=debug", "aklight_broker=trace"] {
-            check_level(good).expect(good);
+    fn an_invalid_level_is_rejected() {
+        for valid in ["off", "WARN", "info,openraft=debug", "aklight_broker=trace"] {
+            check_level(valid).expect(valid);
         }
         for bad in ["", "deubg", "info,loud", "x=loud"] {
             assert!(check_level(bad).is_err(), "{bad}");
@@ -186,15 +186,15 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_whatever_it_tells_of() {
+    fn an_event_is_always_one_line() {
         assert_eq!(one_line("at\u{1b}[2m INFO\u{1b}[0m x\n"), "at\u{1b}[2m INFO\u{1b}[0m x\n");
         assert_eq!(one_line("x\r\n*** THRESHOLD\n"), "x\\r\\n*** THRESHOLD\n");
     }
 
     #[test]
-    fn a_moment_is_rfc_3339_in_utc() {
+    fn a_timestamp_is_rfc_3339_in_utc() {
         let mut text = String::new();
-        Utc(SystemClock::new()).format_time(&mut Writer::new(&mut text)).expect("written");
+        UtcTimer(SystemClock::new()).format_time(&mut Writer::new(&mut text)).expect("written");
         assert!(text.ends_with('Z') && text.len() == "2026-01-01T00:00:00.000000Z".len(), "{text}");
     }
 }

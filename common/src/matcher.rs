@@ -8,29 +8,29 @@ use crate::Pattern;
 
 /// A prepared pattern. It gives the same results as [`Pattern::matches`].
 #[derive(Debug, Clone)]
-pub struct Matcher(Form);
+pub struct Matcher(MatcherKind);
 
 #[derive(Debug, Clone)]
-enum Form {
+enum MatcherKind {
     /// The pattern `#`, which matches all topics except those that begin with `$`.
     All,
     /// A pattern without wildcards, such as `a/b`.
-    Name(Box<[u8]>),
+    Literal(Box<[u8]>),
     /// A pattern such as `a/b/#`. Holds the part before the `#`, including the last slash.
-    Below(Box<[u8]>),
+    Prefix(Box<[u8]>),
     /// A pattern such as `a/+/b`. Holds the parts before and after the `+`.
-    Open {
-        before: Box<[u8]>,
-        behind: Box<[u8]>,
+    SingleWildcard {
+        prefix: Box<[u8]>,
+        suffix: Box<[u8]>,
     },
-    Other(Pattern),
+    General(Pattern),
 }
 
 impl Matcher {
     /// Prepares a pattern for fast matching.
     #[must_use]
     pub fn new(pattern: &Pattern) -> Self {
-        Self(Form::of(pattern))
+        Self(MatcherKind::from_pattern(pattern))
     }
 
     /// Whether the topic with this name matches.
@@ -39,43 +39,43 @@ impl Matcher {
     pub fn matches(&self, name: &[u8]) -> bool {
         match &self.0 {
             // `#` does not match topics that start with `$`: they are the broker's own.
-            Form::All => !name.starts_with(b"$"),
+            MatcherKind::All => !name.starts_with(b"$"),
             // Topic names often share a prefix, so their last bytes are compared first.
-            Form::Name(wanted) => {
-                name.last_chunk::<8>() == wanted.last_chunk() && name == &**wanted
+            MatcherKind::Literal(literal) => {
+                name.last_chunk::<8>() == literal.last_chunk() && name == &**literal
             }
-            Form::Below(parent) => {
+            MatcherKind::Prefix(parent) => {
                 name.starts_with(parent) || Some(name) == parent.strip_suffix(b"/")
             }
-            Form::Open { before, behind } => {
-                name.len() > before.len() + behind.len()
-                    && name.ends_with(behind)
-                    && name.starts_with(before)
-                    && !name[before.len()..name.len() - behind.len()].contains(&b'/')
+            MatcherKind::SingleWildcard { prefix, suffix } => {
+                name.len() > prefix.len() + suffix.len()
+                    && name.ends_with(suffix)
+                    && name.starts_with(prefix)
+                    && !name[prefix.len()..name.len() - suffix.len()].contains(&b'/')
             }
-            Form::Other(pattern) => {
+            MatcherKind::General(pattern) => {
                 std::str::from_utf8(name).is_ok_and(|name| pattern.matches(name))
             }
         }
     }
 }
 
-impl Form {
-    fn of(pattern: &Pattern) -> Self {
+impl MatcherKind {
+    fn from_pattern(pattern: &Pattern) -> Self {
         let text = pattern.as_str();
         let bytes = |text: &str| Box::from(text.as_bytes());
         let (plus, hash) = (text.matches('+').count(), text.ends_with('#'));
         match (plus, hash) {
-            (0, false) => Self::Name(bytes(text)),
+            (0, false) => Self::Literal(bytes(text)),
             (0, true) if text == "#" => Self::All,
-            (0, true) => Self::Below(bytes(&text[..text.len() - 1])),
+            (0, true) => Self::Prefix(bytes(&text[..text.len() - 1])),
             (1, false) if !text.starts_with('+') => match text.split_once('+') {
-                Some((before, behind)) => {
-                    Self::Open { before: bytes(before), behind: bytes(behind) }
+                Some((prefix, suffix)) => {
+                    Self::SingleWildcard { prefix: bytes(prefix), suffix: bytes(suffix) }
                 }
-                None => Self::Other(pattern.clone()),
+                None => Self::General(pattern.clone()),
             },
-            _ => Self::Other(pattern.clone()),
+            _ => Self::General(pattern.clone()),
         }
     }
 }

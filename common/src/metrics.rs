@@ -1,11 +1,11 @@
-//! The metrics of machines and containers, in one table that all parts of AKLight use.
+//! The metrics of hosts and containers, in one table that all parts of AKLight use.
 //!
 //! | part | what it takes from the table |
 //! |---|---|
 //! | producer | topics, units, how often to measure, the directions (such as received and sent) that rollups keep |
 //! | alert rules in the labels of containers | the names of metrics and their fields |
 //! | alert messages | the name of a value in a sentence |
-//! | the page, `aklight top`, `/metrics` | every metric that they do not show in a special way |
+//! | the web UI, `aklight top`, `/metrics` | every metric that they do not show in a special way |
 //!
 //! To add a metric of containers, add a [`Metric`] and its row here, its measurement
 //! (`producer/src/docker/reading.rs`), and its row in MONITORING.md.
@@ -44,7 +44,7 @@ pub enum Metric {
 
 /// The description of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct About {
+pub struct MetricDescriptor {
     /// The last level of the metric's topics.
     pub name: &'static str,
     /// The unit of `value`.
@@ -55,9 +55,11 @@ pub struct About {
     pub directions: &'static [&'static str],
     /// Whether this metric of a container is measured only every few seconds, because a value for every second is not
     /// needed.
-    pub is_seldom: bool,
+    #[serde(rename = "is_seldom")]
+    pub is_low_frequency: bool,
     /// The words that name the measured value in a sentence about a container, such as an alert message.
-    pub words: &'static str,
+    #[serde(rename = "words")]
+    pub phrase: &'static str,
     /// The heading of the metric's chart.
     pub title: &'static str,
     /// The short name that is shown next to a number.
@@ -67,21 +69,21 @@ pub struct About {
 }
 
 /// The default fields of a metric's description. Most metrics override only some of them.
-const PLAIN: About = About {
+const DEFAULT_DESCRIPTOR: MetricDescriptor = MetricDescriptor {
     name: "",
     unit: "percent",
     fields: &[],
     directions: &[],
-    is_seldom: false,
-    words: "",
+    is_low_frequency: false,
+    phrase: "",
     title: "",
     short: "",
     family: None,
 };
 
 impl Metric {
-    /// The metrics of a container, in the order in which they are shown to people.
-    pub const OF_CONTAINERS: [Self; 10] = [
+    /// The metrics of a container, in the order in which they are displayed.
+    pub const CONTAINER_METRICS: [Self; 10] = [
         Self::Cpu,
         Self::Memory,
         Self::Disk,
@@ -96,18 +98,18 @@ impl Metric {
 
     /// Returns the metric whose topics end in the level `name`.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::OF_CONTAINERS.into_iter().chain([Self::Cost]).find(|metric| metric.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::CONTAINER_METRICS.into_iter().chain([Self::Cost]).find(|metric| metric.name() == name)
     }
 
     /// Returns the metric's name, such as `cpu`. It is the last level of the metric's topic names.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        self.about().name
+        self.descriptor().name
     }
 
-    /// Returns the topic of this metric for a whole machine, as opposed to one of its containers. `producer` is the
-    /// name of the machine's producer.
+    /// Returns the topic of this metric for a whole host, as opposed to one of its containers. `producer` is the name
+    /// of the host's producer.
     #[must_use]
     pub fn topic(self, producer: &str) -> String {
         format!("metrics/docker/{producer}/{}", self.name())
@@ -115,39 +117,39 @@ impl Metric {
 
     /// Returns the description of the metric.
     #[must_use]
-    pub const fn about(self) -> About {
+    pub const fn descriptor(self) -> MetricDescriptor {
         match self {
-            Self::Cpu => About {
+            Self::Cpu => MetricDescriptor {
                 name: "cpu",
                 fields: &["cpus", "limit_cpus", "limit_percent", "usage_us"],
-                words: "CPU use",
+                phrase: "CPU use",
                 title: "CPU",
                 short: "CPU",
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Memory => About {
+            Self::Memory => MetricDescriptor {
                 name: "memory",
                 fields: &["bytes", "limit_bytes", "rss_bytes"],
-                words: "memory use",
+                phrase: "memory use",
                 title: "Memory",
                 short: "memory",
                 family: Some((
                     "aklight_container_memory_used_ratio",
-                    "Memory used of the limit, or of the machine's memory where there is none.",
+                    "Memory used of the limit, or of the host's memory where there is none.",
                 )),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Disk => About {
+            Self::Disk => MetricDescriptor {
                 name: "disk",
                 unit: "bytes/s",
                 fields: &["read_bytes_s", "written_bytes_s", "read_bytes", "written_bytes"],
                 directions: &["read_bytes_s", "written_bytes_s"],
-                words: "disk traffic",
+                phrase: "disk traffic",
                 title: "Disk",
                 short: "disk",
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Network => About {
+            Self::Network => MetricDescriptor {
                 name: "network",
                 unit: "bytes/s",
                 fields: &[
@@ -161,87 +163,87 @@ impl Metric {
                     "tx_dropped",
                 ],
                 directions: &["rx_bytes_s", "tx_bytes_s"],
-                words: "network traffic",
+                phrase: "network traffic",
                 title: "Network",
                 short: "network",
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Pids => About {
+            Self::Pids => MetricDescriptor {
                 name: "pids",
                 unit: "count",
                 fields: &["limit"],
-                is_seldom: true,
-                words: "number of processes and threads",
+                is_low_frequency: true,
+                phrase: "number of processes and threads",
                 title: "Processes and threads",
                 short: "PIDs",
                 family: Some(("aklight_container_processes", "Processes and threads.")),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Throttling => About {
+            Self::Throttling => MetricDescriptor {
                 name: "throttling",
                 fields: &["throttled_us"],
-                is_seldom: true,
-                words: "throttled time",
+                is_low_frequency: true,
+                phrase: "throttled time",
                 title: "Throttled",
                 short: "throttled",
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Pressure => About {
+            Self::Pressure => MetricDescriptor {
                 name: "pressure",
                 fields: &["cpu", "memory", "io"],
-                is_seldom: true,
-                words: "pressure",
+                is_low_frequency: true,
+                phrase: "pressure",
                 title: "Pressure",
                 short: "pressure",
                 family: Some((
                     "aklight_container_pressure_ratio",
                     "Time in which something waited for CPU, memory or disk, of the last 10 seconds.",
                 )),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Swap => About {
+            Self::Swap => MetricDescriptor {
                 name: "swap",
                 unit: "bytes",
-                is_seldom: true,
-                words: "swapped memory",
+                is_low_frequency: true,
+                phrase: "swapped memory",
                 title: "Swap",
                 short: "swap",
                 family: Some((
                     "aklight_container_swap_bytes",
                     "Memory of the container that was moved to the disk.",
                 )),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Restarts => About {
+            Self::Restarts => MetricDescriptor {
                 name: "restarts",
                 unit: "count",
-                words: "number of restarts",
+                phrase: "number of restarts",
                 title: "Restarts",
                 short: "restarts",
                 family: Some((
                     "aklight_container_restarts_total",
                     "Restarts by the engine since the container was created.",
                 )),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::State => About {
+            Self::State => MetricDescriptor {
                 name: "state",
                 unit: "state",
-                words: "number of running containers",
+                phrase: "number of running containers",
                 title: "State",
                 short: "state",
                 family: Some((
                     "aklight_container_running",
                     "1 while the container runs, 0 while it does not.",
                 )),
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
-            Self::Cost => About {
+            Self::Cost => MetricDescriptor {
                 name: "cost",
-                words: "CPU use of the producer",
-                title: "What measuring costs",
+                phrase: "CPU use of the producer",
+                title: "Agent overhead",
                 short: "cost",
-                ..PLAIN
+                ..DEFAULT_DESCRIPTOR
             },
         }
     }
@@ -250,7 +252,8 @@ impl Metric {
 /// Returns the fields that charts show as lines: `value`, and the fields for the two directions of a
 /// metric, such as bytes received and bytes sent.
 pub fn charted_fields() -> impl Iterator<Item = &'static str> {
-    let directions = Metric::OF_CONTAINERS.into_iter().flat_map(|metric| metric.about().directions);
+    let directions =
+        Metric::CONTAINER_METRICS.into_iter().flat_map(|metric| metric.descriptor().directions);
     std::iter::once(VALUE).chain(directions.copied())
 }
 
@@ -301,12 +304,12 @@ mod tests {
 
     #[test]
     fn a_metric_is_found_by_its_name_and_directions_are_fields() {
-        for metric in Metric::OF_CONTAINERS {
-            let About { name, fields, directions, .. } = metric.about();
-            assert_eq!(Metric::named(name), Some(metric));
+        for metric in Metric::CONTAINER_METRICS {
+            let MetricDescriptor { name, fields, directions, .. } = metric.descriptor();
+            assert_eq!(Metric::from_name(name), Some(metric));
             assert!(directions.iter().all(|direction| fields.contains(direction)), "{name}");
         }
-        assert_eq!(Metric::named("cost"), Some(Metric::Cost));
-        assert_eq!(Metric::named("cpus"), None);
+        assert_eq!(Metric::from_name("cost"), Some(Metric::Cost));
+        assert_eq!(Metric::from_name("cpus"), None);
     }
 }

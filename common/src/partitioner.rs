@@ -1,8 +1,8 @@
 //! Assigns records to partitions.
 //!
 //! A key always leads to the same partition, so that the records of one source keep their order. Records without a key
-//! are distributed over the partitions in turn. The hash is DJB2, as the documentation of the protocol defines it: h =
-//! 5381, then h · 33 + byte, in 32 bits that wrap.
+//! are distributed over the partitions round-robin. The hash is DJB2, as the documentation of the protocol defines it:
+//! h = 5381, then h · 33 + byte, in 32 bits that wrap.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,7 +19,7 @@ pub fn djb2(key: &[u8]) -> u32 {
 }
 
 /// The maximum number of keys in the cache that maps keys to partitions. This is ample, because a key
-/// names a source of records, and a machine has at most thousands of sources. The limit prevents a
+/// names a source of records, and a host has at most thousands of sources. The limit prevents a
 /// client that always sends new keys from filling the memory. When the cache is full, new keys are
 /// hashed each time.
 const KEYS_MAX: usize = 65_536;
@@ -45,8 +45,8 @@ impl Partitioner {
         self.partitions
     }
 
-    /// Returns the partition for a record of PRODUCE. It depends on the key; records without a key get the next
-    /// partition in turn.
+    /// Returns the partition for a record of PRODUCE. It depends on the key; records without a key are assigned
+    /// round-robin.
     pub fn route(&self, key: &[u8]) -> PartitionId {
         if key.is_empty() {
             return PartitionId(self.round_robin.fetch_add(1, Ordering::Relaxed) % self.partitions);
@@ -57,10 +57,10 @@ impl Partitioner {
     /// Returns the partition for a record of PRODUCE_ONCE. The key determines the partition. If there is no
     /// key, the sequence number determines it, so that a repeated record goes to the same partition as the
     /// original.
-    pub fn route_once(&self, sequence: u64, key: &[u8]) -> PartitionId {
+    pub fn route_idempotent(&self, sequence: u64, key: &[u8]) -> PartitionId {
         if key.is_empty() {
-            let turn = sequence % u64::from(self.partitions);
-            return PartitionId(u32::try_from(turn).unwrap_or_default());
+            let index = sequence % u64::from(self.partitions);
+            return PartitionId(u32::try_from(index).unwrap_or_default());
         }
         self.route_key(key)
     }
@@ -115,15 +115,15 @@ mod tests {
     }
 
     #[test]
-    fn a_key_stays_where_it_is_and_no_key_goes_round() {
+    fn keys_are_sticky_and_keyless_records_go_round_robin() {
         let partitioner = Partitioner::new(2);
         let first = partitioner.route(b"producer1");
         assert_eq!(first, PartitionId(djb2(b"producer1") % 2));
         assert_eq!(partitioner.route(b"producer1"), first);
-        assert_eq!(partitioner.route_once(77, b"producer1"), first);
+        assert_eq!(partitioner.route_idempotent(77, b"producer1"), first);
         assert_eq!(partitioner.keys_per_partition().iter().sum::<usize>(), 1);
-        let turns: Vec<_> = (0..4).map(|_| partitioner.route(b"").0).collect();
-        assert_eq!(turns, [0, 1, 0, 1]);
-        assert_eq!(partitioner.route_once(7, b""), PartitionId(1));
+        let partitions: Vec<_> = (0..4).map(|_| partitioner.route(b"").0).collect();
+        assert_eq!(partitions, [0, 1, 0, 1]);
+        assert_eq!(partitioner.route_idempotent(7, b""), PartitionId(1));
     }
 }

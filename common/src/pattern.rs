@@ -17,7 +17,7 @@ pub enum PatternError {
     Levels(TopicError),
     /// A wildcard is only part of a level, as in `a+/b` or `a#`.
     #[error("'+' and '#' stand for whole levels: write metrics/+/cpu or metrics/#")]
-    NotAlone,
+    PartialWildcard,
     /// `#` is not the last level, as in `a/#/b`.
     #[error("'#' must be the last level of a pattern")]
     HashNotLast,
@@ -167,7 +167,7 @@ pub fn check_pattern(text: &[u8]) -> Result<&str, PatternError> {
             return Err(PatternError::HashNotLast);
         }
         if level.len() > 1 && level.contains(['+', '#']) {
-            return Err(PatternError::NotAlone);
+            return Err(PatternError::PartialWildcard);
         }
         after_hash = level == "#";
     }
@@ -255,10 +255,10 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_stand_alone_and_hash_stands_last() {
-        assert_eq!(Pattern::new("a/b+"), Err(PatternError::NotAlone));
-        assert_eq!(Pattern::new("a#"), Err(PatternError::NotAlone));
-        assert_eq!(Pattern::new("##"), Err(PatternError::NotAlone));
+    fn wildcards_are_whole_levels_and_hash_is_last() {
+        assert_eq!(Pattern::new("a/b+"), Err(PatternError::PartialWildcard));
+        assert_eq!(Pattern::new("a#"), Err(PatternError::PartialWildcard));
+        assert_eq!(Pattern::new("##"), Err(PatternError::PartialWildcard));
         assert_eq!(Pattern::new("a/#/b"), Err(PatternError::HashNotLast));
         assert_eq!(Pattern::new("#/#"), Err(PatternError::HashNotLast));
         assert!(matches!(Pattern::new("a//b"), Err(PatternError::Levels(_))));

@@ -1,9 +1,9 @@
 //! Reserves loopback ports for servers that are started later or restarted. Tests and `aklight chaos`
 //! use this module.
 //!
-//! A port that was free a moment ago may be given to another socket before the server opens it, or while
+//! A port that was just found free may be given to another socket before the server opens it, or while
 //! the server restarts. A reserved port is held by a socket that is bound but does not listen. Linux
-//! then refuses connections to the port, and does not assign it to sockets that ask for an arbitrary
+//! then rejects connections to the port, and does not assign it to sockets that request an arbitrary
 //! free port. A server that sets `SO_REUSEADDR` can still listen on it (see `socket(7)`). The broker
 //! sets this option, and so do the listeners of `std` and tokio.
 
@@ -12,8 +12,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-/// The maximum number of attempts of [`reserve_with`]. One or two attempts are usually enough, because an attempt
-/// reserves only a few ports, and fails only if one of them is in use.
+/// The maximum number of attempts of [`reserve_with_offsets`]. One or two attempts are usually enough, because an
+/// attempt reserves only a few ports, and fails only if one of them is in use.
 const ATTEMPTS_MAX: usize = 100;
 
 /// Reserves a port of 127.0.0.1 until this process ends, and returns its address. For port 0 the system chooses one.
@@ -31,15 +31,15 @@ pub fn reserve(port: u16) -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Reserves a port that the system chooses. For each number in `above`, also reserves the chosen port
+/// Reserves a port that the system chooses. For each number in `offsets`, also reserves the chosen port
 /// plus that number. Returns the chosen port.
 ///
 /// # Errors
 /// When no such ports were found in many attempts.
-pub fn reserve_with(above: &[u16]) -> io::Result<u16> {
+pub fn reserve_with_offsets(offsets: &[u16]) -> io::Result<u16> {
     for _ in 0..ATTEMPTS_MAX {
         let first = reserve(0)?.port();
-        let mut others = above.iter().map(|distance| first.checked_add(*distance));
+        let mut others = offsets.iter().map(|offset| first.checked_add(*offset));
         if others.all(|port| port.is_some_and(|port| reserve(port).is_ok())) {
             return Ok(first);
         }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_is_open_to_a_server_and_stays_reserved_after_it() {
+    fn a_server_can_bind_a_reserved_port_and_it_stays_reserved() {
         let address = reserve(0).expect("a port");
         let refused = TcpStream::connect(address).expect_err("no server listens");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);

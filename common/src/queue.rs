@@ -32,13 +32,13 @@ pub const WAIT_MS_MAX: u32 = 300_000;
 
 /// The longest visibility timeout: twelve hours, as in Amazon SQS. A worker that needs more time for a message must
 /// extend the timeout before it expires.
-pub const HOLD_MS_MAX: u32 = 12 * 3_600_000;
+pub const VISIBILITY_TIMEOUT_MS_MAX: u32 = 12 * 3_600_000;
 
 /// The longest delay of a message: 30 days.
 pub const DELAY_MS_MAX: u32 = 30 * 24 * 3_600_000;
 
-/// Workers can hold at most this many messages of one queue at a time. A held message is received but not finished.
-pub const IN_HAND_MAX: u64 = 100_000;
+/// The maximum number of in-flight messages (received but not acknowledged) of one queue.
+pub const IN_FLIGHT_MAX: u64 = 100_000;
 
 /// How long a deduplication id is remembered: five minutes, as in Amazon SQS.
 pub const DEDUP_MS: u64 = 300_000;
@@ -46,20 +46,20 @@ pub const DEDUP_MS: u64 = 300_000;
 /// The maximum length of a deduplication id.
 pub const DEDUP_BYTES_MAX: usize = 512;
 
-/// A worker that returns a message can give a reason. The reason is truncated to this many bytes.
+/// The maximum length of the reason that a worker gives with a nack. A longer reason is truncated.
 pub const REASON_BYTES_MAX: usize = 256;
 
 /// The maximum size of the names and values of a queue's labels. It is enough for the 50 tags of Amazon SQS.
 pub const LABELS_BYTES_MAX: usize = 32 << 10;
 
-const DEAD: &str = ".dead";
+const DEAD_LETTER_SUFFIX: &str = ".dead";
 
 /// The headers that have a meaning for a queue. All other headers are the message's attributes, and their names must
 /// not begin with `$`.
 pub mod header {
-    /// Set by the sender: the milliseconds before the message is handed out. It replaces the queue's delay.
+    /// Set by the sender: the milliseconds before the message is delivered. It replaces the queue's delay.
     pub const DELAY: &str = "$delay";
-    /// Set by the sender: the milliseconds after which the message is deleted, unless a worker holds it.
+    /// Set by the sender: the milliseconds after which the message is deleted, unless it is in flight.
     pub const TTL: &str = "$ttl";
     /// Set by the sender: a deduplication id. The queue drops any further message that has the same id and arrives
     /// within [`DEDUP_MS`](super::DEDUP_MS).
@@ -68,14 +68,14 @@ pub mod header {
     pub const FROM: &str = "$from";
     /// Set on a dead letter: why its last attempt failed.
     pub const REASON: &str = "$reason";
-    /// Set on a dead letter: how often it was handed out.
+    /// Set on a dead letter: how often it was delivered.
     pub const ATTEMPTS: &str = "$attempts";
     /// Set on a dead letter: its last failed attempts. Each line holds the number of an attempt, its time in Unix
     /// milliseconds, and the reason for the failure.
     pub const HISTORY: &str = "$history";
 }
 
-/// The error for a name, a receipt or a setting that is not valid. The text says what is allowed.
+/// The error for a name, a receipt or a setting that is not valid. The text states what is allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct QueueError(pub String);
@@ -91,7 +91,7 @@ impl QueueName {
     /// # Errors
     /// When `name` is not a valid queue name.
     pub fn check(name: &[u8]) -> Result<&str, QueueError> {
-        let stem = name.strip_suffix(DEAD.as_bytes()).unwrap_or(name);
+        let stem = name.strip_suffix(DEAD_LETTER_SUFFIX.as_bytes()).unwrap_or(name);
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-.".contains(byte);
         let is_valid = (1..=NAME_BYTES_MAX).contains(&stem.len())
             && stem[0] != b'.'
@@ -123,14 +123,15 @@ impl QueueName {
 
     /// Returns the name with the suffix `.dead` added, or `None` if it already has that suffix.
     #[must_use]
-    pub fn dead(&self) -> Option<Self> {
-        (!self.0.ends_with(DEAD)).then(|| Self(format!("{self}{DEAD}").into()))
+    pub fn dead_letter_queue(&self) -> Option<Self> {
+        (!self.0.ends_with(DEAD_LETTER_SUFFIX))
+            .then(|| Self(format!("{self}{DEAD_LETTER_SUFFIX}").into()))
     }
 
     /// Returns the name without the suffix `.dead`, or `None` if it does not have that suffix.
     #[must_use]
-    pub fn without_dead(&self) -> Option<Self> {
-        self.0.strip_suffix(DEAD)?.parse().ok()
+    pub fn source_queue(&self) -> Option<Self> {
+        self.0.strip_suffix(DEAD_LETTER_SUFFIX)?.parse().ok()
     }
 }
 
@@ -154,7 +155,7 @@ impl std::borrow::Borrow<str> for QueueName {
     }
 }
 
-/// The proof that a worker was handed a message, or several messages with consecutive ids.
+/// The proof that a worker received a message, or several messages with consecutive ids.
 ///
 /// As text it is `17.1`: message 17, first attempt. `17-26.1` stands for ten messages. A receipt is not a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -164,7 +165,7 @@ pub struct Receipt {
     pub id: u64,
     /// The number of messages, at least one.
     pub count: u32,
-    /// How often the messages have been handed out, this time included.
+    /// How often the messages have been delivered, this time included.
     pub attempt: u32,
 }
 
@@ -245,45 +246,55 @@ as_text!(QueueName, Receipt);
 /// The settings of a queue. A queue that is created by its first message has the default settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Settings {
+pub struct QueueSettings {
     /// The visibility timeout in milliseconds, for workers that do not set their own. The default is 30 s.
-    pub hold_ms: u32,
+    #[serde(rename = "hold_ms")]
+    pub visibility_timeout_ms: u32,
     /// The delay in milliseconds, for messages that do not set their own.
     pub delay_ms: u32,
-    /// The milliseconds after which a message is deleted, unless a worker holds it. By default it is kept for ever.
+    /// The milliseconds after which a message is deleted, unless it is in flight. By default it is kept for ever.
     pub ttl_ms: Option<u64>,
     /// The number of attempts after which a message becomes a dead letter, or `None` for no limit. The default is 5.
-    pub attempts: Option<u32>,
+    #[serde(rename = "attempts")]
+    pub max_attempts: Option<u32>,
     /// The queue that receives the messages that have used up their attempts (dead letters). The default is this
     /// queue's name plus `.dead`. If the name already ends in `.dead`, there is no default, and attempts are unlimited.
-    pub dead: Option<QueueName>,
+    #[serde(rename = "dead")]
+    pub dead_letter_queue: Option<QueueName>,
     /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Default for Settings {
+impl Default for QueueSettings {
     fn default() -> Self {
         let labels = BTreeMap::new();
-        Self { hold_ms: 30_000, delay_ms: 0, ttl_ms: None, attempts: Some(5), dead: None, labels }
+        Self {
+            visibility_timeout_ms: 30_000,
+            delay_ms: 0,
+            ttl_ms: None,
+            max_attempts: Some(5),
+            dead_letter_queue: None,
+            labels,
+        }
     }
 }
 
-impl Settings {
+impl QueueSettings {
     /// Checks the settings for the queue `name`.
     ///
     /// # Errors
     /// When a value is out of its range.
     pub fn check(&self, name: &QueueName) -> Result<(), QueueError> {
-        let text = if self.hold_ms > HOLD_MS_MAX {
-            format!("a visibility timeout is at most {HOLD_MS_MAX} ms")
+        let text = if self.visibility_timeout_ms > VISIBILITY_TIMEOUT_MS_MAX {
+            format!("a visibility timeout is at most {VISIBILITY_TIMEOUT_MS_MAX} ms")
         } else if self.delay_ms > DELAY_MS_MAX {
             format!("a delay is at most {DELAY_MS_MAX} ms")
         } else if self.ttl_ms == Some(0) {
             "a time to live is at least 1 ms".to_owned()
-        } else if self.attempts == Some(0) {
+        } else if self.max_attempts == Some(0) {
             "a message needs at least one attempt".to_owned()
-        } else if self.dead.as_ref() == Some(name) {
-            "a queue cannot hold its own dead letters: name another queue".to_owned()
+        } else if self.dead_letter_queue.as_ref() == Some(name) {
+            "a queue cannot be its own dead-letter queue: name another queue".to_owned()
         } else if self.labels_bytes() > LABELS_BYTES_MAX {
             format!("the labels of a queue have at most {LABELS_BYTES_MAX} bytes together")
         } else {
@@ -300,25 +311,28 @@ impl Settings {
 
     /// Returns the queue that gets the dead letters of the queue `name`, if there is one.
     #[must_use]
-    pub fn dead_of(&self, name: &QueueName) -> Option<QueueName> {
-        self.attempts.and_then(|_| self.dead.clone().or_else(|| name.dead()))
+    pub fn dead_letter_queue_for(&self, name: &QueueName) -> Option<QueueName> {
+        self.max_attempts
+            .and_then(|_| self.dead_letter_queue.clone().or_else(|| name.dead_letter_queue()))
     }
 }
 
-/// The number of a queue's messages in each state. `sent = waiting + delayed + in_hand + moving + done` always holds.
+/// The number of a queue's messages in each state. `sent` always equals the sum of the other fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Counts {
+pub struct QueueCounts {
     /// Messages that the queue has accepted since it was created. Duplicates are not counted.
     pub sent: u64,
     /// Messages that wait for a worker, or for an earlier message of their group.
-    pub waiting: u64,
+    #[serde(rename = "waiting")]
+    pub ready: u64,
     /// Messages whose delay has not passed.
     pub delayed: u64,
-    /// Messages that a worker holds.
-    pub in_hand: u64,
+    /// Messages that were received and are not acknowledged yet.
+    #[serde(rename = "in_hand")]
+    pub in_flight: u64,
     /// Messages on their way to another queue.
     pub moving: u64,
-    /// Messages that have left the queue: finished, moved, expired or purged.
+    /// Messages that have left the queue: acknowledged, moved, expired or purged.
     pub done: u64,
 }
 
@@ -330,16 +344,16 @@ pub struct QueueView {
     /// The partition that holds the queue.
     pub partition: u32,
     /// The settings.
-    pub settings: Settings,
+    pub settings: QueueSettings,
     /// When the queue was created, in Unix milliseconds.
     pub created_ms: u64,
     /// When the settings were last changed, in Unix milliseconds.
     pub changed_ms: u64,
     /// The number of messages in each state.
-    pub counts: Counts,
-    /// The size of the unfinished messages in bytes, as it is counted against the queue's space limit.
+    pub counts: QueueCounts,
+    /// The size of the unacknowledged messages in bytes, as it is counted against the queue's space limit.
     pub bytes: u64,
-    /// When the oldest unfinished message was sent, in Unix milliseconds, to within a second.
+    /// When the oldest unacknowledged message was sent, in Unix milliseconds, to within a second.
     pub oldest_ms: Option<u64>,
 }
 
@@ -352,24 +366,28 @@ mod tests {
     #[test]
     fn the_longest_name_has_a_name_for_its_dead_letters() {
         let longest: QueueName = "x".repeat(80).parse().expect("a name");
-        let dead: QueueName = longest.dead().expect("a name").as_str().parse().expect("a name");
-        assert_eq!((dead.dead(), dead.without_dead()), (None, Some(longest)));
-        for wrong in ["", ".", "..", ".dead", "a/b", "a b", "ä", "#", &"x".repeat(81)] {
-            assert!(wrong.parse::<QueueName>().is_err(), "{wrong}");
+        let dead_letter_queue: QueueName =
+            longest.dead_letter_queue().expect("a name").as_str().parse().expect("a name");
+        assert_eq!(
+            (dead_letter_queue.dead_letter_queue(), dead_letter_queue.source_queue()),
+            (None, Some(longest))
+        );
+        for invalid in ["", ".", "..", ".dead", "a/b", "a b", "ä", "#", &"x".repeat(81)] {
+            assert!(invalid.parse::<QueueName>().is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_receipt_needs_messages_and_an_attempt() {
         let too_high = "18446744073709551615.1";
-        for wrong in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
-            assert!(wrong.parse::<Receipt>().is_err(), "{wrong}");
+        for invalid in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
+            assert!(invalid.parse::<Receipt>().is_err(), "{invalid}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_receipt_is_read_as_it_was_written(id in 0..1_u64 << 63, count in 1_u32.., attempt in 1_u32..) {
+        fn a_receipt_round_trips_through_text(id in 0..1_u64 << 63, count in 1_u32.., attempt in 1_u32..) {
             let receipt = Receipt { id, count, attempt };
             prop_assert_eq!(receipt.to_string().parse(), Ok(receipt));
         }

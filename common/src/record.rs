@@ -9,23 +9,23 @@
 //!
 //! ```text
 //! record  = flags time-delta topic [producer sequence] key-length key payload-length payload
-//!           [extras-length extras]
-//! flags   = one byte: 1 the topic is spelled out, 2 has a sequence, 4 the producer is spelled out,
-//!           8 begins a new part, 16 has extras (see `extras`)
+//!           [attributes-length attributes]
+//! flags   = one byte: 1 the topic is inline, 2 has a sequence, 4 the producer is inline,
+//!           8 begins a new part, 16 has attributes (see `attributes`)
 //! topic   = length-byte name | ordinal        producer = length-byte id | ordinal
 //! ```
 //!
 //! Every number except the length bytes is an unsigned LEB128 varint. A record's time is the batch's first time plus
-//! the delta, in microseconds since the Unix epoch. It says when the broker accepted the record. In a partition, each
+//! the delta, in microseconds since the Unix epoch. It is when the broker accepted the record. In a partition, each
 //! record has a later time than the one before it, unless a wrong clock was corrected.
 //!
 //! The checksum of the surrounding batch protects the bytes, and names were checked when they were received. So
 //! decoding does not check again whether a name is a valid topic. It does check that text is valid UTF-8, and no input
 //! can make it panic.
 
-mod extras;
-mod rest;
-mod stored;
+mod attributes;
+mod cursor;
+mod raw;
 
 use std::hash::BuildHasher;
 
@@ -34,14 +34,14 @@ use foldhash::fast::FixedState;
 
 use crate::topic::check_topic;
 
-pub use extras::{Extras, ExtrasBuf};
-pub use stored::{Stored, StoredRecords};
+pub use attributes::{RecordAttributes, RecordAttributesBuf};
+pub use raw::{RawRecord, RawRecords};
 
-const SPELLS_TOPIC: u8 = 1;
+const INLINE_TOPIC: u8 = 1;
 const HAS_SEQUENCE: u8 = 2;
-const SPELLS_PRODUCER: u8 = 4;
+const INLINE_PRODUCER: u8 = 4;
 const BEGINS_PART: u8 = 8;
-const HAS_EXTRAS: u8 = 16;
+const HAS_ATTRIBUTES: u8 = 16;
 
 /// A large batch is divided into parts that can be decoded separately. Each part except the last has at least this many
 /// bytes. Scanning that much costs little more than one disk read. Smaller parts would waste space, because each part
@@ -51,7 +51,7 @@ pub const PART_BYTES: usize = 16 << 10;
 
 /// The producer of a record and the record's sequence number. PRODUCE_ONCE uses them to detect repeated records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Once<'a> {
+pub struct ProducerSequence<'a> {
     /// The producer's id.
     pub producer: &'a str,
     /// The producer's number for this record, from 1.
@@ -71,33 +71,33 @@ pub struct Record<'a> {
     /// The payload, unescaped.
     pub payload: &'a [u8],
     /// The producer and the sequence number, only for records of PRODUCE_ONCE.
-    pub once: Option<Once<'a>>,
+    pub sequence: Option<ProducerSequence<'a>>,
     /// The headers, and whether the key or the payload is null.
-    pub extras: Extras<'a>,
+    pub attributes: RecordAttributes<'a>,
 }
 
 impl<'a> Record<'a> {
     /// Creates a record that has only a topic, a key and a payload, and no time yet.
     #[must_use]
     pub const fn new(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Self {
-        Self { time_us: 0, topic, key, payload, once: None, extras: Extras::NONE }
+        Self { time_us: 0, topic, key, payload, sequence: None, attributes: RecordAttributes::NONE }
     }
 }
 
 /// The error for the body of a batch that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the body of a batch is cut short or not valid at byte {at}")]
-pub struct BodyError {
+pub struct BatchDecodeError {
     /// The position of the error in the body, in bytes.
     pub at: usize,
 }
 
 /// Builds the body of a batch.
 #[derive(Debug, Default)]
-pub struct BodyBuilder {
+pub struct RecordBatchBuilder {
     bytes: Vec<u8>,
-    topics: Names,
-    producers: Names,
+    topics: NameDictionary,
+    producers: NameDictionary,
     // The position in `bytes` at which the last part begins. A long body is split into independently decodable parts.
     part: usize,
     records: u32,
@@ -105,12 +105,12 @@ pub struct BodyBuilder {
     last_time_us: u64,
 }
 
-/// The maximum number of topic names that get an ordinal: a small number that later records store in place of the name.
+/// The maximum number of topic names that get an ordinal: a small number that later records store instead of the name.
 /// Further names are written in full each time. The count restarts after about `PART_BYTES` of a batch's body. The same
 /// limit applies to producer ids.
 const NAMES_MAX: usize = 64;
 
-impl BodyBuilder {
+impl RecordBatchBuilder {
     /// An empty body.
     #[must_use]
     pub fn new() -> Self {
@@ -121,13 +121,13 @@ impl BodyBuilder {
     /// record is stored with the time of the previous record.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
-        let Record { time_us, topic, key, payload, once, extras } = *record;
+        let Record { time_us, topic, key, payload, sequence, attributes } = *record;
         let topic = topic.as_bytes();
-        self.push_stored(&Stored { time_us, topic, key, payload, once, extras });
+        self.push_raw(&RawRecord { time_us, topic, key, payload, sequence, attributes });
     }
 
     /// Adds a record from the body of another batch. Its topic was checked when the record was received.
-    pub fn push_stored(&mut self, record: &Stored<'_, &[u8]>) {
+    pub fn push_raw(&mut self, record: &RawRecord<'_, &[u8]>) {
         debug_assert!(check_topic(record.topic).is_ok(), "{}", record.topic.escape_ascii());
         if self.records == 0 {
             self.first_time_us = record.time_us;
@@ -142,37 +142,37 @@ impl BodyBuilder {
             flags |= BEGINS_PART;
         }
         let topic = self.topics.find(&self.bytes, record.topic);
-        if let NameSearch::New(_) = topic {
-            flags |= SPELLS_TOPIC;
+        if let NameLookup::New(_) = topic {
+            flags |= INLINE_TOPIC;
         }
-        let once = record.once.map(|once| {
-            let producer = self.producers.find(&self.bytes, once.producer.as_bytes());
-            (once, producer)
+        let sequence = record.sequence.map(|sequence| {
+            let producer = self.producers.find(&self.bytes, sequence.producer.as_bytes());
+            (sequence, producer)
         });
-        if let Some((_, producer)) = &once {
+        if let Some((_, producer)) = &sequence {
             flags |= HAS_SEQUENCE;
-            if let NameSearch::New(_) = producer {
-                flags |= SPELLS_PRODUCER;
+            if let NameLookup::New(_) = producer {
+                flags |= INLINE_PRODUCER;
             }
         }
-        if !record.extras.is_none() {
-            flags |= HAS_EXTRAS;
+        if !record.attributes.is_none() {
+            flags |= HAS_ATTRIBUTES;
         }
         self.bytes.push(flags);
         put_varint(&mut self.bytes, self.last_time_us - self.first_time_us);
         self.topics.put(&mut self.bytes, topic, record.topic);
-        if let Some((once, producer)) = once {
-            self.producers.put(&mut self.bytes, producer, once.producer.as_bytes());
-            put_varint(&mut self.bytes, once.sequence);
+        if let Some((sequence, producer)) = sequence {
+            self.producers.put(&mut self.bytes, producer, sequence.producer.as_bytes());
+            put_varint(&mut self.bytes, sequence.sequence);
         }
         put_varint(&mut self.bytes, record.key.len() as u64);
         self.bytes.extend_from_slice(record.key);
         put_varint(&mut self.bytes, record.payload.len() as u64);
         self.bytes.extend_from_slice(record.payload);
-        if !record.extras.is_none() {
-            let extras = record.extras.bytes();
-            put_varint(&mut self.bytes, extras.len() as u64);
-            self.bytes.extend_from_slice(extras);
+        if !record.attributes.is_none() {
+            let attributes = record.attributes.bytes();
+            put_varint(&mut self.bytes, attributes.len() as u64);
+            self.bytes.extend_from_slice(attributes);
         }
         self.records += 1;
     }
@@ -202,13 +202,13 @@ impl BodyBuilder {
 
     /// The finished body.
     #[must_use]
-    pub fn finish(mut self) -> Body {
+    pub fn finish(mut self) -> RecordBatch {
         // Release a large unused capacity. A body may be kept for a long time, and memory accounting counts only its
         // length, not its capacity.
         if self.bytes.capacity() / 4 > self.bytes.len() / 3 {
             self.bytes.shrink_to_fit();
         }
-        Body {
+        RecordBatch {
             records: self.records,
             first_time_us: self.first_time_us,
             last_time_us: self.last_time_us,
@@ -219,7 +219,7 @@ impl BodyBuilder {
 
 /// The body of a batch, with the values that the batch's header needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Body {
+pub struct RecordBatch {
     /// The number of records. It is 0 if the body holds something else, such as a command.
     pub records: u32,
     /// Time of the first record, microseconds since the Unix epoch.
@@ -230,9 +230,9 @@ pub struct Body {
     pub bytes: Bytes,
 }
 
-impl Body {
+impl RecordBatch {
     /// Creates a body without records, for other content such as a command.
-    pub fn other(bytes: impl Into<Bytes>) -> Self {
+    pub fn opaque(bytes: impl Into<Bytes>) -> Self {
         Self { bytes: bytes.into(), ..Self::default() }
     }
 
@@ -242,49 +242,48 @@ impl Body {
         Records::new(&self.bytes, self.first_time_us)
     }
 
-    /// Returns the records in order, in their stored form.
+    /// Returns the raw records in order.
     #[must_use]
-    pub fn stored_records<T: Copy>(&self) -> StoredRecords<'_, T> {
-        StoredRecords::new(&self.bytes, self.first_time_us)
+    pub fn raw_records<T: Copy>(&self) -> RawRecords<'_, T> {
+        RawRecords::new(&self.bytes, self.first_time_us)
     }
 }
 
 /// Reads the records of a body, in order. Stops after the first error.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
-    /// The records in their stored form. The topic of a record is `None` if the caller does not want it.
-    stored: StoredRecords<'a, Option<&'a str>>,
+    /// The raw records. The topic of a record is `None` if the filter rejects it.
+    raw: RawRecords<'a, Option<&'a str>>,
 }
 
 impl<'a> Records<'a> {
     /// Reads `bytes`, the body of a batch whose first record has time `first_time_us`.
     #[must_use]
     pub fn new(bytes: &'a [u8], first_time_us: u64) -> Self {
-        Self { stored: StoredRecords::new(bytes, first_time_us) }
+        Self { raw: RawRecords::new(bytes, first_time_us) }
     }
 
-    /// Returns the next record, or `Some(Ok(None))` if `wanted` rejects its topic. The names of rejected topics are not
+    /// Returns the next record, or `Some(Ok(None))` if `filter` rejects its topic. The names of rejected topics are not
     /// checked for valid UTF-8. In a batch with many topics, that check would be most of the work.
-    pub fn next_wanted(
+    pub fn next_matching(
         &mut self,
-        wanted: impl Fn(&[u8]) -> bool,
-    ) -> Option<Result<Option<Record<'a>>, BodyError>> {
+        filter: impl Fn(&[u8]) -> bool,
+    ) -> Option<Result<Option<Record<'a>>, BatchDecodeError>> {
         let text = |name| std::str::from_utf8(name).ok();
-        let read = self
-            .stored
-            .next(|name| if wanted(name) { text(name).map(Some) } else { Some(None) })?;
-        Some(read.map(|Stored { time_us, topic, key, payload, once, extras }| {
-            topic.map(|topic| Record { time_us, topic, key, payload, once, extras })
+        let read =
+            self.raw.next(|name| if filter(name) { text(name).map(Some) } else { Some(None) })?;
+        Some(read.map(|RawRecord { time_us, topic, key, payload, sequence, attributes }| {
+            topic.map(|topic| Record { time_us, topic, key, payload, sequence, attributes })
         }))
     }
 }
 
 impl<'a> Iterator for Records<'a> {
-    type Item = Result<Record<'a>, BodyError>;
+    type Item = Result<Record<'a>, BatchDecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(record) = self.next_wanted(|_| true)?.transpose() {
+            if let Some(record) = self.next_matching(|_| true)?.transpose() {
                 return Some(record);
             }
         }
@@ -295,102 +294,102 @@ impl<'a> Iterator for Records<'a> {
 /// name by its index in this list (its ordinal). A long body is divided into parts, and the list is cleared for each
 /// part.
 #[derive(Debug, Default)]
-struct Names {
+struct NameDictionary {
     // The (start, end) of each name in the body, so that names are not copied.
-    places: Vec<(usize, usize)>,
+    spans: Vec<(usize, usize)>,
     // A hash table with linear probing. It is used only when there are too many names to compare them one by one.
-    table: Vec<Entry>,
+    table: Vec<DictionarySlot>,
 }
 
-/// A hash table entry for a name (a topic or a producer id) that the batch already contains. `mark` is one byte of the
-/// name's hash, which is enough to tell nearly all names apart. `ordinal` is the name's index in `Names::places` plus
-/// one, or 0 if the entry is free.
+/// A hash table entry for a name (a topic or a producer id) that the batch already contains. `tag` is one byte of the
+/// name's hash, which is enough to distinguish nearly all names. `ordinal` is the name's index in
+/// `NameDictionary::spans` plus one, or 0 if the entry is free.
 #[derive(Debug, Clone, Copy, Default)]
-struct Entry {
-    mark: u8,
+struct DictionarySlot {
+    tag: u8,
     ordinal: u8,
 }
 
 /// The result of looking up a topic or a producer id among the names already written to the batch.
 #[derive(Debug, Clone, Copy)]
-enum NameSearch {
+enum NameLookup {
     /// The name was already written. The value is its ordinal: the number by which later records refer to the name.
-    Known(usize),
+    Found(usize),
     /// The name was not written before. Holds the name's hash if the search computed it.
     New(Option<u64>),
 }
 
 /// Up to this many topic names or producer ids are searched linearly. With more, a hash table is used.
-const COMPARED_MAX: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 8;
 
 /// The number of slots in the hash table of names. The table is at most half full, which keeps searches short.
-const TABLE_PLACES: usize = 2 * NAMES_MAX;
+const TABLE_SLOTS: usize = 2 * NAMES_MAX;
 
-impl Names {
+impl NameDictionary {
     fn clear(&mut self) {
-        self.places.clear();
+        self.spans.clear();
         self.table.clear();
     }
 
     #[inline]
-    fn find(&self, bytes: &[u8], name: &[u8]) -> NameSearch {
-        let is_it = |(start, end): &(usize, usize)| &bytes[*start..*end] == name;
+    fn find(&self, bytes: &[u8], name: &[u8]) -> NameLookup {
+        let is_match = |(start, end): &(usize, usize)| &bytes[*start..*end] == name;
         if self.table.is_empty() {
             return self
-                .places
+                .spans
                 .iter()
-                .rposition(is_it)
-                .map_or(NameSearch::New(None), NameSearch::Known);
+                .rposition(is_match)
+                .map_or(NameLookup::New(None), NameLookup::Found);
         }
         let hash = hash(name);
-        let mut at = first_place(hash);
+        let mut at = first_slot(hash);
         loop {
-            let Entry { mark, ordinal } = self.table[at];
+            let DictionarySlot { tag, ordinal } = self.table[at];
             let Some(ordinal) = usize::from(ordinal).checked_sub(1) else {
-                return NameSearch::New(Some(hash));
+                return NameLookup::New(Some(hash));
             };
-            if mark == mark_of(hash) && is_it(&self.places[ordinal]) {
-                return NameSearch::Known(ordinal);
+            if tag == tag_of(hash) && is_match(&self.spans[ordinal]) {
+                return NameLookup::Found(ordinal);
             }
             // The loop always ends, because at least half of the hash table's entries are free.
-            at = (at + 1) % TABLE_PLACES;
+            at = (at + 1) % TABLE_SLOTS;
         }
     }
 
     /// Writes a topic name or a producer id. A name that is already in this list is written as its index in the list
     /// (its ordinal). Any other name is written in full.
-    fn put(&mut self, bytes: &mut Vec<u8>, place: NameSearch, name: &[u8]) {
-        let hash = match place {
-            NameSearch::Known(ordinal) => return put_varint(bytes, ordinal as u64),
-            NameSearch::New(hash) => hash,
+    fn put(&mut self, bytes: &mut Vec<u8>, lookup: NameLookup, name: &[u8]) {
+        let hash = match lookup {
+            NameLookup::Found(ordinal) => return put_varint(bytes, ordinal as u64),
+            NameLookup::New(hash) => hash,
         };
         // Topics and ids have at most 255 bytes. This was checked when they were received.
         bytes.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         let start = bytes.len();
         bytes.extend_from_slice(name);
-        if self.places.len() == NAMES_MAX {
+        if self.spans.len() == NAMES_MAX {
             return;
         }
-        self.places.push((start, bytes.len()));
+        self.spans.push((start, bytes.len()));
         match hash {
-            Some(hash) => self.enter(hash, self.places.len() - 1),
-            None if self.places.len() > COMPARED_MAX => {
-                self.table.resize(TABLE_PLACES, Entry::default());
-                for ordinal in 0..self.places.len() {
-                    let (start, end) = self.places[ordinal];
-                    self.enter(self::hash(&bytes[start..end]), ordinal);
+            Some(hash) => self.insert(hash, self.spans.len() - 1),
+            None if self.spans.len() > LINEAR_SEARCH_MAX => {
+                self.table.resize(TABLE_SLOTS, DictionarySlot::default());
+                for ordinal in 0..self.spans.len() {
+                    let (start, end) = self.spans[ordinal];
+                    self.insert(self::hash(&bytes[start..end]), ordinal);
                 }
             }
             None => {}
         }
     }
 
-    fn enter(&mut self, hash: u64, ordinal: usize) {
-        let mut at = first_place(hash);
+    fn insert(&mut self, hash: u64, ordinal: usize) {
+        let mut at = first_slot(hash);
         while self.table[at].ordinal > 0 {
-            at = (at + 1) % TABLE_PLACES;
+            at = (at + 1) % TABLE_SLOTS;
         }
-        self.table[at] = Entry { mark: mark_of(hash), ordinal: ordinal as u8 + 1 };
+        self.table[at] = DictionarySlot { tag: tag_of(hash), ordinal: ordinal as u8 + 1 };
     }
 }
 
@@ -399,11 +398,11 @@ fn hash(name: &[u8]) -> u64 {
 }
 
 /// Returns the index in the hash table at which the search for a name begins.
-const fn first_place(hash: u64) -> usize {
-    hash as usize % TABLE_PLACES
+const fn first_slot(hash: u64) -> usize {
+    hash as usize % TABLE_SLOTS
 }
 
-const fn mark_of(hash: u64) -> u8 {
+const fn tag_of(hash: u64) -> u8 {
     (hash >> 56) as u8
 }
 
@@ -425,8 +424,8 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_spelled_once_a_batch() {
-        let mut builder = BodyBuilder::new();
+    fn a_topic_name_is_written_once_per_batch() {
+        let mut builder = RecordBatchBuilder::new();
         builder.push(&record("metrics/docker/web/cpu", b"1", 100));
         let first = builder.len();
         builder.push(&record("metrics/docker/web/cpu", b"2", 105));
@@ -440,9 +439,9 @@ mod tests {
     }
 
     #[test]
-    fn each_of_the_first_names_is_spelled_once() {
-        for names in [COMPARED_MAX, COMPARED_MAX + 1, NAMES_MAX] {
-            let mut builder = BodyBuilder::new();
+    fn each_dictionary_name_is_written_once() {
+        for names in [LINEAR_SEARCH_MAX, LINEAR_SEARCH_MAX + 1, NAMES_MAX] {
+            let mut builder = RecordBatchBuilder::new();
             let mut lens = Vec::new();
             for n in (0..names).chain((0..names).rev()) {
                 let before = builder.len();
@@ -457,7 +456,7 @@ mod tests {
     #[test]
     fn more_names_than_the_table_holds_still_decode() {
         let names: Vec<_> = (0..200).map(|n| format!("t/{n}")).collect();
-        let mut builder = BodyBuilder::new();
+        let mut builder = RecordBatchBuilder::new();
         for round in 0..2 {
             for name in &names {
                 builder.push(&record(name, b"x", 7 + round));
@@ -470,22 +469,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_wanted_is_passed_over_in_its_place() {
-        let mut builder = BodyBuilder::new();
+    fn filtered_records_are_skipped_but_keep_their_position() {
+        let mut builder = RecordBatchBuilder::new();
         // The test deliberately uses more topic names than the batch's table of names holds. This covers both ways to
         // write a name: as its index in the table, and in full.
         for n in 0..400_u64 {
             builder.push(&Record {
-                once: Some(Once { producer: "p", sequence: n }),
+                sequence: Some(ProducerSequence { producer: "p", sequence: n }),
                 ..record(&format!("t/{}", n % 100), b"x", n)
             });
         }
         let body = builder.finish();
-        let wanted = |name: &[u8]| name.ends_with(b"7");
+        let filter = |name: &[u8]| name.ends_with(b"7");
         let mut records = body.records();
-        let read: Vec<_> = std::iter::from_fn(|| records.next_wanted(wanted)).collect();
+        let read: Vec<_> = std::iter::from_fn(|| records.next_matching(filter)).collect();
         let all: Vec<_> = body.records().map(|record| record.expect("decodes")).collect();
-        let expect = all.iter().map(|r| Ok(Some(*r).filter(|r| wanted(r.topic.as_bytes()))));
+        let expect = all.iter().map(|r| Ok(Some(*r).filter(|r| filter(r.topic.as_bytes()))));
         assert_eq!((read.len(), read), (400, expect.collect()));
     }
 
@@ -493,28 +492,28 @@ mod tests {
     fn a_part_is_read_without_those_before_it() {
         // The test covers both cases: 3 topic names fit into the batch's table of names, and 200 names overflow it.
         for names in [3, 200] {
-            let mut builder = BodyBuilder::new();
+            let mut builder = RecordBatchBuilder::new();
             for n in 0..1_000_u64 {
                 let producer = ["p", "q"][n as usize / 3 % 2];
                 builder.push(&Record {
-                    once: Some(Once { producer, sequence: n }),
+                    sequence: Some(ProducerSequence { producer, sequence: n }),
                     ..record(&format!("t/{}", n % names), &[b'x'; 70], n)
                 });
             }
             let body = builder.finish();
-            let mut all: StoredRecords<'_, &[u8]> = StoredRecords::new(&body.bytes, 0);
+            let mut all: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes, 0);
             let mut starts = Vec::new();
             let mut records = Vec::new();
             loop {
                 if all.begins_part() {
-                    starts.push((all.at(), records.len()));
+                    starts.push((all.position(), records.len()));
                 }
                 let Some(record) = all.next(Some) else { break };
                 records.push(record.expect("decodes"));
             }
             assert!((4..8).contains(&starts.len()), "{starts:?}");
             for (at, before) in starts {
-                let part: StoredRecords<'_, &[u8]> = StoredRecords::new(&body.bytes[at..], 0);
+                let part: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes[at..], 0);
                 let mut part = part;
                 for expect in &records[before..] {
                     assert_eq!(part.next(Some), Some(Ok(*expect)));
@@ -525,10 +524,10 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_breaks_off_is_an_error_and_not_a_panic() {
-        let mut builder = BodyBuilder::new();
+    fn a_truncated_body_is_an_error_and_not_a_panic() {
+        let mut builder = RecordBatchBuilder::new();
         builder.push(&Record {
-            once: Some(Once { producer: "p", sequence: 9 }),
+            sequence: Some(ProducerSequence { producer: "p", sequence: 9 }),
             ..record("a/b", b"payload", 1)
         });
         let body = builder.finish();

@@ -38,18 +38,18 @@ const LEVEL_BYTES_MAX: [usize; 3] = [36, 44, 68];
 const HEAD_BYTES: usize = 80;
 
 /// The last character of a topic level that was truncated.
-const CUT: char = '~';
+const TRUNCATION_MARK: char = '~';
 
 /// The topic level that is used if a series has no `job` label or no `instance` label.
 const MISSING: &str = "-";
 
 /// A payload has this JSON text in its field `value` if the series has ended.
-const ENDED: &str = "\"stale\"";
+const STALE_MARKER: &str = "\"stale\"";
 
 /// The type of a metric. The buckets, the sum and the count of a histogram are series of their own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum MetricType {
     /// The sender has not given the type.
     #[default]
     Unknown,
@@ -65,11 +65,11 @@ pub enum Kind {
 
 /// The properties that all series of one metric share.
 #[derive(Debug, Clone, Copy)]
-pub struct Family<'a> {
+pub struct MetricFamily<'a> {
     /// The name, such as `orders_total`.
     pub name: &'a str,
     /// The type.
-    pub kind: Kind,
+    pub kind: MetricType,
     /// The unit, such as `seconds`. It may be empty.
     pub unit: &'a str,
 }
@@ -96,23 +96,23 @@ pub struct Series {
 /// The fields of a payload that describe its series.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Description {
+pub struct SeriesDescription {
     /// The name.
     pub metric: String,
     /// The type.
-    pub r#type: Kind,
+    pub r#type: MetricType,
     /// The unit.
     pub unit: String,
     /// The labels, without the name.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Description {
+impl SeriesDescription {
     /// Reads the description from a payload. Returns `None` if the payload is invalid or far too long, or if its job,
-    /// instance or metric differs from the one in `topic`. Access rights are checked only for the topic, so without
+    /// instance or metric differs from the one in `topic`. Permissions are checked only for the topic, so without
     /// this check a client could forge the series of another client.
     #[must_use]
-    pub fn of(topic: &str, payload: &[u8]) -> Option<Self> {
+    pub fn from_record(topic: &str, payload: &[u8]) -> Option<Self> {
         let payload = Some(payload).filter(|it| it.len() <= 2 * DESCRIPTION_BYTES_MAX)?;
         let this: Self = serde_json::from_slice(payload).ok()?;
         let label = |name| this.labels.get(name).map_or("", String::as_str);
@@ -124,12 +124,15 @@ impl Description {
 
 impl Series {
     /// Describes a series. The labels may be in any order. If two labels have the same name, the later one is used. A
-    /// label with an empty value is left out.
+    /// label with an empty value is omitted.
     ///
     /// # Errors
     /// When the name is empty, or the description is too long.
-    pub fn new(family: Family<'_>, mut labels: Vec<(&str, &str)>) -> Result<Self, SeriesError> {
-        let Family { name, kind, unit } = family;
+    pub fn new(
+        family: MetricFamily<'_>,
+        mut labels: Vec<(&str, &str)>,
+    ) -> Result<Self, SeriesError> {
+        let MetricFamily { name, kind, unit } = family;
         let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         if name.is_empty() {
             return Err(SeriesError::NoName);
@@ -153,7 +156,7 @@ impl Series {
         if out.len() > DESCRIPTION_BYTES_MAX {
             return Err(SeriesError::TooLong);
         }
-        let label = |wanted| labels.iter().find(|(name, _)| *name == wanted).map_or("", |it| it.1);
+        let label = |key| labels.iter().find(|(name, _)| *name == key).map_or("", |it| it.1);
         let mut topic = levels([label("job"), label("instance"), name].map(Some));
         let texts =
             [name].into_iter().chain(labels.iter().flat_map(|(name, value)| [*name, *value]));
@@ -174,7 +177,7 @@ impl Series {
         HEAD_BYTES + 2 * self.topic.len() + self.description.len()
     }
 
-    /// Returns the payload of a sample. If `value` is `None`, the payload says that the series has ended.
+    /// Returns the payload of a sample. If `value` is `None`, the payload is a staleness marker.
     #[must_use]
     pub fn payload(&self, ts_ms: u64, value: Option<f64>, interval_ms: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + self.description.len());
@@ -188,7 +191,7 @@ impl Series {
         out.extend_from_slice(b",\"value\":");
         // JSON has no numbers for NaN and the infinities.
         match value {
-            None => out.extend_from_slice(ENDED.as_bytes()),
+            None => out.extend_from_slice(STALE_MARKER.as_bytes()),
             Some(f64::INFINITY) => put(out, "", &"+Inf"),
             Some(f64::NEG_INFINITY) => put(out, "", &"-Inf"),
             Some(value) if value.is_nan() => put(out, "", &"NaN"),
@@ -211,18 +214,18 @@ pub fn set_flag(out: &mut Vec<u8>, start: usize, name: &str) {
     out.splice(start + 1..start + 1, format!("\"{name}\":true,").into_bytes());
 }
 
-fn put(out: &mut Vec<u8>, before: &str, value: &impl Serialize) {
-    out.extend_from_slice(before.as_bytes());
+fn put(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
+    out.extend_from_slice(prefix.as_bytes());
     // Writing a plain value to memory cannot fail.
     let _ = serde_json::to_writer(out, value);
 }
 
 /// Like [`put`], but faster for a text that needs no escapes.
-fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
+fn put_text(out: &mut Vec<u8>, prefix: &str, text: &str) {
     if text.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
-        return put(out, before, &text);
+        return put(out, prefix, &text);
     }
-    for part in [before, "\"", text, "\""] {
+    for part in [prefix, "\"", text, "\""] {
         out.extend_from_slice(part.as_bytes());
     }
 }
@@ -241,12 +244,12 @@ fn levels(job_instance_name: [Option<&str>; 3]) -> String {
         let end = out.len() + bytes_max;
         out += text.map_or("+", |text| if text.is_empty() { MISSING } else { "" });
         let text = text.unwrap_or_default();
-        let room = (end + 1).saturating_sub(out.len() + "%00~".len());
-        let (plain, rest) = text.split_at(text.bytes().take(room).take_while(is_plain).count());
+        let capacity = (end + 1).saturating_sub(out.len() + "%00~".len());
+        let (plain, rest) = text.split_at(text.bytes().take(capacity).take_while(is_plain).count());
         out += plain;
         for byte in rest.bytes() {
             if out.len() + "%00~".len() > end {
-                out.push(CUT);
+                out.push(TRUNCATION_MARK);
                 break;
             } else if is_plain(&byte) {
                 out.push(byte.into());
@@ -289,27 +292,27 @@ pub fn source(topic: &str) -> Option<&str> {
 /// Returns the metric name in the topic of a series, or `None` if the name was truncated or escaped there.
 #[must_use]
 pub fn plain_name(topic: &str) -> Option<&str> {
-    parts(topic).map(|[_, _, name, _]| name).filter(|name| !name.contains([CUT, '%']))
+    parts(topic).map(|[_, _, name, _]| name).filter(|name| !name.contains([TRUNCATION_MARK, '%']))
 }
 
-/// Names a series for people: `orders_total of shop on web1:8080`.
+/// Returns a display name for a series: `orders_total of shop on web1:8080`.
 #[must_use]
-pub fn in_words(topic: &str) -> Option<String> {
+pub fn display_name(topic: &str) -> Option<String> {
     let [job, instance, name, _] = parts(topic)?;
-    let known =
+    let present =
         [("", name), (" of ", job), (" on ", instance)].into_iter().filter(|it| it.1 != MISSING);
     Some(
-        known
+        present
             .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
             .collect(),
     )
 }
 
-/// Returns the value of a payload: `Some(None)` if it says that the series has ended, and `None` if it has no value.
+/// Returns the value of a payload: `Some(None)` for a staleness marker, and `None` if it has no value.
 #[must_use]
 pub fn value(payload: &[u8]) -> Option<Option<f64>> {
     match field(payload, VALUE)? {
-        ENDED => Some(None),
+        STALE_MARKER => Some(None),
         text => text.trim_matches('"').parse().ok().map(Some),
     }
 }
@@ -342,8 +345,8 @@ mod tests {
     use super::*;
     use crate::{Pattern, Topic};
 
-    fn counter(name: &str) -> Family<'_> {
-        Family { name, kind: Kind::Counter, unit: "" }
+    fn counter(name: &str) -> MetricFamily<'_> {
+        MetricFamily { name, kind: MetricType::Counter, unit: "" }
     }
 
     #[test]
@@ -362,10 +365,14 @@ mod tests {
             r#"{"ts":7,"value":42.0,"interval_ms":15000,"unit":"","metric":"orders_total","type":"counter","labels":{"instance":"web1:8080","job":"shop","town":"Ipoh"}}"#
         );
         assert_eq!(source(series.topic()), Some("shop/web1:8080"));
-        assert_eq!(in_words(series.topic()).as_deref(), Some("orders_total of shop on web1:8080"));
-        let cut = |job: &str| pattern([Some(job), Some("a b"), None]).replace(&"j".repeat(32), "…");
-        assert_eq!(cut(&"j".repeat(33)), "metrics/series/…j/a%20b/+/+");
-        assert_eq!(cut(&"j".repeat(34)), "metrics/series/…j~/a%20b/+/+");
+        assert_eq!(
+            display_name(series.topic()).as_deref(),
+            Some("orders_total of shop on web1:8080")
+        );
+        let truncated =
+            |job: &str| pattern([Some(job), Some("a b"), None]).replace(&"j".repeat(32), "…");
+        assert_eq!(truncated(&"j".repeat(33)), "metrics/series/…j/a%20b/+/+");
+        assert_eq!(truncated(&"j".repeat(34)), "metrics/series/…j~/a%20b/+/+");
         let escaped = "\n".repeat(DESCRIPTION_BYTES_MAX / 2);
         assert_eq!(Series::new(counter("a"), vec![("b", &escaped)]), Err(SeriesError::TooLong));
         assert_eq!(sanitized("5xx..per-café"), "_5xx_per_caf_");
@@ -379,14 +386,14 @@ mod tests {
         ) {
             let labels = vec![("job", job.as_str()), ("instance", &instance), ("value", "1")];
             let series = Series::new(counter(&name), labels).expect("valid");
-            let of_alert = format!("alerts/{}/{}", "r".repeat(64), series.topic());
-            prop_assert!(Topic::new(&of_alert).is_ok());
+            let alert_topic = format!("alerts/{}/{}", "r".repeat(64), series.topic());
+            prop_assert!(Topic::new(&alert_topic).is_ok());
             let found = Pattern::new(&pattern([Some(&job), None, Some(&name)])).expect("a pattern");
             prop_assert!(found.matches(series.topic()));
             prop_assert!(plain_name(series.topic()).is_none_or(|plain| plain == name));
             let payload = series.payload(1, number, 1);
             prop_assert_eq!(format!("{:?}", value(&payload)), format!("{:?}", Some(number)));
-            let read: Description = serde_json::from_slice(&payload).expect("JSON");
+            let read: SeriesDescription = serde_json::from_slice(&payload).expect("JSON");
             prop_assert_eq!((&read.metric, read.labels.get("job").map_or("", String::as_str)), (&name, &*job));
         }
     }

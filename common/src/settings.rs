@@ -12,9 +12,9 @@
 //!
 //! The file is found and read before clap runs. Each value becomes the default of its argument, so clap
 //! itself applies the precedence and shows the value in `--help`. Before that, each value in the file is
-//! checked separately, so that all mistakes in the file are reported at once, each with its line number.
+//! checked separately, so that all errors in the file are reported at once, each with its line number.
 //!
-//! This is also the only place in the library that reads the environment. A file cannot have sections,
+//! This is also the only module in the library that reads the environment. A file cannot have sections,
 //! because it belongs to one command. If arguments require each other, clap checks this for flags and
 //! variables, but not for values from the file. Settings cannot be changed while a process runs.
 
@@ -31,14 +31,14 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Parser};
 use toml::de::{DeTable, DeValue};
 
-/// The exit code of a command that did what it was asked to.
-pub const EXIT_DONE: u8 = 0;
+/// The exit code of a command that succeeded.
+pub const EXIT_SUCCESS: u8 = 0;
 /// The exit code of a command that failed.
 pub const EXIT_FAILED: u8 = 1;
 /// The exit code of a command that was called wrongly.
 pub const EXIT_USAGE: u8 = 2;
 /// The exit code of a command that was stopped with Ctrl-C. As in shells, it is 128 plus the number of
-/// SIGINT. A command that is stopped with SIGTERM exits with [`EXIT_DONE`] instead, because service
+/// SIGINT. A command that is stopped with SIGTERM exits with [`EXIT_SUCCESS`] instead, because service
 /// managers use that signal for a normal stop.
 pub const EXIT_INTERRUPTED: u8 = 130;
 
@@ -46,18 +46,18 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 const CONFIG_FLAG: &str = "config";
 const CONFIG_ENV: &str = "AKLIGHT_CONFIG";
 
-/// Warnings about secrets that were given on the command line, where every user of the machine can read
+/// Warnings about secrets that were given on the command line, where every user of the host can read
 /// them. The warnings are kept here until they can be logged, because logging is set up only after the
 /// settings are read.
-static SEEN_BY_ALL: OnceLock<Vec<String>> = OnceLock::new();
+static SECRET_WARNINGS: OnceLock<Vec<String>> = OnceLock::new();
 
 /// Returns the warnings about secrets on the command line.
-pub(crate) fn seen_by_all() -> &'static [String] {
-    SEEN_BY_ALL.get().map_or(&[], Vec::as_slice)
+pub(crate) fn secret_warnings() -> &'static [String] {
+    SECRET_WARNINGS.get().map_or(&[], Vec::as_slice)
 }
 
-/// Reads the settings of this process. If they are wrong, prints the mistakes and ends the process with [`EXIT_USAGE`].
-/// After `--help` or `--version` it ends the process with [`EXIT_DONE`].
+/// Reads the settings of this process. If they are wrong, prints the errors and ends the process with [`EXIT_USAGE`].
+/// After `--help` or `--version` it ends the process with [`EXIT_SUCCESS`].
 pub fn parse<T: Parser>() -> T {
     parse_from(env::args_os()).unwrap_or_else(|error: clap::Error| error.exit())
 }
@@ -67,25 +67,25 @@ pub fn parse<T: Parser>() -> T {
 /// environment.
 ///
 /// # Errors
-/// The mistakes, in the form in which clap shows them.
+/// The errors, in the form in which clap shows them.
 pub fn parse_from<T: Parser>(
     args: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<T, clap::Error> {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let mut command = with_config_flag(T::command());
     if let Some(file) = config_file(&args) {
-        let path = chosen_path(&command, &args);
+        let path = subcommand_path(&command, &args);
         match resolve(&command, &path, &file) {
             Ok(values) => command = with_defaults(command, &path, &values),
-            Err(mistakes) => {
-                return Err(command.error(ErrorKind::InvalidValue, mistakes.join("\n  ")));
+            Err(errors) => {
+                return Err(command.error(ErrorKind::InvalidValue, errors.join("\n  ")));
             }
         }
     }
     let mut matches = command.try_get_matches_from_mut(args)?;
-    // `SEEN_BY_ALL` holds warnings about secrets on the command line. If a process reads its settings again, `set`
+    // `SECRET_WARNINGS` holds warnings about secrets on the command line. If a process reads its settings again, `set`
     // fails and the first warnings are kept.
-    let _ = SEEN_BY_ALL.set(secrets_on_command_line(&command, &matches));
+    let _ = SECRET_WARNINGS.set(secrets_on_command_line(&command, &matches));
     T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
@@ -101,17 +101,17 @@ fn secrets_on_command_line(command: &Command, matches: &ArgMatches) -> Vec<Strin
         let variable = arg.get_env().unwrap_or_default().to_string_lossy();
         (is_typed && longs.contains(&file.as_str())).then(|| {
             format!(
-                "every user of this machine can read --{long} in the list of processes: name a file with --{file}, or set {variable}"
+                "every user of this host can read --{long} in the list of processes: name a file with --{file}, or set {variable}"
             )
         })
     });
-    let mut said: Vec<String> = typed.collect();
+    let mut warnings: Vec<String> = typed.collect();
     if let Some((name, matches)) = matches.subcommand()
         && let Some(command) = command.find_subcommand(name)
     {
-        said.extend(secrets_on_command_line(command, matches));
+        warnings.extend(secrets_on_command_line(command, matches));
     }
-    said
+    warnings
 }
 
 /// Adds `--config` to the command and all its subcommands. [`parse`] does this by itself, so call this
@@ -160,7 +160,7 @@ fn config_file(args: &[OsString]) -> Option<PathBuf> {
 }
 
 /// Returns the names of the subcommands that the arguments choose, the outermost first.
-fn chosen_path(command: &Command, args: &[OsString]) -> Vec<String> {
+fn subcommand_path(command: &Command, args: &[OsString]) -> Vec<String> {
     let mut path = Vec::new();
     let mut at = command;
     let mut args = args.iter().skip(1).filter_map(|arg| arg.to_str());
@@ -184,7 +184,7 @@ fn chosen_path(command: &Command, args: &[OsString]) -> Vec<String> {
 type Values = BTreeMap<String, Vec<String>>;
 
 /// Reads the settings file for the command that the user chose. `path` holds the names of the chosen subcommands, the
-/// outermost first. If the file has mistakes, returns all of them.
+/// outermost first. If the file has errors, returns all of them.
 fn resolve(command: &Command, path: &[String], file: &Path) -> Result<Values, Vec<String>> {
     let name = file.display();
     let text = fs::read_to_string(file)
@@ -196,29 +196,30 @@ fn resolve(command: &Command, path: &[String], file: &Path) -> Result<Values, Ve
 
     let levels = levels(command, path);
     let mut values = Values::new();
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     for (key, value) in table.get_ref() {
-        let place = format!("{name}:{}", line_of(&text, key.span().start));
+        let location = format!("{name}:{}", line_of(&text, key.span().start));
         let long = key.get_ref().replace('_', "-");
         let Some((owner, arg)) = find_arg(&levels, &long) else {
-            mistakes.push(format!("{place}: {}", unknown(key.get_ref(), &levels)));
+            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), &levels)));
             continue;
         };
-        let checked = plain(value.get_ref()).and_then(|list| {
-            let list = as_arg_takes(arg, list);
+        let checked = to_arg_values(value.get_ref()).and_then(|list| {
+            let list = join_for_arg(arg, list);
             check(owner, arg, &list).map(|()| list)
         });
         match checked {
             Ok(list) if values.contains_key(&long) => {
-                mistakes.push(format!("{place}: {long} is set twice (also to {})", list.join(",")));
+                errors
+                    .push(format!("{location}: {long} is set twice (also to {})", list.join(",")));
             }
             Ok(list) => {
                 values.insert(long, list);
             }
-            Err(why) => mistakes.push(format!("{place}: {long}: {why}")),
+            Err(reason) => errors.push(format!("{location}: {long}: {reason}")),
         }
     }
-    if mistakes.is_empty() { Ok(values) } else { Err(mistakes) }
+    if errors.is_empty() { Ok(values) } else { Err(errors) }
 }
 
 fn line_of(text: &str, at: usize) -> usize {
@@ -252,76 +253,76 @@ fn settable(command: &Command) -> impl Iterator<Item = &Arg> {
     })
 }
 
-fn unknown(key: &str, levels: &[&Command]) -> String {
-    let known: Vec<&str> =
+fn unknown_key_error(key: &str, levels: &[&Command]) -> String {
+    let candidates: Vec<&str> =
         levels.iter().flat_map(|command| settable(command)).filter_map(Arg::get_long).collect();
-    let wanted = key.replace('_', "-");
-    match nearest(&wanted, &known) {
+    let input = key.replace('_', "-");
+    match nearest(&input, &candidates) {
         Some(near) => format!("no setting is called '{key}': did you mean '{near}'?"),
-        None if known.is_empty() => {
+        None if candidates.is_empty() => {
             format!("no setting is called '{key}': this command has no settings")
         }
-        None => format!("no setting is called '{key}': the settings are {}", known.join(", ")),
+        None => format!("no setting is called '{key}': the settings are {}", candidates.join(", ")),
     }
 }
 
-/// Returns the folder in which a program keeps its data if the user names no folder. The result does not depend on the
-/// folder in which the program is started. For a service, systemd sets the folder (`StateDirectory=`). Otherwise it is
-/// `/var/lib/aklight` for root and `~/.local/state/aklight` for other users, as in
+/// Returns the directory in which a program keeps its data if the user names no directory. The result does not depend
+/// on the directory in which the program is started. For a service, systemd sets the directory (`StateDirectory=`).
+/// Otherwise it is `/var/lib/aklight` for root and `~/.local/state/aklight` for other users, as in
 /// <https://specifications.freedesktop.org/basedir-spec/latest/>.
 #[must_use]
 pub fn state_dir() -> PathBuf {
-    let named = |name: &str| env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    if let Some(dir) = named("STATE_DIRECTORY") {
+    let env_dir = |name: &str| env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    if let Some(dir) = env_dir("STATE_DIRECTORY") {
         return dir;
     }
     if nix::unistd::geteuid().is_root() {
         return PathBuf::from("/var/lib/aklight");
     }
-    let state = named("XDG_STATE_HOME").or_else(|| Some(named("HOME")?.join(".local/state")));
+    let state = env_dir("XDG_STATE_HOME").or_else(|| Some(env_dir("HOME")?.join(".local/state")));
     state.unwrap_or_else(env::temp_dir).join("aklight")
 }
 
-/// Returns the folder that an environment variable names, if the variable is set. A command uses this to find the files
-/// of another command, such as the data directory of a broker.
+/// Returns the directory that an environment variable names, if the variable is set. A command uses this to find the
+/// files of another command, such as the data directory of a broker.
 #[must_use]
-pub fn folder_in(variable: &str) -> Option<PathBuf> {
+pub fn dir_from_env(variable: &str) -> Option<PathBuf> {
     env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the known name that is most similar to a mistyped one.
 ///
 /// The names may differ in at most a third of the letters, but two differences are always allowed.
-/// Suggesting a less similar name would mislead people.
+/// Suggesting a less similar name would mislead users.
 #[must_use]
-pub fn nearest<'a>(wanted: &str, known: &[&'a str]) -> Option<&'a str> {
-    let far = (wanted.chars().count() / 3).max(2);
-    known
+pub fn nearest<'a>(input: &str, candidates: &[&'a str]) -> Option<&'a str> {
+    let max_distance = (input.chars().count() / 3).max(2);
+    candidates
         .iter()
-        .map(|name| (edits(wanted, name), *name))
-        .filter(|(edits, _)| *edits <= far)
+        .map(|name| (edit_distance(input, name), *name))
+        .filter(|(edit_distance, _)| *edit_distance <= max_distance)
         .min()
         .map(|(_, name)| name)
 }
 
 /// Returns the Levenshtein distance: the number of letters to change, add or remove.
-fn edits(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().enumerate() {
-        let mut corner = row[0];
+        let mut diagonal = row[0];
         row[0] = i + 1;
         for (j, y) in b.iter().enumerate() {
-            let change = corner + usize::from(x != *y);
-            corner = row[j + 1];
-            row[j + 1] = change.min(corner + 1).min(row[j] + 1);
+            let change = diagonal + usize::from(x != *y);
+            diagonal = row[j + 1];
+            row[j + 1] = change.min(diagonal + 1).min(row[j] + 1);
         }
     }
     row[b.len()]
 }
 
 /// Returns a value as it would be typed on the command line: one text, or several for an array.
-fn plain(value: &DeValue<'_>) -> Result<Vec<String>, String> {
+fn to_arg_values(value: &DeValue<'_>) -> Result<Vec<String>, String> {
     match value {
         DeValue::String(text) => Ok(vec![text.to_string()]),
         DeValue::Integer(number) => i128::from_str_radix(number.as_str(), number.radix())
@@ -329,7 +330,7 @@ fn plain(value: &DeValue<'_>) -> Result<Vec<String>, String> {
             .map_err(|_| format!("{} is too large a number", number.as_str())),
         DeValue::Float(number) => Ok(vec![number.as_str().to_owned()]),
         DeValue::Boolean(flag) => Ok(vec![flag.to_string()]),
-        DeValue::Datetime(moment) => Ok(vec![moment.to_string()]),
+        DeValue::Datetime(datetime) => Ok(vec![datetime.to_string()]),
         DeValue::Array(items) => {
             let mut list = Vec::new();
             for item in items {
@@ -337,7 +338,7 @@ fn plain(value: &DeValue<'_>) -> Result<Vec<String>, String> {
                     DeValue::Array(_) | DeValue::Table(_) => {
                         return Err("a list may only contain plain values".to_owned());
                     }
-                    one => list.extend(plain(one)?),
+                    one => list.extend(to_arg_values(one)?),
                 }
             }
             Ok(list)
@@ -350,7 +351,7 @@ fn plain(value: &DeValue<'_>) -> Result<Vec<String>, String> {
 
 /// Returns the values in the form that the flag `arg` expects: separate if the flag is repeated for each value, and
 /// otherwise joined with commas.
-fn as_arg_takes(arg: &Arg, list: Vec<String>) -> Vec<String> {
+fn join_for_arg(arg: &Arg, list: Vec<String>) -> Vec<String> {
     let repeated =
         matches!(arg.get_action(), ArgAction::Append) && arg.get_value_delimiter().is_none();
     if repeated { list } else { vec![list.join(",")] }
@@ -365,14 +366,14 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
         };
     }
     let long = arg.get_long().unwrap_or_default();
-    let alone = owner
+    let isolated = owner
         .clone()
         .mut_args(|arg| arg.required(false).env(Resettable::<clap::builder::OsStr>::Reset))
         .subcommand_required(false)
         .no_binary_name(true);
     let typed = list.iter().map(|value| format!("--{long}={value}"));
-    let Err(error) = alone.try_get_matches_from(typed) else { return Ok(()) };
-    let about_value = matches!(
+    let Err(error) = isolated.try_get_matches_from(typed) else { return Ok(()) };
+    let is_value_error = matches!(
         error.kind(),
         ErrorKind::InvalidValue
             | ErrorKind::ValueValidation
@@ -383,7 +384,7 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
             | ErrorKind::TooFewValues
     );
     // Other errors, such as a conflict or a missing argument, are not caused by this value.
-    if !about_value || error.get(ContextKind::InvalidArg).is_none() {
+    if !is_value_error || error.get(ContextKind::InvalidArg).is_none() {
         return Ok(());
     }
     let text = error.render().to_string();

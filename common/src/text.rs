@@ -1,6 +1,6 @@
 //! Makes untrusted text safe to show in a line, a terminal or a column.
 //!
-//! Topics, units, labels and names are chosen by the clients that send records. [`steers`] finds the
+//! Topics, units, labels and names are chosen by the clients that send records. [`is_control_char`] finds the
 //! characters that have an effect instead of being visible: they move a cursor, begin a line, or change
 //! the direction of the text after them. [`one_line`] replaces these characters, so that a client cannot
 //! forge a line of AKLight's output. [`shorten`] removes the middle of a long text, because names that
@@ -13,45 +13,45 @@ use std::borrow::Cow;
 /// These are the control characters, the separators of lines and paragraphs, and the characters that change the
 /// direction of writing. Source: Unicode Technical Report 36, section 3.1 (bidirectional text spoofing).
 #[must_use]
-pub fn steers(c: char) -> bool {
+pub fn is_control_char(c: char) -> bool {
     c.is_control() || matches!(c, '\u{61c}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Returns the text with its control characters replaced. [`steers`] decides which characters are
+/// Returns the text with its control characters replaced. [`is_control_char`] decides which characters are
 /// replaced.
 #[must_use]
 pub fn one_line(text: &str) -> Cow<'_, str> {
-    if !text.contains(steers) {
+    if !text.contains(is_control_char) {
         return Cow::Borrowed(text);
     }
-    Cow::Owned(text.replace(steers, "\u{fffd}"))
+    Cow::Owned(text.replace(is_control_char, "\u{fffd}"))
 }
 
-/// Returns the text if its width is at most `room`. Otherwise returns its beginning and its end with `…` between them.
-/// `width` returns the width of a character.
+/// Returns the text if its width is at most `max_width`. Otherwise returns its beginning and its end with `…` between
+/// them. `width` returns the width of a character.
 #[must_use]
-pub fn shorten(text: &str, room: usize, width: impl Fn(char) -> usize) -> Cow<'_, str> {
-    let of = |text: &str| text.chars().map(&width).sum::<usize>();
-    if of(text) <= room {
+pub fn shorten(text: &str, max_width: usize, width: impl Fn(char) -> usize) -> Cow<'_, str> {
+    let width_of = |text: &str| text.chars().map(&width).sum::<usize>();
+    if width_of(text) <= max_width {
         return Cow::Borrowed(text);
     }
-    let Some(left) = room.checked_sub(width('…')) else { return Cow::Borrowed("") };
-    let head = fitting(text.chars(), left / 2, &width);
-    let tail = fitting(text.chars().rev(), left - of(&text[..head]), &width);
+    let Some(remaining) = max_width.checked_sub(width('…')) else { return Cow::Borrowed("") };
+    let head = fitting_len(text.chars(), remaining / 2, &width);
+    let tail = fitting_len(text.chars().rev(), remaining - width_of(&text[..head]), &width);
     Cow::Owned(format!("{}…{}", &text[..head], &text[text.len() - tail..]))
 }
 
 /// Returns the length, in bytes, of the longest run of leading characters whose total width is at most
-/// `room`.
-fn fitting(
+/// `max_width`.
+fn fitting_len(
     chars: impl Iterator<Item = char>,
-    mut room: usize,
+    mut max_width: usize,
     width: impl Fn(char) -> usize,
 ) -> usize {
     let mut bytes = 0;
     for c in chars {
-        match room.checked_sub(width(c)) {
-            Some(left) => (room, bytes) = (left, bytes + c.len_utf8()),
+        match max_width.checked_sub(width(c)) {
+            Some(remaining) => (max_width, bytes) = (remaining, bytes + c.len_utf8()),
             None => break,
         }
     }
@@ -75,22 +75,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_steers_is_replaced_and_every_letter_stays() {
+    fn control_characters_are_replaced_and_letters_stay() {
         assert_eq!(one_line("a\nb\u{1b}[2J\u{9b}\u{2028}c\u{202e}d"), "a�b�[2J��c�d");
         assert_eq!(one_line("naïve 数据库 ✓"), "naïve 数据库 ✓");
     }
 
     #[test]
     fn a_long_name_keeps_its_end() {
-        let cut = |text, room| shorten(text, room, |_| 1).into_owned();
-        assert_eq!(cut("shop-frontend-1", 15), "shop-frontend-1");
-        assert_eq!(cut("shop-frontend-1", 9), "shop…nd-1");
-        assert_eq!(cut("shop-frontend-2", 8), "sho…nd-2");
-        assert_eq!([cut("abc", 2), cut("abc", 1), cut("abc", 0)], ["…c", "…", ""]);
+        let shortened = |text, max_width| shorten(text, max_width, |_| 1).into_owned();
+        assert_eq!(shortened("shop-frontend-1", 15), "shop-frontend-1");
+        assert_eq!(shortened("shop-frontend-1", 9), "shop…nd-1");
+        assert_eq!(shortened("shop-frontend-2", 8), "sho…nd-2");
+        assert_eq!(
+            [shortened("abc", 2), shortened("abc", 1), shortened("abc", 0)],
+            ["…c", "…", ""]
+        );
     }
 
     #[test]
-    fn a_wide_letter_that_does_not_fit_is_left_out_whole() {
+    fn a_wide_character_that_does_not_fit_is_omitted() {
         let wide = |c: char| if c.is_ascii() || c == '…' { 1 } else { 2 };
         assert_eq!(shorten("数据库数据", 6, wide), "数…据");
         assert_eq!(shorten("数据库数据", 7, wide), "数…数据");

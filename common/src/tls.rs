@@ -1,7 +1,7 @@
 //! The names that brokers and clients must agree on for TLS.
 
 /// The name in every certificate that a cluster issues to its own brokers. A client that trusts the cluster's authority
-/// asks for this name, so it does not matter under which host name or port it reaches a broker. No public authority
+/// expects this name, so it does not matter under which host name or port it reaches a broker. No public authority
 /// issues a certificate below `.invalid` (RFC 6761).
 pub const BROKER_NAME: &str = "broker.aklight.invalid";
 

@@ -6,8 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::byte_scan;
 use crate::limits::{TOPIC_BYTES_MAX, TOPIC_LEVELS_MAX};
-use crate::together;
 
 /// Why a name is not a valid topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -97,12 +97,12 @@ pub fn check_topic(name: &[u8]) -> Result<&str, TopicError> {
         // all the other checks.
         return Ok(unsafe { std::str::from_utf8_unchecked(name) });
     }
-    check_rare(name)
+    check_slow(name)
 }
 
 /// Checks a name that did not pass the quick test for topics in plain ASCII.
 #[cold]
-fn check_rare(name: &[u8]) -> Result<&str, TopicError> {
+fn check_slow(name: &[u8]) -> Result<&str, TopicError> {
     let text = check_levels(name)?;
     // Every forbidden character is a single byte in UTF-8, except for the C1 controls (U+0080 to U+009F). These are two
     // bytes, of which the first is 0xC2.
@@ -125,13 +125,13 @@ fn is_plain(name: &[u8]) -> bool {
     is_short
         && *first != b'/'
         && *last != b'/'
-        && together::has_none(name, is_rare)
-        && together::has_no_pair(name, |before, byte| (before == b'/') & (byte == b'/'))
+        && byte_scan::has_none(name, needs_slow_check)
+        && byte_scan::has_no_pair(name, |before, byte| (before == b'/') & (byte == b'/'))
 }
 
 /// Whether a topic with this byte needs the full check. This is true for forbidden bytes, and for some that are allowed
 /// but rare: `}`, `~` and all bytes that are not ASCII.
-const fn is_rare(byte: u8) -> bool {
+const fn needs_slow_check(byte: u8) -> bool {
     // `+` and `#` differ only in this bit. With the bit set, one comparison tests for both.
     const DIFFERENCE: u8 = b'+' ^ b'#';
     (byte < 0x20) | (byte >= b'|') | (byte | DIFFERENCE == b'+' | DIFFERENCE)
@@ -171,23 +171,23 @@ pub(crate) fn has_c1(name: &[u8]) -> bool {
 }
 
 /// Decodes the percent escapes in one level of a topic, as in `%2Fdata`. An escape is `%` and two
-/// hexadecimal digits, and stands for a byte that a topic cannot hold.
+/// hexadecimal digits, and stands for a byte that a topic cannot contain.
 #[must_use]
 pub fn unescape(level: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(level.len());
     let mut rest = level.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digits = behind.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    while let Some((first, tail)) = rest.split_first() {
+        let digits = tail.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
         match (first, byte) {
             (b'%', Some(byte)) => {
                 bytes.push(byte);
-                rest = &behind[2..];
+                rest = &tail[2..];
             }
             _ => {
                 bytes.push(*first);
-                rest = behind;
+                rest = tail;
             }
         }
     }
@@ -232,8 +232,10 @@ mod tests {
                     for name in [&name[..], &name[..(at + 2).min(16)]] {
                         plain += usize::from(is_plain(name));
                         assert!(!is_plain(name) || slow(name), "{}", name.escape_ascii());
-                        let is_rare = name.iter().any(|byte| matches!(byte, b'}' | b'~'));
-                        assert!(!slow(name) || !name.is_ascii() || is_rare || is_plain(name));
+                        let needs_slow_check = name.iter().any(|byte| matches!(byte, b'}' | b'~'));
+                        assert!(
+                            !slow(name) || !name.is_ascii() || needs_slow_check || is_plain(name)
+                        );
                     }
                 }
             }
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_topic_must_not_hold_is_refused() {
+    fn forbidden_characters_are_rejected() {
         check(b"", Err(TopicError::EmptyLevel));
         check(b"/a", Err(TopicError::EmptyLevel));
         check(b"a//b", Err(TopicError::EmptyLevel));

@@ -22,7 +22,7 @@
 //! begins with `$`.
 //!
 //! The trees have no locks. A caller that shares a tree between threads needs its own lock. The caller can release the
-//! lock in the middle of a long walk, because [`TopicTree::matching_some`] continues where the walk stopped.
+//! lock in the middle of a long walk, because [`TopicTree::matching_bounded`] continues where the walk stopped.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -113,13 +113,13 @@ impl<T> TopicTree<T> {
     /// Calls `visit` for every topic that the pattern matches, sorted by the first level of their names, then by the
     /// second, and so on.
     pub fn matching<'a>(&'a self, pattern: &Pattern, visit: &mut dyn FnMut(&str, &'a T)) {
-        self.matching_some(pattern, None, usize::MAX, visit);
+        self.matching_bounded(pattern, None, usize::MAX, visit);
     }
 
     /// Does the work of `matching` in several calls. Each call visits at most `nodes_max` nodes of the tree
     /// and returns where the next call must continue. The tree may change between two calls. A matching
     /// topic is passed to `visit` exactly once if it stays in the tree during all calls.
-    pub fn matching_some<'a>(
+    pub fn matching_bounded<'a>(
         &'a self,
         pattern: &Pattern,
         from: Option<&str>,
@@ -129,7 +129,7 @@ impl<T> TopicTree<T> {
         let levels: Vec<&str> = pattern.levels().collect();
         let from: Vec<&str> = from.map_or_else(Vec::new, |from| from.split('/').collect());
         let mut name = String::new();
-        let mut walk = Walk { left: nodes_max, visit };
+        let mut walk = Walk { remaining: nodes_max, visit };
         let walked = self.root.matching(&levels, &from, &mut name, &mut walk);
         walked.is_break().then_some(name)
     }
@@ -143,7 +143,7 @@ impl<T> TopicTree<T> {
 /// A walk over the topics that a pattern matches.
 struct Walk<'w, 'a, T> {
     /// The number of nodes that may still be visited.
-    left: usize,
+    remaining: usize,
     visit: &'w mut dyn FnMut(&str, &'a T),
 }
 
@@ -176,22 +176,22 @@ impl<T> TopicNode<T> {
         walk: &mut Walk<'_, 'a, T>,
     ) -> ControlFlow<()> {
         if from.is_empty() {
-            if walk.left == 0 {
+            if walk.remaining == 0 {
                 return ControlFlow::Break(());
             }
-            walk.left -= 1;
+            walk.remaining -= 1;
         }
         match pattern.split_first() {
-            None => self.show(from, name, walk),
+            None => self.visit_value(from, name, walk),
             Some((&"#", _)) => {
-                self.show(from, name, walk);
+                self.visit_value(from, name, walk);
                 self.matching_children(pattern, from, name, walk)?;
             }
             Some((&"+", rest)) => self.matching_children(rest, from, name, walk)?,
             Some((level, rest)) => {
                 if let Some(child) = self.children.get(*level) {
                     let from = from.get(1..).unwrap_or_default();
-                    within(name, level, |name| child.matching(rest, from, name, walk))?;
+                    with_level(name, level, |name| child.matching(rest, from, name, walk))?;
                 }
             }
         }
@@ -212,7 +212,7 @@ impl<T> TopicNode<T> {
         for (level, child) in self.children.range::<str, _>(range) {
             if !(is_root && level.starts_with('$')) {
                 let from = if &**level == *first { below } else { &[] };
-                within(name, level, |name| child.matching(pattern, from, name, walk))?;
+                with_level(name, level, |name| child.matching(pattern, from, name, walk))?;
             }
         }
         ControlFlow::Continue(())
@@ -220,7 +220,7 @@ impl<T> TopicNode<T> {
 
     /// Calls `visit` for this node's topic, unless the search has visited it before. That is the case if `from` is not
     /// empty, which means that an interrupted search is resuming below this node.
-    fn show<'a>(&'a self, from: &[&str], name: &str, walk: &mut Walk<'_, 'a, T>) {
+    fn visit_value<'a>(&'a self, from: &[&str], name: &str, walk: &mut Walk<'_, 'a, T>) {
         if let Some(value) = self.value.as_ref().filter(|_| from.is_empty()) {
             (walk.visit)(name, value);
         }
@@ -231,7 +231,7 @@ impl<T> TopicNode<T> {
             visit(name, value);
         }
         for (level, child) in &self.children {
-            let _ = within(name, level, |name| {
+            let _ = with_level(name, level, |name| {
                 child.for_each(name, visit);
                 ControlFlow::Continue(())
             });
@@ -239,19 +239,19 @@ impl<T> TopicNode<T> {
     }
 }
 
-/// Appends `level` to the topic name `name`, and runs `act`. Then removes the level again, unless `act` returned
+/// Appends `level` to the topic name `name`, and runs `f`. Then removes the level again, unless `f` returned
 /// `Break`.
-fn within(
+fn with_level(
     name: &mut String,
     level: &str,
-    act: impl FnOnce(&mut String) -> ControlFlow<()>,
+    f: impl FnOnce(&mut String) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let len = name.len();
     if len > 0 {
         name.push('/');
     }
     name.push_str(level);
-    act(name)?;
+    f(name)?;
     name.truncate(len);
     ControlFlow::Continue(())
 }
@@ -268,17 +268,17 @@ struct PatternNode<T> {
     /// The value of the pattern that ends at this node.
     value: Option<T>,
     /// The value of the pattern that ends with `#` after this node.
-    below: Option<T>,
+    multi_level: Option<T>,
     /// The node of the patterns that continue with `+`.
-    any: Option<Box<PatternNode<T>>>,
+    single_level: Option<Box<PatternNode<T>>>,
     /// The child nodes, sorted by the name of the pattern's next level. Wildcard levels are not stored here. A map would
-    /// reserve room for eleven children, and most nodes have one.
+    /// reserve capacity for eleven children, and most nodes have one.
     children: Vec<(Box<str>, Box<PatternNode<T>>)>,
 }
 
 impl<T> Default for PatternNode<T> {
     fn default() -> Self {
-        Self { value: None, below: None, any: None, children: Vec::new() }
+        Self { value: None, multi_level: None, single_level: None, children: Vec::new() }
     }
 }
 
@@ -310,15 +310,15 @@ impl<T> PatternTree<T> {
     /// Sets the value of a pattern and returns the previous one.
     pub fn insert(&mut self, pattern: &Pattern, value: T) -> Option<T> {
         let mut node = &mut self.root;
-        let mut slot_is_below = false;
+        let mut is_multi_level = false;
         for level in pattern.levels() {
             match level {
-                "#" => slot_is_below = true,
-                "+" => node = node.any.get_or_insert_default(),
-                level => node = node.child_or_new(level),
+                "#" => is_multi_level = true,
+                "+" => node = node.single_level.get_or_insert_default(),
+                level => node = node.child_or_insert(level),
             }
         }
-        let slot = if slot_is_below { &mut node.below } else { &mut node.value };
+        let slot = if is_multi_level { &mut node.multi_level } else { &mut node.value };
         let before = slot.replace(value);
         self.len += usize::from(before.is_none());
         before
@@ -330,8 +330,8 @@ impl<T> PatternTree<T> {
         let mut node = &self.root;
         for level in pattern.levels() {
             node = match level {
-                "#" => return node.below.as_ref(),
-                "+" => node.any.as_deref()?,
+                "#" => return node.multi_level.as_ref(),
+                "+" => node.single_level.as_deref()?,
                 level => node.child(level)?,
             };
         }
@@ -351,11 +351,11 @@ impl<T> PatternTree<T> {
     }
 
     /// Calls `visit` once for each pattern that matches the topic, with the value of the pattern. Stops when `visit`
-    /// returns `Break`. Adds the number of visited nodes to `met`.
+    /// returns `Break`. Adds the number of visited nodes to `visited`.
     pub fn matches<'a>(
         &'a self,
         topic: &str,
-        met: &mut usize,
+        visited: &mut usize,
         visit: &mut dyn FnMut(&'a T) -> ControlFlow<()>,
     ) {
         let mut node = &self.root;
@@ -367,9 +367,9 @@ impl<T> PatternTree<T> {
             let Some(child) = self.root.child(level) else { return };
             (node, rest) = (child, below);
         }
-        // The result is ignored. It only says whether `visit` stopped the search, which the caller already
+        // The result is ignored. It only reports whether `visit` stopped the search, which the caller already
         // knows.
-        let _ = node.matches(rest, met, visit);
+        let _ = node.matches(rest, visited, visit);
     }
 }
 
@@ -382,7 +382,7 @@ impl<T> PatternNode<T> {
         Some(&self.children[self.search(level).ok()?].1)
     }
 
-    fn child_or_new(&mut self, level: &str) -> &mut Self {
+    fn child_or_insert(&mut self, level: &str) -> &mut Self {
         let at = self.search(level).unwrap_or_else(|at| {
             self.children.reserve_exact(usize::from(self.children.is_empty()));
             self.children.insert(at, (level.into(), Box::default()));
@@ -393,19 +393,19 @@ impl<T> PatternNode<T> {
 
     fn is_empty(&self) -> bool {
         self.value.is_none()
-            && self.below.is_none()
-            && self.any.is_none()
+            && self.multi_level.is_none()
+            && self.single_level.is_none()
             && self.children.is_empty()
     }
 
     fn remove(&mut self, path: &str) -> Option<T> {
         let (level, rest) = first_level(path);
         if level == "#" {
-            return self.below.take();
+            return self.multi_level.take();
         }
         let at = if level == "+" { None } else { Some(self.search(level).ok()?) };
         let child = match at {
-            None => self.any.as_deref_mut()?,
+            None => self.single_level.as_deref_mut()?,
             Some(at) => &mut *self.children[at].1,
         };
         let taken = match rest {
@@ -414,7 +414,7 @@ impl<T> PatternNode<T> {
         };
         if child.is_empty() {
             match at {
-                None => self.any = None,
+                None => self.single_level = None,
                 Some(at) => drop(self.children.remove(at)),
             }
         }
@@ -422,20 +422,20 @@ impl<T> PatternNode<T> {
     }
 
     fn for_each_mut(&mut self, change: &mut dyn FnMut(&mut T)) {
-        self.value.iter_mut().chain(&mut self.below).for_each(&mut *change);
-        self.any.iter_mut().for_each(|any| any.for_each_mut(change));
+        self.value.iter_mut().chain(&mut self.multi_level).for_each(&mut *change);
+        self.single_level.iter_mut().for_each(|any| any.for_each_mut(change));
         self.children.iter_mut().for_each(|(_, child)| child.for_each_mut(change));
     }
 
     fn matches<'a>(
         &'a self,
         topic: Option<&str>,
-        met: &mut usize,
+        visited: &mut usize,
         visit: &mut dyn FnMut(&'a T) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        *met += 1;
+        *visited += 1;
         // `a/#` matches `a` too, so a pattern with `#` after this node matches even if the topic ends here.
-        if let Some(below) = &self.below {
+        if let Some(below) = &self.multi_level {
             visit(below)?;
         }
         let Some(topic) = topic else {
@@ -443,10 +443,10 @@ impl<T> PatternNode<T> {
         };
         let (level, rest) = first_level(topic);
         if let Some(child) = self.child(level) {
-            child.matches(rest, met, visit)?;
+            child.matches(rest, visited, visit)?;
         }
-        match &self.any {
-            Some(any) => any.matches(rest, met, visit),
+        match &self.single_level {
+            Some(any) => any.matches(rest, visited, visit),
             None => ControlFlow::Continue(()),
         }
     }
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_prunes_what_nobody_needs() {
+    fn removal_prunes_empty_nodes() {
         let mut tree = TopicTree::new();
         assert_eq!(tree.insert("a/b/c", 1), None);
         assert_eq!(tree.insert("a", 2), None);
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_come_and_go_each_in_its_own_place() {
+    fn patterns_are_inserted_and_removed_independently() {
         let mut tree = PatternTree::new();
         let texts = ["a/#", "a", "a/+", "+/b", "#", "$SYS/#"];
         for text in texts {

@@ -1,21 +1,21 @@
 //! The report in which a worker (`aklight work`) describes its state.
 //!
-//! A report is a JSON record of the topic `workers/QUEUE/WORKER`. `/metrics`, the page and `aklight top` show the
-//! newest report of each topic, unless it is older than [`SHOWN_MS`] or says that the worker has ended.
+//! A report is a JSON record of the topic `workers/QUEUE/WORKER`. `/metrics`, the web UI and `aklight top` show the
+//! newest report of each topic, unless it is older than [`REPORT_TTL_MS`] or reports that the worker has ended.
 
 use serde::{Deserialize, Serialize};
 
 use crate::queue::WORKERS_PREFIX;
 
 /// The pattern that matches the topics of all reports.
-pub const REPORTS: &str = "workers/+/+";
+pub const REPORTS_PATTERN: &str = "workers/+/+";
 
 /// The longest time between two reports of a worker.
-pub const EVERY_MS: u64 = 5_000;
+pub const REPORT_INTERVAL_MS: u64 = 5_000;
 
 /// How long a worker stays listed after its latest report. The time allows for three lost reports, for example while
 /// the brokers elect a leader.
-pub const SHOWN_MS: u64 = 4 * EVERY_MS;
+pub const REPORT_TTL_MS: u64 = 4 * REPORT_INTERVAL_MS;
 
 /// The state of a worker's circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl BreakerState {
 
 /// A worker's report of its own state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct WorkerReport {
     /// When the report was written, in Unix milliseconds by the worker's clock.
     pub ts: u64,
     /// The state of the circuit breaker.
@@ -67,6 +67,6 @@ pub struct Report {
 
 /// Returns the names of the queue and of the worker in the topic of a report.
 #[must_use]
-pub fn names_in(topic: &str) -> Option<(&str, &str)> {
+pub fn parse_topic(topic: &str) -> Option<(&str, &str)> {
     topic.strip_prefix(WORKERS_PREFIX)?.split_once('/')
 }

@@ -12,12 +12,12 @@ use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::wire::ErrorCode;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
-use fake::{FakeBroker, Plan};
+use fake::{FakeBroker, FaultPlan};
 use tokio::time::timeout;
 
 fn config(brokers: &[String]) -> ClientConfig {
     let mut config = ClientConfig::new(brokers.to_vec(), "consumer1");
-    config.backoff.first = Duration::from_millis(4);
+    config.backoff.initial = Duration::from_millis(4);
     config.backoff.max = Duration::from_millis(50);
     config
 }
@@ -26,13 +26,13 @@ fn pattern(text: &str) -> Pattern {
     Pattern::new(text).expect("a pattern")
 }
 
-/// Returns the next record. Skips other events, but fails if the broker refuses something.
+/// Returns the next record. Skips other events, but fails if the broker rejects something.
 async fn message(subscription: &mut Subscription) -> Message {
     let wait = async {
         loop {
             match subscription.next().await.expect("the task runs") {
                 SubscriptionEvent::Message(message) => return message,
-                SubscriptionEvent::Refused(error) => panic!("refused: {error}"),
+                SubscriptionEvent::Rejected(error) => panic!("refused: {error}"),
                 _ => {}
             }
         }
@@ -62,17 +62,17 @@ async fn connected(subscription: &mut Subscription) -> (String, Vec<(PartitionId
 }
 
 #[tokio::test]
-async fn every_question_is_answered_in_owned_values() {
-    let plan = Plan { chunk: Some(3), ..Plan::default() };
-    let broker = FakeBroker::start(vec![plan]);
+async fn every_request_returns_owned_values() {
+    let faults = FaultPlan { chunk: Some(3), ..FaultPlan::default() };
+    let broker = FakeBroker::start(vec![faults]);
     let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
     assert_eq!(client.broker(), broker.name());
     let stored = client.produce("metrics/a", b"k", b"one|\n").await.expect("stored");
     assert_eq!((stored.partition, stored.offset), (PartitionId(0), Offset(0)));
     let records: Vec<(&str, &[u8], &[u8])> =
         (0..500).map(|_| ("metrics/a", &b""[..], &b"x"[..])).collect();
-    let answers = client.produce_all(&records).await.expect("answered");
-    let offsets: Vec<u64> = answers.iter().map(|a| a.as_ref().expect("stored").offset.0).collect();
+    let results = client.produce_all(&records).await.expect("replied");
+    let offsets: Vec<u64> = results.iter().map(|a| a.as_ref().expect("stored").offset.0).collect();
     assert_eq!(offsets, (1..=500).collect::<Vec<_>>());
     let request = FetchRequest {
         pattern: pattern("metrics/+"),
@@ -97,18 +97,18 @@ async fn every_question_is_answered_in_owned_values() {
 }
 
 #[tokio::test]
-async fn a_refusal_leaves_the_connection_usable() {
+async fn a_rejection_leaves_the_connection_usable() {
     let broker = FakeBroker::start(vec![]);
     let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
     match client.produce("a//b", b"", b"x").await {
-        Err(ClientError::Refused(error)) => assert_eq!(error.code, ErrorCode::BadTopic),
+        Err(ClientError::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadTopic),
         other => panic!("{other:?}"),
     }
     client.ping().await.expect("pong");
 }
 
 #[tokio::test]
-async fn where_no_broker_is_the_error_says_what_to_do() {
+async fn without_a_broker_the_error_suggests_a_remedy() {
     let gone = FakeBroker::start(vec![]);
     let name = gone.name();
     gone.stop();
@@ -116,7 +116,7 @@ async fn where_no_broker_is_the_error_says_what_to_do() {
     assert_eq!(
         error.to_string(),
         format!(
-            "no broker answers at {name} (connection refused): is one running, and is this its address?"
+            "no broker responds at {name} (connection refused): is one running, and is this its address?"
         )
     );
     let second = FakeBroker::start(vec![]);
@@ -125,50 +125,50 @@ async fn where_no_broker_is_the_error_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_silent_broker_is_not_waited_for_for_ever() {
-    let silent = FakeBroker::start(vec![Plan { silent: true, ..Plan::default() }]);
+async fn a_silent_broker_times_out() {
+    let silent = FakeBroker::start(vec![FaultPlan { silent: true, ..FaultPlan::default() }]);
     let mut config = config(&[silent.name()]);
-    config.greeting_timeout = Duration::from_millis(80);
+    config.handshake_timeout = Duration::from_millis(80);
     let error = Client::connect(config).await.expect_err("silent");
-    assert!(error.to_string().contains("did not answer within 80ms"), "{error}");
+    assert!(error.to_string().contains("did not respond within 80ms"), "{error}");
 }
 
 #[tokio::test]
-async fn a_producer_loses_and_doubles_nothing_over_many_connections() {
-    for swallow_last_answer in [false, true] {
-        let plan = |n| Plan { drop_after: Some(n), swallow_last_answer, ..Plan::default() };
-        let broker = FakeBroker::start([1, 30, 400, 2, 999].map(plan).to_vec());
+async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
+    for drop_last_reply in [false, true] {
+        let faults = |n| FaultPlan { drop_after: Some(n), drop_last_reply, ..FaultPlan::default() };
+        let broker = FakeBroker::start([1, 30, 400, 2, 999].map(faults).to_vec());
         let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
-        let mut receipts = Vec::new();
-        // The test sends more records than may be unanswered at a time (`SEQUENCE_WINDOW`), to check that `enqueue`
+        let mut handles = Vec::new();
+        // The test sends more records than may be unacknowledged at a time (`SEQUENCE_WINDOW`), to check that `enqueue`
         // waits instead of exceeding this limit.
         for n in 1..=SEQUENCE_WINDOW + 1000 {
-            let receipt = producer.enqueue("metrics/a", b"", n.to_string().as_bytes()).await;
-            assert_eq!(receipt.sequence(), n);
-            assert!(producer.unanswered() as u64 <= SEQUENCE_WINDOW);
-            receipts.push(receipt);
+            let handle = producer.enqueue("metrics/a", b"", n.to_string().as_bytes()).await;
+            assert_eq!(handle.sequence(), n);
+            assert!(producer.unacked() as u64 <= SEQUENCE_WINDOW);
+            handles.push(handle);
         }
-        for (n, receipt) in receipts.into_iter().enumerate() {
-            let answer = timeout(Duration::from_secs(20), receipt.answer()).await;
-            let stored = answer.expect("in time").expect("stored");
+        for (n, handle) in handles.into_iter().enumerate() {
+            let result = timeout(Duration::from_secs(20), handle.wait()).await;
+            let stored = result.expect("in time").expect("stored");
             let at = usize::try_from(stored.offset.0).expect("small");
-            let kept = broker.lock().partitions[stored.partition.0 as usize][at].clone();
-            assert_eq!(kept.payload, (n + 1).to_string().as_bytes());
+            let record = broker.lock().partitions[stored.partition.0 as usize][at].clone();
+            assert_eq!(record.payload, (n + 1).to_string().as_bytes());
         }
         let inner = broker.lock();
         let total: usize = inner.partitions.iter().map(Vec::len).sum();
         assert_eq!(total as u64, SEQUENCE_WINDOW + 1000);
         for partition in &inner.partitions {
-            assert!(partition.is_sorted_by_key(|kept| kept.sequence));
+            assert!(partition.is_sorted_by_key(|record| record.sequence));
         }
         assert!(inner.connections >= 6, "{}", inner.connections);
     }
 }
 
 #[tokio::test]
-async fn a_producer_is_told_of_refusals_and_of_its_end() {
-    let refuse = vec![(1, ErrorCode::Busy), (2, ErrorCode::Forbidden)];
-    let broker = FakeBroker::start(vec![Plan { refuse, ..Plan::default() }]);
+async fn a_producer_reports_rejections_and_its_shutdown() {
+    let rejections = vec![(1, ErrorCode::Busy), (2, ErrorCode::Forbidden)];
+    let broker = FakeBroker::start(vec![FaultPlan { rejections, ..FaultPlan::default() }]);
     let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
     producer.send("a", b"", b"busy, then stored").await.expect("stored");
     let error = producer.send("a", b"", b"x").await.expect_err("refused");
@@ -176,13 +176,13 @@ async fn a_producer_is_told_of_refusals_and_of_its_end() {
     let error = producer.send("a/+", b"", b"x").await.expect_err("no topic");
     assert_eq!(error.code, ErrorCode::BadTopic);
     broker.stop();
-    let receipt = producer.enqueue("a", b"", b"x").await;
+    let handle = producer.enqueue("a", b"", b"x").await;
     drop(producer);
-    assert_eq!(receipt.answer().await.expect_err("closed").code, ErrorCode::Unavailable);
+    assert_eq!(handle.wait().await.expect_err("closed").code, ErrorCode::Unavailable);
 }
 
 #[tokio::test]
-async fn a_persistent_consumer_goes_on_where_it_acknowledged() {
+async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let broker = FakeBroker::start(vec![]);
     let open = || Subscription::open(config(&[broker.name()]), true, vec![pattern("metrics/#")]);
     let mut first = open();
@@ -199,7 +199,7 @@ async fn a_persistent_consumer_goes_on_where_it_acknowledged() {
         first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8))
     })
     .await;
-    // This record is acknowledged at the last moment, and `close` must still send the
+    // This record is acknowledged just before closing, and `close` must still send the
     // acknowledgement.
     first.ack(&topic, Offset(10), PartitionId(0));
     assert!(first.close().await, "everything acknowledged is durable");
@@ -213,7 +213,7 @@ async fn a_persistent_consumer_goes_on_where_it_acknowledged() {
 
 #[tokio::test]
 async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
-    let broker = FakeBroker::start(vec![Plan { chunk: Some(5), ..Plan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan { chunk: Some(5), ..FaultPlan::default() }]);
     let mut subscription = Subscription::open(
         config(&[broker.name()]),
         true,
@@ -230,7 +230,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
             broker.append(if n % 2 == 0 { "metrics/a" } else { "metrics/b" }, &payload, n % 2);
             expect.push(payload);
         }
-        broker.hang_up(false);
+        broker.disconnect_all(false);
         got.extend(payloads(&mut subscription, 20).await);
         // The subscription must not deliver a record twice after a reconnection, even if the record was not
         // acknowledged. To test this, most records stay unacknowledged. Every other round acknowledges only its first
@@ -249,7 +249,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
 
 #[tokio::test]
 async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anything_else() {
-    let broker = FakeBroker::start(vec![Plan { lose_ack: true, ..Plan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan { lose_ack: true, ..FaultPlan::default() }]);
     let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
     broker.append("a", "0", 0);
@@ -264,12 +264,15 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
     assert_eq!(payloads(&mut subscription, 1).await, ["2"]);
     assert_eq!(subscription.acknowledged().get(&PartitionId(0)), Some(&Offset(0)));
     let inner = broker.lock();
-    let of = |start: &str| inner.lines.iter().rposition(|line| line.starts_with(start));
-    assert!(of("REGISTER_CONSUMER") < of("ACK|a|0|0") && of("ACK|a|0|0") < of("SUBSCRIBE"));
+    let position_of = |start: &str| inner.lines.iter().rposition(|line| line.starts_with(start));
+    assert!(
+        position_of("REGISTER_CONSUMER") < position_of("ACK|a|0|0")
+            && position_of("ACK|a|0|0") < position_of("SUBSCRIBE")
+    );
 }
 
 #[tokio::test]
-async fn what_runs_ahead_of_another_pattern_does_not_acknowledge_it() {
+async fn an_early_record_does_not_acknowledge_another_pattern() {
     let broker = FakeBroker::start(vec![]);
     broker.lock().positions.insert("consumer1".to_owned(), [(0, 0), (1, 0)].into());
     broker.append("b", "older", 0);
@@ -277,7 +280,7 @@ async fn what_runs_ahead_of_another_pattern_does_not_acknowledge_it() {
     let patterns = vec![pattern("a"), pattern("b")];
     let mut subscription = Subscription::open(config(&[broker.name()]), true, patterns);
     let first = message(&mut subscription).await;
-    assert_eq!(&*first.payload, b"ran ahead", "the patterns are subscribed in turn");
+    assert_eq!(&*first.payload, b"ran ahead", "the patterns are subscribed in order");
     subscription.ack(&first.topic, first.offset, first.partition);
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
@@ -303,7 +306,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
     connected(&mut live).await;
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(payloads(&mut live, 1).await, ["pushed"]);
-    broker.hang_up(true);
+    broker.disconnect_all(true);
     // While the client is disconnected, the test stores more records than one FETCH returns, in both partitions. This
     // forces the client to fetch several times to catch up.
     for n in 0..700 {
@@ -331,7 +334,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
 }
 
 #[tokio::test]
-async fn a_live_subscription_under_load_misses_and_doubles_nothing() {
+async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
     let mut live = Subscription::open(config(&[broker.name()]), false, patterns);
@@ -347,7 +350,7 @@ async fn a_live_subscription_under_load_misses_and_doubles_nothing() {
                     0,
                 );
                 if n % 500 == 499 {
-                    broker.hang_up(false);
+                    broker.disconnect_all(false);
                 }
                 if n % 50 == 0 {
                     // The pause slows the writer down, so that the client reconnects while records are stored.
@@ -369,7 +372,7 @@ async fn a_live_subscription_under_load_misses_and_doubles_nothing() {
 }
 
 #[tokio::test]
-async fn a_subscription_fails_over_and_tells() {
+async fn a_subscription_fails_over_and_reports_it() {
     let first = FakeBroker::start(vec![]);
     let second = FakeBroker::start(vec![]);
     let brokers = [first.name(), second.name()];
@@ -386,13 +389,13 @@ async fn a_subscription_fails_over_and_tells() {
 }
 
 #[tokio::test]
-async fn a_refused_acknowledgement_is_told_and_is_not_durable() {
+async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let broker = FakeBroker::start(vec![]);
     let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
     subscription.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
     match timeout(Duration::from_secs(10), subscription.next()).await.expect("in time") {
-        Some(SubscriptionEvent::Refused(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
+        Some(SubscriptionEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
     assert!(subscription.acknowledged().is_empty());
@@ -401,17 +404,17 @@ async fn a_refused_acknowledgement_is_told_and_is_not_durable() {
 }
 
 #[tokio::test]
-async fn a_broker_that_falls_silent_is_noticed_without_a_question() {
+async fn a_silent_broker_is_detected_on_an_idle_connection() {
     let broker = FakeBroker::start(vec![]);
-    let silent = FakeBroker::start(vec![Plan { silent: true, ..Plan::default() }]);
+    let silent = FakeBroker::start(vec![FaultPlan { silent: true, ..FaultPlan::default() }]);
     let mut config = config(&[silent.name(), broker.name()]);
-    config.greeting_timeout = Duration::from_millis(60);
+    config.handshake_timeout = Duration::from_millis(60);
     config.request_timeout = Duration::from_millis(60);
     let mut live = Subscription::open(config, false, vec![Pattern::all()]);
     assert_eq!(connected(&mut live).await.0, broker.name());
-    // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker answers, so the
+    // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
-    eventually_async("a question on an idle line", || {
+    eventually_async("a health check on an idle connection", || {
         broker.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 2
     })
     .await;
@@ -421,7 +424,7 @@ async fn a_broker_that_falls_silent_is_noticed_without_a_question() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_cut_off_from_its_peers_is_left_by_who_waits_for_records() {
+async fn a_subscription_leaves_a_partitioned_broker() {
     for persistent in [false, true] {
         let first = FakeBroker::start(vec![]);
         let second = FakeBroker::start(vec![]);
@@ -453,7 +456,7 @@ async fn a_registration_without_a_leader_is_tried_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_slow_caller_holds_the_broker_back_and_still_acknowledges() {
+async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
@@ -474,12 +477,12 @@ async fn a_slow_caller_holds_the_broker_back_and_still_acknowledges() {
     assert!(rest.iter().enumerate().all(|(n, p)| p.starts_with(&format!("{} ", n + 1))));
 }
 
-async fn eventually_async(what: &str, holds: impl FnMut() -> bool) {
+async fn eventually_async(what: &str, condition: impl FnMut() -> bool) {
     // The wait must be asynchronous, because the other tasks of a current-thread runtime run only while this task
     // yields.
-    let mut holds = holds;
+    let mut condition = condition;
     let wait = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };

@@ -33,7 +33,7 @@ fn pattern() -> impl Strategy<Value = Pattern> {
 
 proptest! {
     #[test]
-    fn a_matcher_answers_what_its_pattern_answers(pattern in pattern(), topics in vec(topic(), 1..20)) {
+    fn a_matcher_agrees_with_its_pattern(pattern in pattern(), topics in vec(topic(), 1..20)) {
         let matcher = Matcher::new(&pattern);
         // The random topics may all fail to match. So the test adds a topic that is built to match the pattern.
         let own = pattern.as_str().replace('+', "a").replace('#', "b");
@@ -46,16 +46,16 @@ proptest! {
     #[test]
     fn the_topic_tree_finds_what_the_plain_matcher_finds(
         topics in vec(topic(), 0..60),
-        gone in vec(any::<prop::sample::Index>(), 0..20),
+        removed in vec(any::<prop::sample::Index>(), 0..20),
         pattern in pattern(),
-        piece in 1..9_usize,
+        nodes_max in 1..9_usize,
     ) {
         let mut tree = TopicTree::new();
         let mut names: BTreeSet<String> = BTreeSet::new();
         for topic in &topics {
             prop_assert_eq!(tree.insert(topic, topic.clone()).is_some(), !names.insert(topic.clone()));
         }
-        for index in gone.iter().filter(|_| !topics.is_empty()) {
+        for index in removed.iter().filter(|_| !topics.is_empty()) {
             let topic = index.get(&topics);
             prop_assert_eq!(tree.remove(topic).is_some(), names.remove(topic));
         }
@@ -65,15 +65,15 @@ proptest! {
             assert_eq!(name, value);
             found.push(name.to_owned());
         });
-        let (mut in_pieces, mut from) = (Vec::new(), None);
+        let (mut incremental, mut from) = (Vec::new(), None);
         loop {
-            let mut visit = |name: &str, _: &String| in_pieces.push(name.to_owned());
-            from = tree.matching_some(&pattern, from.as_deref(), piece, &mut visit);
+            let mut visit = |name: &str, _: &String| incremental.push(name.to_owned());
+            from = tree.matching_bounded(&pattern, from.as_deref(), nodes_max, &mut visit);
             if from.is_none() {
                 break;
             }
         }
-        prop_assert_eq!(&in_pieces, &found);
+        prop_assert_eq!(&incremental, &found);
         let unique: BTreeSet<String> = found.iter().cloned().collect();
         prop_assert_eq!(unique.len(), found.len(), "each once");
         let expect: BTreeSet<String> =
@@ -84,22 +84,22 @@ proptest! {
     #[test]
     fn the_pattern_tree_finds_what_the_plain_matcher_finds(
         patterns in vec(pattern(), 0..60),
-        gone in vec(any::<prop::sample::Index>(), 0..20),
+        removed in vec(any::<prop::sample::Index>(), 0..20),
         topic in topic(),
     ) {
         let mut tree = PatternTree::new();
-        let mut kept: BTreeSet<Pattern> = BTreeSet::new();
+        let mut inserted: BTreeSet<Pattern> = BTreeSet::new();
         for pattern in &patterns {
             prop_assert_eq!(
                 tree.insert(pattern, pattern.clone()).is_some(),
-                !kept.insert(pattern.clone())
+                !inserted.insert(pattern.clone())
             );
         }
-        for index in gone.iter().filter(|_| !patterns.is_empty()) {
+        for index in removed.iter().filter(|_| !patterns.is_empty()) {
             let pattern = index.get(&patterns);
-            prop_assert_eq!(tree.remove(pattern).is_some(), kept.remove(pattern));
+            prop_assert_eq!(tree.remove(pattern).is_some(), inserted.remove(pattern));
         }
-        prop_assert_eq!(tree.len(), kept.len());
+        prop_assert_eq!(tree.len(), inserted.len());
         let mut found = Vec::new();
         tree.matches(&topic, &mut 0, &mut |pattern| {
             found.push(pattern.clone());
@@ -108,7 +108,7 @@ proptest! {
         let unique: BTreeSet<Pattern> = found.iter().cloned().collect();
         prop_assert_eq!(unique.len(), found.len(), "each once");
         let expect: BTreeSet<Pattern> =
-            kept.into_iter().filter(|pattern| pattern.matches(&topic)).collect();
+            inserted.into_iter().filter(|pattern| pattern.matches(&topic)).collect();
         prop_assert_eq!(unique, expect);
     }
 }
@@ -116,7 +116,7 @@ proptest! {
 /// Matching one topic against thousands of patterns must visit only a few tree nodes, because the search follows the
 /// levels of the topic. Matching one pattern against thousands of topics must find exactly the matching topics.
 #[test]
-fn thousands_of_topics_meet_thousands_of_patterns() {
+fn matching_scales_to_thousands_of_topics_and_patterns() {
     let mut topics = TopicTree::new();
     let mut patterns = PatternTree::new();
     for host in 0..2000 {
@@ -126,13 +126,13 @@ fn thousands_of_topics_meet_thousands_of_patterns() {
         patterns.insert(&Pattern::new(&format!("metrics/+/host{host}/cpu")).expect("ok"), host);
     }
     for host in 0..2000 {
-        let (mut found, mut met) = (Vec::new(), 0);
-        patterns.matches(&format!("metrics/docker/host{host}/cpu"), &mut met, &mut |h| {
+        let (mut found, mut visited) = (Vec::new(), 0);
+        patterns.matches(&format!("metrics/docker/host{host}/cpu"), &mut visited, &mut |h| {
             found.push(*h);
             ControlFlow::Continue(())
         });
         assert_eq!(found, [host, host]);
-        assert!(met < 10, "{met} nodes for one topic");
+        assert!(visited < 10, "{visited} nodes for one topic");
     }
     let mut count = 0;
     topics.matching(&Pattern::new("metrics/+/+/cpu").expect("ok"), &mut |_, _| count += 1);

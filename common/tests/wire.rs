@@ -3,13 +3,17 @@
 //! panic.
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, TOPIC_BYTES_MAX};
-use aklight_common::queue::{DELAY_MS_MAX, HOLD_MS_MAX, RECEIVE_MAX, Receipt, WAIT_MS_MAX};
+use aklight_common::queue::{
+    DELAY_MS_MAX, RECEIVE_MAX, Receipt, VISIBILITY_TIMEOUT_MS_MAX, WAIT_MS_MAX,
+};
 use aklight_common::record::{
-    BodyBuilder, ExtrasBuf, Once, Record, Records, Stored, StoredRecords,
+    ProducerSequence, RawRecord, RawRecords, Record, RecordAttributesBuf, RecordBatchBuilder,
+    Records,
 };
 use aklight_common::wire::escape::{escape_into, unescape};
 use aklight_common::wire::{
-    Command, ErrorCode, Line, LineCutter, MessageLines, ProducerMode, Reply, WireError, With,
+    Command, ErrorCode, Line, LineDecoder, MessageLineEncoder, ProduceOptions, ProducerMode, Reply,
+    WireError,
 };
 use aklight_common::{BrokerId, Offset, PartitionId};
 use proptest::collection::vec;
@@ -17,7 +21,7 @@ use proptest::prelude::*;
 
 /// The values that commands and replies are made of.
 #[derive(Debug, Clone)]
-struct Parts {
+struct ProtocolValues {
     variant: usize,
     topic: String,
     pattern: String,
@@ -31,7 +35,7 @@ struct Parts {
     partition: u32,
     flag: bool,
     positions: Vec<(u32, u64)>,
-    extras: ExtrasBuf,
+    attributes: RecordAttributesBuf,
 }
 
 const COMMANDS: usize = 23;
@@ -74,28 +78,28 @@ fn token() -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>().prop_filter("no end", |b| !b"|\n\r".contains(b)), 0..20)
 }
 
-/// Random headers, and random flags that say whether the key or the payload is null. The names and
+/// Random headers, and random flags for whether the key or the payload is null. The names and
 /// values of the headers contain bytes that must be escaped.
-fn extras() -> impl Strategy<Value = ExtrasBuf> {
+fn attributes() -> impl Strategy<Value = RecordAttributesBuf> {
     (vec(("[a-zé&=|% +]{1,9}", field()), 0..4), any::<[bool; 2]>()).prop_map(|(headers, nulls)| {
-        let mut extras = ExtrasBuf::default();
-        headers.iter().for_each(|(name, value)| extras.push(name, value));
-        extras.set_nulls(nulls[0], nulls[1]);
-        extras
+        let mut attributes = RecordAttributesBuf::default();
+        headers.iter().for_each(|(name, value)| attributes.push(name, value));
+        attributes.set_nulls(nulls[0], nulls[1]);
+        attributes
     })
 }
 
-fn parts(variants: usize) -> impl Strategy<Value = Parts> {
+fn parts(variants: usize) -> impl Strategy<Value = ProtocolValues> {
     let names = (topic(), pattern(), level());
     let bytes = (field(), field(), token(), "[^\n\r]{0,30}");
     let numbers = (number(), number(), any::<u32>(), any::<bool>());
-    let rest = (vec((any::<u32>(), number()), 0..4), extras());
+    let rest = (vec((any::<u32>(), number()), 0..4), attributes());
     (0..variants, names, bytes, numbers, rest).prop_map(
         |(variant, (topic, pattern, id), (key, payload, token, text), numbers, rest)| {
-            let (positions, extras) = rest;
+            let (positions, attributes) = rest;
             assert!(id.len() <= CLIENT_ID_BYTES_MAX);
             let (a, b, partition, flag) = numbers;
-            Parts {
+            ProtocolValues {
                 variant,
                 topic,
                 pattern,
@@ -109,18 +113,18 @@ fn parts(variants: usize) -> impl Strategy<Value = Parts> {
                 partition,
                 flag,
                 positions,
-                extras,
+                attributes,
             }
         },
     )
 }
 
 /// Returns the key and the payload. If one of them is null, it has no bytes.
-fn content(parts: &Parts) -> (&[u8], &[u8]) {
-    let extras = parts.extras.get();
-    let of = |bytes: &'_ Vec<u8>, is_null| if is_null { 0 } else { bytes.len() };
-    let key = &parts.key[..of(&parts.key, extras.has_null_key())];
-    (key, &parts.payload[..of(&parts.payload, extras.has_null_payload())])
+fn content(parts: &ProtocolValues) -> (&[u8], &[u8]) {
+    let attributes = parts.attributes.get();
+    let len_of = |bytes: &'_ Vec<u8>, is_null| if is_null { 0 } else { bytes.len() };
+    let key = &parts.key[..len_of(&parts.key, attributes.has_null_key())];
+    (key, &parts.payload[..len_of(&parts.payload, attributes.has_null_payload())])
 }
 
 /// Returns a valid receipt for `count` messages.
@@ -128,16 +132,16 @@ fn receipt(id: u64, count: u32, attempt: u32) -> Receipt {
     Receipt { id: id / 2, count: count.max(1), attempt: attempt.max(1) }
 }
 
-fn command(parts: &Parts) -> Command<'_> {
+fn command(parts: &ProtocolValues) -> Command<'_> {
     let (queue, small) = ("jobs.1", parts.partition);
-    let held = receipt(parts.a, parts.b as u32, small);
+    let main_receipt = receipt(parts.a, parts.b as u32, small);
     let (topic, pattern, id) = (&*parts.topic, &*parts.pattern, &*parts.id);
     let (offset, partition) = (Offset(parts.a), PartitionId(parts.partition));
     let (key, payload, token) = ((&*parts.key).into(), (&*parts.payload).into(), &*parts.token);
     match parts.variant {
         0 => Command::Auth { token },
         1 => {
-            let mode = if parts.flag { ProducerMode::Cumulative } else { ProducerMode::Each };
+            let mode = if parts.flag { ProducerMode::Cumulative } else { ProducerMode::PerRecord };
             Command::RegisterProducer { id, mode }
         }
         2 => Command::RegisterConsumer { id, persistent: parts.flag },
@@ -160,26 +164,36 @@ fn command(parts: &Parts) -> Command<'_> {
         16 => {
             let sequence = parts.flag.then_some(parts.a.max(1));
             let (key, payload) = content(parts);
-            let with = Box::new(With { sequence, extras: parts.extras.clone() });
-            Command::ProduceWith { with, topic, key: key.into(), payload: payload.into() }
+            let options =
+                Box::new(ProduceOptions { sequence, attributes: parts.attributes.clone() });
+            Command::ProduceWith { options, topic, key: key.into(), payload: payload.into() }
         }
         17 => {
-            let hold_ms = parts.flag.then_some(small % HOLD_MS_MAX);
+            let visibility_timeout_ms = parts.flag.then_some(small % VISIBILITY_TIMEOUT_MS_MAX);
             let (max, wait_ms) = (1 + small % RECEIVE_MAX, small % WAIT_MS_MAX);
-            Command::Receive { queue, max, wait_ms, hold_ms }
+            Command::Receive { queue, max, wait_ms, visibility_timeout_ms }
         }
         18 => {
             let more = parts.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
-            Command::Done { queue, receipts: more.chain([held]).collect() }
+            Command::Done { queue, receipts: more.chain([main_receipt]).collect() }
         }
-        19 => Command::Return { queue, receipt: held, delay_ms: small % DELAY_MS_MAX, reason: key },
-        20 => Command::Hold { queue, receipt: held, hold_ms: small % HOLD_MS_MAX },
+        19 => Command::Return {
+            queue,
+            receipt: main_receipt,
+            delay_ms: small % DELAY_MS_MAX,
+            reason: key,
+        },
+        20 => Command::Hold {
+            queue,
+            receipt: main_receipt,
+            visibility_timeout_ms: small % VISIBILITY_TIMEOUT_MS_MAX,
+        },
         21 => Command::Since { ms: parts.a },
         _ => Command::Quit,
     }
 }
 
-fn reply(parts: &Parts) -> Reply<'_> {
+fn reply(parts: &ProtocolValues) -> Reply<'_> {
     let topic = &*parts.topic;
     let (offset, partition) = (Offset(parts.a), PartitionId(parts.partition));
     let positions: Vec<_> =
@@ -192,7 +206,14 @@ fn reply(parts: &Parts) -> Reply<'_> {
         4 => {
             let (key, payload) = content(parts);
             let (key, payload) = (key.into(), payload.into());
-            Reply::Message { topic, offset, partition, key, payload, extras: parts.extras.clone() }
+            Reply::Message {
+                topic,
+                offset,
+                partition,
+                key,
+                payload,
+                attributes: parts.attributes.clone(),
+            }
         }
         5 => Reply::End { count: parts.a, next: parts.flag.then_some(positions) },
         6 => Reply::Topic { name: topic, records: parts.a },
@@ -208,7 +229,13 @@ fn reply(parts: &Parts) -> Reply<'_> {
             let (group, payload) = content(parts);
             let (group, payload) = (group.into(), payload.into());
             let receipt = receipt(parts.a, 1, parts.partition);
-            Reply::Task { queue: "jobs.1", receipt, group, payload, extras: parts.extras.clone() }
+            Reply::Task {
+                queue: "jobs.1",
+                receipt,
+                group,
+                payload,
+                attributes: parts.attributes.clone(),
+            }
         }
         _ => {
             let code = ErrorCode::ALL[parts.partition as usize % ErrorCode::ALL.len()];
@@ -224,22 +251,22 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 }
 
 /// A line of the protocol with a few changed bytes, or random bytes.
-fn strange_line() -> impl Strategy<Value = Vec<u8>> {
-    let damaged = |line: Vec<u8>, hits: Vec<(prop::sample::Index, u8)>| {
+fn mutated_line() -> impl Strategy<Value = Vec<u8>> {
+    let mutate = |line: Vec<u8>, mutations: Vec<(prop::sample::Index, u8)>| {
         let mut line = line;
-        for (at, byte) in hits {
+        for (at, byte) in mutations {
             let at = at.index(line.len());
             line[at] = byte;
         }
         line
     };
     let byte = prop_oneof![any::<u8>(), prop::sample::select(b"|\\/+#*0,:1".to_vec())];
-    let hits = vec((any::<prop::sample::Index>(), byte), 0..4);
+    let mutations = vec((any::<prop::sample::Index>(), byte), 0..4);
     prop_oneof![
-        3 => (parts(COMMANDS), hits.clone())
-            .prop_map(move |(p, hits)| damaged(encoded(|out| command(&p).encode(out)), hits)),
-        3 => (parts(REPLIES), hits)
-            .prop_map(move |(p, hits)| damaged(encoded(|out| reply(&p).encode(out)), hits)),
+        3 => (parts(COMMANDS), mutations.clone())
+            .prop_map(move |(p, mutations)| mutate(encoded(|out| command(&p).encode(out)), mutations)),
+        3 => (parts(REPLIES), mutations)
+            .prop_map(move |(p, mutations)| mutate(encoded(|out| reply(&p).encode(out)), mutations)),
         1 => vec(any::<u8>(), 0..80),
     ]
     // A decoder gets one line at a time, without its newline.
@@ -250,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn a_command_survives_its_line(parts in parts(COMMANDS)) {
+    fn a_command_round_trips(parts in parts(COMMANDS)) {
         let command = command(&parts);
         let line = encoded(|out| command.encode(out));
         let (end, body) = line.split_last().expect("a newline");
@@ -260,7 +287,7 @@ proptest! {
     }
 
     #[test]
-    fn a_reply_survives_its_line(parts in parts(REPLIES)) {
+    fn a_reply_round_trips(parts in parts(REPLIES)) {
         let reply = reply(&parts);
         let line = encoded(|out| reply.encode(out));
         let (end, body) = line.split_last().expect("a newline");
@@ -273,33 +300,33 @@ proptest! {
     fn the_lines_of_a_partition_are_those_of_its_replies(
         partition in any::<u32>().prop_map(PartitionId),
         first in number(),
-        records in vec((0..12_u64, topic(), field(), vec(field(), 0..6), extras()), 1..12),
-        shows_headers: bool,
+        records in vec((0..12_u64, topic(), field(), vec(field(), 0..6), attributes()), 1..12),
+        include_headers: bool,
     ) {
-        let mut messages = MessageLines::of(partition, shows_headers);
+        let mut messages = MessageLineEncoder::new(partition, include_headers);
         let mut offset = Offset(first);
-        for (step, topic, key, payload, extras) in &records {
+        for (step, topic, key, payload, attributes) in &records {
             offset = Offset(offset.0.saturating_add(*step));
             let (mut key, payload) = (&key[..], payload.concat());
             let mut payload = &payload[..];
-            if extras.get().has_null_key() {
+            if attributes.get().has_null_key() {
                 key = &[];
             }
-            if extras.get().has_null_payload() {
+            if attributes.get().has_null_payload() {
                 payload = &[];
             }
             let (name, content) = (topic.as_bytes(), (key, payload));
-            let line = encoded(|out| messages.put(out, name, offset, content, extras.get()));
+            let line = encoded(|out| messages.put(out, name, offset, content, attributes.get()));
             let (key, payload) = (key.into(), payload.into());
-            let extras = if shows_headers { extras.clone() } else { ExtrasBuf::default() };
-            let reply = Reply::Message { topic, offset, partition, key, payload, extras };
+            let attributes = if include_headers { attributes.clone() } else { RecordAttributesBuf::default() };
+            let reply = Reply::Message { topic, offset, partition, key, payload, attributes };
             prop_assert_eq!(&line, &encoded(|out| reply.encode(out)));
             prop_assert_eq!(Reply::decode(&line[..line.len() - 1]), Ok(reply));
         }
     }
 
     #[test]
-    fn what_decodes_has_one_canonical_line(line in strange_line()) {
+    fn what_decodes_has_one_canonical_line(line in mutated_line()) {
         if let Ok(command) = Command::decode(&line) {
             let canonical = encoded(|out| command.encode(out));
             let again = Command::decode(&canonical[..canonical.len() - 1]);
@@ -317,7 +344,7 @@ proptest! {
     }
 
     #[test]
-    fn a_field_survives_its_escapes(raw in vec(field(), 0..6)) {
+    fn escaping_round_trips(raw in vec(field(), 0..6)) {
         let raw = raw.concat();
         let escaped = encoded(|out| escape_into(&raw, out));
         prop_assert!(!escaped.iter().any(|b| b"|\n\r".contains(b)));
@@ -326,7 +353,7 @@ proptest! {
     }
 
     #[test]
-    fn the_cutter_cuts_as_a_plain_split_does(
+    fn the_decoder_agrees_with_a_plain_split(
         input in vec(prop_oneof![Just(b'\n'), Just(b'\r'), Just(b'x'), any::<u8>()], 0..200),
         cuts in vec(1..20_usize, 1..20),
         line_bytes_max in 1..12_usize,
@@ -339,11 +366,11 @@ proptest! {
             if line.len() > line_bytes_max {
                 expect.push(Line::TooLong);
             } else if !line.is_empty() {
-                expect.push(Line::Whole(line.to_vec().into()));
+                expect.push(Line::Complete(line.to_vec().into()));
             }
         }
         let (mut single, mut whole) =
-            (LineCutter::new(line_bytes_max), LineCutter::new(line_bytes_max));
+            (LineDecoder::new(line_bytes_max), LineDecoder::new(line_bytes_max));
         let (mut singly, mut at_once) = (Vec::new(), Vec::new());
         let mut rest = &input[..];
         for cut in cuts.iter().cycle() {
@@ -352,7 +379,7 @@ proptest! {
             singly.extend(std::iter::from_fn(|| single.next_line()));
             whole.buffer().extend_from_slice(part);
             at_once.extend(whole.lines().iter().map(|line| match line {
-                Line::Whole(line) => Line::Whole(line.to_vec().into()),
+                Line::Complete(line) => Line::Complete(line.to_vec().into()),
                 Line::TooLong => Line::TooLong,
             }));
             rest = after;
@@ -365,36 +392,36 @@ proptest! {
     }
 
     #[test]
-    fn a_body_gives_its_records_back(
-        records in vec((topic(), (field(), field(), extras()), prop::option::of((level(), number())), 0..1000_u64), 0..30),
+    fn a_batch_round_trips(
+        records in vec((topic(), (field(), field(), attributes()), prop::option::of((level(), number())), 0..1000_u64), 0..30),
         start in 0..u64::MAX / 2,
     ) {
-        let mut builder = BodyBuilder::new();
+        let mut builder = RecordBatchBuilder::new();
         let mut time_us = start;
         let mut expect = Vec::new();
-        for (topic, (key, payload, extras), once, later) in &records {
+        for (topic, (key, payload, attributes), producer_sequence, later) in &records {
             time_us += later;
-            let once = once.as_ref().map(|(id, sequence)| Once { producer: id, sequence: *sequence });
-            let extras = extras.get();
-            expect.push(Record { time_us, topic, key, payload, once, extras });
+            let producer_sequence = producer_sequence.as_ref().map(|(id, sequence)| ProducerSequence { producer: id, sequence: *sequence });
+            let attributes = attributes.get();
+            expect.push(Record { time_us, topic, key, payload, sequence: producer_sequence, attributes });
         }
         expect.iter().for_each(|record| builder.push(record));
         let body = builder.finish();
         prop_assert_eq!(body.records as usize, records.len());
         let got: Result<Vec<_>, _> = body.records().collect();
         prop_assert_eq!(got.as_ref(), Ok(&expect));
-        let mut stored = StoredRecords::new(&body.bytes, body.first_time_us);
+        let mut stored = RawRecords::new(&body.bytes, body.first_time_us);
         for record in expect {
-            let Record { time_us, topic, key, payload, once, extras } = record;
+            let Record { time_us, topic, key, payload, sequence: producer_sequence, attributes } = record;
             let topic = topic.as_bytes();
-            let expect = Stored { time_us, topic, key, payload, once, extras };
+            let expect = RawRecord { time_us, topic, key, payload, sequence: producer_sequence, attributes };
             prop_assert_eq!(stored.next(Some), Some(Ok(expect)));
         }
         prop_assert_eq!(stored.next(Some), None);
     }
 
     #[test]
-    fn no_body_brings_the_reader_down(bytes in vec(any::<u8>(), 0..120), start in any::<u64>()) {
+    fn no_input_makes_the_batch_reader_panic(bytes in vec(any::<u8>(), 0..120), start in any::<u64>()) {
         // The reader must end: each record takes at least one byte, and nothing is read after an
         // error.
         prop_assert!(Records::new(&bytes, start).count() <= bytes.len());

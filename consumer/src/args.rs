@@ -8,13 +8,13 @@ use aklight_common::client::LoginArgs;
 use aklight_common::settings::state_dir;
 
 use crate::notify::ChannelArgs;
-use crate::notify::console::Output;
+use crate::notify::console::OutputFormat;
 use crate::notify::heartbeat::HeartbeatArgs;
 
 /// The patterns of the topics that the consumer reads if the user names no others.
-const PATTERNS: &str = "metrics/docker/#,info/docker/#,events/docker/#,actions/alerts";
+const DEFAULT_PATTERNS: &str = "metrics/docker/#,info/docker/#,events/docker/#,actions/alerts";
 
-/// Follows topics, checks records against rules, and sends alerts.
+/// Subscribes to topics, evaluates alert rules, and sends notifications.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConsumerArgs {
     /// The brokers, separated by commas; the port is 7000 where none is given
@@ -28,14 +28,14 @@ pub struct ConsumerArgs {
     /// The name of this consumer, under which its offsets and alerts are stored
     #[arg(long, env = "AKLIGHT_ID", default_value = "consumer1", value_name = "NAME")]
     pub id: String,
-    /// The topics to follow: '+' stands for one level, '#' for all below. Topics that rules name are added, unless you
-    /// change the default: then only the given topics are followed, so that consumers can share the work. Without
-    /// info/docker/#, rules in containers' labels are ignored; without events/docker/#, alerts do not say how a
+    /// The topics to subscribe to: '+' stands for one level, '#' for all below. Topics that rules name are added,
+    /// unless you change the default: then only the given topics are read, so that consumers can share the work.
+    /// Without info/docker/#, rules in containers' labels are ignored; without events/docker/#, alerts do not say how a
     /// container ended; without actions/alerts, alerts cannot be acknowledged or muted
     #[arg(
         long,
         env = "AKLIGHT_PATTERNS",
-        default_value = PATTERNS,
+        default_value = DEFAULT_PATTERNS,
         value_delimiter = ',',
         value_name = "PATTERN,…"
     )]
@@ -51,24 +51,24 @@ pub struct ConsumerArgs {
     pub persistent: bool,
     /// A file of your rules, in addition to the built-in ones, which `aklight rules defaults` prints. A rule replaces
     /// the built-in rule of the same name. The file is read again on SIGHUP
-    #[arg(long, env = "AKLIGHT_RULES", value_parser = maybe_path, value_name = "FILE")]
+    #[arg(long, env = "AKLIGHT_RULES", value_parser = parse_optional_path, value_name = "FILE")]
     pub rules: Option<PathBuf>,
-    /// The folder of NAME.offsets (offsets and alerts) and alerts.dead (messages that could not be delivered) [default:
-    /// offsets in /var/lib/aklight for root, in ~/.local/state/aklight for others]
+    /// The directory of NAME.offsets (offsets and alerts) and alerts.dead (messages that could not be delivered)
+    /// [default: offsets in /var/lib/aklight for root, in ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_OFFSETS_DIR", default_value_os_t = state_dir().join("offsets"),
           hide_default_value = true, value_name = "DIR")]
     pub offsets_dir: PathBuf,
     /// How to print samples and alerts
-    #[arg(long, env = "AKLIGHT_OUTPUT", value_enum, default_value_t = Output::Text)]
-    pub output: Output,
+    #[arg(long, env = "AKLIGHT_OUTPUT", value_enum, default_value_t = OutputFormat::Text)]
+    pub output: OutputFormat,
     /// How long an alert waits for others, so that they are sent in one message
-    #[arg(long, env = "AKLIGHT_GROUP_WAIT", default_value = "5s", value_parser = group_wait, value_name = "DURATION")]
+    #[arg(long, env = "AKLIGHT_GROUP_WAIT", default_value = "5s", value_parser = parse_group_wait, value_name = "DURATION")]
     pub group_wait: Duration,
     /// Print every sample, not only alerts
     #[arg(long, env = "AKLIGHT_SAMPLES", value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue)]
     pub samples: bool,
     /// How long no rule may be evaluated, for whatever reason, before every channel is notified; at least 10s
-    #[arg(long, env = "AKLIGHT_WATCHDOG_TIMEOUT", default_value = WATCHDOG_TIMEOUT, value_parser = watchdog_timeout, value_name = "DURATION")]
+    #[arg(long, env = "AKLIGHT_WATCHDOG_TIMEOUT", default_value = WATCHDOG_TIMEOUT, value_parser = parse_watchdog_timeout, value_name = "DURATION")]
     pub watchdog_timeout: Duration,
     /// Report progress to the watchdog of `aklight serve` or `aklight up`, whose socket is standard input
     #[arg(long, hide = true)]
@@ -87,7 +87,7 @@ pub struct ConsumerArgs {
 /// Sends messages again that could not be delivered.
 #[derive(Debug, Clone, clap::Args)]
 pub struct RetryArgs {
-    /// The consumer's folder, which holds alerts.dead [default: as for the consumer]
+    /// The consumer's directory, which holds alerts.dead [default: as for the consumer]
     #[arg(long, env = "AKLIGHT_OFFSETS_DIR", default_value_os_t = state_dir().join("offsets"),
           hide_default_value = true, value_name = "DIR")]
     pub offsets_dir: PathBuf,
@@ -96,11 +96,11 @@ pub struct RetryArgs {
     pub channels: ChannelArgs,
 }
 
-/// The maximum time for which an alert waits to be grouped with other alerts into one message. With a
-/// longer wait, people would be notified too late.
+/// The maximum time for which an alert waits to be grouped with other alerts into one message. With a longer wait,
+/// users would be notified too late.
 const GROUP_WAIT_MAX: Duration = Duration::from_secs(300);
 
-fn group_wait(text: &str) -> Result<Duration, String> {
+fn parse_group_wait(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(wait) if wait <= GROUP_WAIT_MAX => Ok(wait),
         Ok(_) => Err(format!("at most {}", humantime::format_duration(GROUP_WAIT_MAX))),
@@ -116,7 +116,7 @@ const WATCHDOG_TIMEOUT: &str = "2m";
 const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// Parses the watchdog's timeout. An empty value, which Docker Compose files may pass, means the default.
-fn watchdog_timeout(text: &str) -> Result<Duration, String> {
+fn parse_watchdog_timeout(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(if text.is_empty() { WATCHDOG_TIMEOUT } else { text }) {
         Ok(timeout) if timeout >= WATCHDOG_TIMEOUT_MIN => Ok(timeout),
         Ok(_) => Err(format!("at least {}", humantime::format_duration(WATCHDOG_TIMEOUT_MIN))),
@@ -127,7 +127,7 @@ fn watchdog_timeout(text: &str) -> Result<Duration, String> {
 /// Parses a path that may be empty, because Docker Compose files may pass an empty value. The method `rules_file`
 /// treats an empty path as no file.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn maybe_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
+fn parse_optional_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
     Ok(PathBuf::from(text))
 }
 
@@ -135,8 +135,8 @@ impl ConsumerArgs {
     /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the
     /// chosen topics, and does not add the topics of its rules.
     #[must_use]
-    pub fn names_patterns(&self) -> bool {
-        !self.patterns.iter().map(Pattern::as_str).eq(PATTERNS.split(','))
+    pub fn has_custom_patterns(&self) -> bool {
+        !self.patterns.iter().map(Pattern::as_str).eq(DEFAULT_PATTERNS.split(','))
     }
 
     /// Returns the rules file, if the user named one.

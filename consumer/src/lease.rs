@@ -1,41 +1,41 @@
-//! Ensures that only one consumer with a given id is active at a time, even if the consumers run on
-//! different machines.
+//! Ensures that only one consumer with a given id is active at a time, even if the consumers run on different hosts.
 //!
-//! Two consumers with the same id would judge the same records (check them against the alert rules) and send every
-//! alert twice. So they take turns, and the broker's log decides whose turn it is. A *turn* is a lease record in the
-//! topic `consumers/{id}`. Each turn is stored with PRODUCE_ONCE. A turn's sequence number is that of the previous turn
-//! plus one, and is also written into the record. If several consumers try to store the same next turn, the broker
-//! stores only the first record and returns its offset to all of them. Each consumer reads the record at that offset to
-//! see whose turn it is. The newest record of the topic is therefore always the valid turn.
+//! Two consumers with the same id would evaluate the same records and send every alert twice. So they compete for a
+//! lease, and the broker's log decides who holds it. Each acquisition or renewal is a *lease record* in the topic
+//! `consumers/{id}`, stored with PRODUCE_ONCE. Its sequence number is that of the previous lease record plus one, and
+//! is also written into the record. If several consumers try to store the same sequence number, the broker stores only
+//! the first record and returns its offset to all of them. Each consumer reads the record at that offset to see who
+//! won. The newest record of the topic therefore always names the holder.
 //!
 //! ```text
-//! no turn exists, or the last turn was released ─▶ take the turn ─▶ active: store a new turn every RENEW_EVERY
-//! another consumer has the turn ─▶ wait until it has not renewed the turn for TAKEN_OVER_AFTER ─▶ take the turn
-//! active, but another consumer stores the next turn ─▶ no longer active
+//! no lease exists, or it was released ─▶ acquire it ─▶ active: renew it every RENEW_INTERVAL
+//! another consumer holds it ─▶ standby until it has not been renewed for TAKEOVER_TIMEOUT ─▶ acquire it
+//! active, but another consumer stores the next lease record ─▶ no longer active
 //! ```
 //!
-//! Invariant: the active consumer judges records for at most [`VALID_FOR`] after it *sent* its newest turn. Before
-//! another consumer takes over, it waits [`TAKEN_OVER_AFTER`] from the moment when it *saw* that turn. So the first
-//! consumer stops before the second one begins, because `VALID_FOR < TAKEN_OVER_AFTER` and a process's clock keeps
-//! running while the process is suspended. The consumer checks the clock before it judges a record. The guarantee does
-//! not hold if the process is suspended in the few microseconds between that check and the write of its state file.
+//! Invariant: the active consumer evaluates records for at most [`LEASE_DURATION`] after it *sent* its newest lease
+//! record. Before another consumer takes over, it waits [`TAKEOVER_TIMEOUT`] from the time when it *saw* that record.
+//! So the first consumer stops before the second one begins, because `LEASE_DURATION < TAKEOVER_TIMEOUT` and a
+//! process's clock keeps running while the process is suspended. The consumer checks the clock before it evaluates a
+//! record. The guarantee does not hold if the process is suspended in the few microseconds between that check and the
+//! write of its state file.
 //!
-//! Invariant: sequence numbers only grow, and the sequence number of a turn is at most one higher than the offset of
-//! its record. So a consumer that finds no turn in the log uses the start offset of the partition plus one as the
-//! sequence number of its own turn. This number is above the sequence numbers of all deleted turns.
+//! Invariant: sequence numbers only grow, and the sequence number of a lease record is at most one higher than its
+//! offset. So a consumer that finds no lease record in the log starts with the start offset of the partition plus one.
+//! This number is above the sequence numbers of all deleted lease records.
 //!
-//! A turn is also the proof that rules are evaluated, on which health checks and standby consumers rely. So it is not
-//! renewed until the consumer has been ready to evaluate since the previous turn (see [`Progress`]).
+//! A renewal is also the proof that rules are evaluated, on which health checks and standby consumers rely. So the
+//! lease is not renewed until the consumer has been ready to evaluate since the previous renewal (see [`Progress`]).
 //!
-//! A sequence number may be taken by a record that is not the next turn, because another client has used the producer
-//! id. The turns then continue under a new producer id, with the next *epoch* in its name. Every consumer finds the same
-//! number taken and chooses the same epoch, so the broker still stores only one of their turns.
+//! A sequence number may be taken by a record that is not the next lease record, because another client has used the
+//! producer id. The lease then continues under a new producer id, with the next *epoch* in its name. Every consumer
+//! finds the same number taken and chooses the same epoch, so the broker still stores only one of their records.
 //!
-//! Consumers with the same id are told apart by their state files, not by their processes. So a process that is
-//! restarted with the same file continues its turn at once. Consumers that keep no state take no turns.
+//! Consumers with the same id are distinguished by their state files, not by their processes. So a process that is
+//! restarted with the same file keeps its lease. Consumers that keep no state use no lease.
 //!
-//! The producer id of the turns begins with the id of the consumer's access key. So consumers with the same id must use
-//! the same key. With different keys, two of them may both be active until the next renewal.
+//! The producer id of the lease records begins with the id of the consumer's access key. So consumers with the same id
+//! must use the same key. With different keys, two of them may both be active until the next renewal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,60 +51,58 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
+use crate::status::ConsumerStatus;
 use crate::watchdog::{Component, Progress};
-use crate::watching::Watching;
 
-/// How often the active consumer renews its lease. The lease is a record at the broker that says which of several
-/// consumers with the same id is active.
-pub const RENEW_EVERY: Duration = Duration::from_secs(4);
+/// How often the active consumer renews its lease.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long a consumer stays active after it last sent a record to renew its lease. Two renewals may fail in that
-/// time.
-pub const VALID_FOR: Duration = Duration::from_secs(12);
+/// How long the lease is valid after a renewal was sent. Two renewals may fail in that time.
+pub const LEASE_DURATION: Duration = Duration::from_secs(12);
 
-/// How long the active consumer's lease must go without renewal before another consumer with the same id takes over.
-pub const TAKEN_OVER_AFTER: Duration = Duration::from_secs(18);
+/// How long the lease must go without renewal before a standby consumer takes over.
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(18);
 
-/// How often a standby consumer checks whether another consumer with the same id is still active.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often a standby consumer polls the lease.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum duration of one attempt to become or remain the active consumer.
-const ATTEMPT_MAX: Duration = Duration::from_secs(8);
+/// The timeout of one attempt to acquire or renew the lease.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A consumer writes its lease records under a producer id. That id begins with at most this many characters of the
 /// consumer's id.
 const ID_CHARS_MAX: usize = 24;
 
-/// Why an attempt to become or remain the active consumer failed. The attempt is repeated.
+/// Why an attempt to acquire or renew the lease failed. The attempt is repeated.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaseError {
     /// A request failed.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The broker refused the record.
-    #[error("the broker refused the record of the turn: {0}")]
+    #[error("the broker refused the lease record: {0}")]
     Refused(WireError),
     /// The lease record was stored at this offset, but cannot be read back.
-    #[error("the turn at offset {0} cannot be read")]
+    #[error("the lease record at offset {0} cannot be read")]
     Unreadable(Offset),
-    /// The broker answered with the lease record of an earlier attempt, so it is unknown which consumer is active.
-    #[error("the broker does not know the newest turn yet")]
-    Behind,
+    /// The broker responded with the lease record of an earlier attempt, so it is unknown which consumer is active.
+    #[error("the broker does not have the newest lease record yet")]
+    StaleRecord,
     /// The sequence number belongs to a record that is not the next lease record.
     #[error("another client has used the sequence number of the lease: changing the producer id")]
     SequenceTaken,
-    /// The broker answers requests, but has not stored the lease record in time.
-    #[error("the broker answers but stores no records: is its disk full or failing?")]
+    /// The broker responds to requests, but has not stored the lease record in time.
+    #[error("the broker responds but stores no records: is its disk full or failing?")]
     NotStored,
-    /// No answer came in time.
-    #[error("no answer from a broker within {} s", ATTEMPT_MAX.as_secs())]
-    Late,
+    /// No response came in time.
+    #[error("no response from a broker within {} s", ATTEMPT_TIMEOUT.as_secs())]
+    Timeout,
 }
 
 /// A parsed lease record. For a few seconds, it makes the consumer `instance` the only active one among the consumers
 /// with the same id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Turn {
+struct LeaseRecord {
     partition: PartitionId,
     offset: Offset,
     /// The sequence number with which the record was stored.
@@ -117,20 +115,20 @@ struct Turn {
     /// A number that identifies the attempt that stored this record. It distinguishes the lease records of
     /// one consumer from each other.
     attempt: u64,
-    ended: bool,
+    released: bool,
 }
 
-/// The result of an attempt to become or remain the active consumer.
+/// The result of an attempt to acquire or renew the lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum LeaseOutcome {
     /// This consumer is the active one.
-    Ours {
+    Acquired {
         /// Whether another consumer with the same id was active before. If so, this consumer's own state is out of
         /// date.
-        after_another: bool,
+        took_over: bool,
     },
-    /// Another consumer of the same name is active.
-    Others,
+    /// Another consumer with the same id is active.
+    HeldByOther,
     /// No other consumer is active, but this one is not ready to evaluate rules, so the lease was not renewed.
     NotReady,
 }
@@ -143,14 +141,14 @@ pub struct Lease {
     pattern: Pattern,
     instance: String,
     /// The newest lease record, which names the active consumer, and the monotonic time at which it was first read.
-    seen: Option<(Turn, u64)>,
+    last_seen: Option<(LeaseRecord, u64)>,
     /// When this consumer last sent a record to become or remain active, by the monotonic clock.
     sent_ms: Option<u64>,
     /// The client that sent this consumer's newest lease record, with its epoch. It is reused, because it knows the
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<(u64, Producer)>,
     /// The last sequence number that was found taken, and the epoch in which it is.
-    taken: Option<(u64, u64)>,
+    conflict: Option<(u64, u64)>,
     /// Whether the current attempt waits for the broker to store a record.
     is_storing: bool,
     /// Whether this consumer has been ready to evaluate rules since its last lease record.
@@ -158,7 +156,7 @@ pub struct Lease {
     /// Whether this consumer has evaluated rules since its last lease record.
     has_evaluated: bool,
     /// This consumer's status, such as its rules and mutes. Each of its lease records includes the status.
-    watching: watch::Receiver<Watching>,
+    status: watch::Receiver<ConsumerStatus>,
 }
 
 impl Lease {
@@ -172,15 +170,15 @@ impl Lease {
         consumer: &str,
         instance: &str,
         clock: SharedClock,
-        watching: watch::Receiver<Watching>,
+        status: watch::Receiver<ConsumerStatus>,
     ) -> Result<Self, aklight_common::PatternError> {
         let topic = format!("consumers/{consumer}");
-        let head: String = consumer.chars().take(ID_CHARS_MAX).collect();
-        // Lease records are sent under a producer id that holds only the beginning (`head`) of the consumer's id. A
+        let prefix: String = consumer.chars().take(ID_CHARS_MAX).collect();
+        // Lease records are sent under a producer id that holds only the beginning (`prefix`) of the consumer's id. A
         // hash of the whole id is added, so that two consumers whose ids begin alike get different producer ids.
         let hash = crc32c::crc32c(consumer.as_bytes());
         let config = ClientConfig {
-            id: format!("{head}.turns.{hash:08x}"),
+            id: format!("{prefix}.turns.{hash:08x}"),
             prefixes_id: true,
             ..config.clone()
         };
@@ -192,117 +190,122 @@ impl Lease {
             topic,
             pattern,
             instance,
-            seen: None,
+            last_seen: None,
             sent_ms: None,
             producer: None,
-            taken: None,
+            conflict: None,
             is_storing: false,
             is_ready: true,
             has_evaluated: false,
-            watching,
+            status,
         })
     }
 
-    /// Returns the time at which this consumer's lease expires, by the monotonic clock. After that time, the
-    /// consumer must not judge samples.
+    /// Returns the time at which this consumer's lease expires, by the monotonic clock. After that time, the consumer
+    /// must not evaluate samples.
     fn valid_until_ms(&self) -> u64 {
-        let valid_ms = u64::try_from(VALID_FOR.as_millis()).unwrap_or(0);
+        let valid_ms = u64::try_from(LEASE_DURATION.as_millis()).unwrap_or(0);
         self.sent_ms.map_or(0, |sent_ms| sent_ms + valid_ms)
     }
 
-    /// Makes this consumer the active one or keeps it active, unless another consumer of the same name is active.
+    /// Acquires or renews the lease, unless another consumer holds it.
     ///
     /// # Errors
     /// Returns a [`LeaseError`] if the attempt fails. As far as this consumer knows, the lease is then unchanged.
-    pub async fn step(&mut self) -> Result<Step, LeaseError> {
-        self.timed(false).await
+    pub async fn acquire_or_renew(&mut self) -> Result<LeaseOutcome, LeaseError> {
+        self.attempt_with_timeout(false).await
     }
 
     /// Releases the lease, so that another consumer with the same id can take over at once.
     ///
     /// # Errors
-    /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after [`TAKEN_OVER_AFTER`].
-    pub async fn end(&mut self) -> Result<(), LeaseError> {
+    /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after [`TAKEOVER_TIMEOUT`].
+    pub async fn release(&mut self) -> Result<(), LeaseError> {
         if self.sent_ms.take().is_some() {
-            self.timed(true).await?;
+            self.attempt_with_timeout(true).await?;
         }
         Ok(())
     }
 
-    async fn timed(&mut self, ending: bool) -> Result<Step, LeaseError> {
+    async fn attempt_with_timeout(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
         self.is_storing = false;
-        let attempt = tokio::time::timeout(ATTEMPT_MAX, self.attempt(ending)).await;
-        let late = if self.is_storing { LeaseError::NotStored } else { LeaseError::Late };
-        let step = attempt.unwrap_or(Err(late));
-        if step.is_err() && !self.config.brokers.is_empty() {
+        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(releasing)).await;
+        let timeout_error =
+            if self.is_storing { LeaseError::NotStored } else { LeaseError::Timeout };
+        let outcome = attempt.unwrap_or(Err(timeout_error));
+        if outcome.is_err() && !self.config.brokers.is_empty() {
             // A broker that hangs or is cut off from the others would otherwise fail every attempt.
             self.config.brokers.rotate_left(1);
         }
-        step
+        outcome
     }
 
-    async fn attempt(&mut self, ending: bool) -> Result<Step, LeaseError> {
+    async fn attempt(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
         let mut client = Client::connect(self.config.clone()).await?;
-        // The next attempt begins with the broker that has answered, and does not wait for the others again.
-        let answered = self.config.brokers.iter().position(|broker| broker == client.broker());
-        self.config.brokers.rotate_left(answered.unwrap_or(0));
+        // The next attempt begins with the broker that has responded, and does not wait for the others again.
+        let connected_index =
+            self.config.brokers.iter().position(|broker| broker == client.broker());
+        self.config.brokers.rotate_left(connected_index.unwrap_or(0));
         let newest = client.last(&self.pattern).await?.pop();
-        let newest = newest.as_ref().map(turn);
+        let newest = newest.as_ref().map(parse_record);
         let now_ms = self.clock.monotonic_ms();
-        if self.seen.as_ref().map(|(turn, _)| turn) != newest.as_ref() {
-            self.seen = newest.clone().map(|turn| (turn, now_ms));
+        if self.last_seen.as_ref().map(|(record, _)| record) != newest.as_ref() {
+            self.last_seen = newest.clone().map(|record| (record, now_ms));
         }
-        let ours = newest.as_ref().is_none_or(|turn| turn.instance == self.instance);
-        if ending && !ours {
-            return Ok(Step::Others);
+        let is_holder = newest.as_ref().is_none_or(|record| record.instance == self.instance);
+        if releasing && !is_holder {
+            return Ok(LeaseOutcome::HeldByOther);
         }
-        if let Some((turn, since_ms)) = &self.seen
-            && !ours
-            && !turn.ended
+        if let Some((record, since_ms)) = &self.last_seen
+            && !is_holder
+            && !record.released
         {
-            let seen_for = Duration::from_millis(now_ms.saturating_sub(*since_ms));
-            if self.sent_ms.take().is_some() || seen_for < TAKEN_OVER_AFTER {
-                return Ok(Step::Others);
+            let unchanged_for = Duration::from_millis(now_ms.saturating_sub(*since_ms));
+            if self.sent_ms.take().is_some() || unchanged_for < TAKEOVER_TIMEOUT {
+                return Ok(LeaseOutcome::HeldByOther);
             }
         }
-        if !self.is_ready && !ending {
-            return Ok(Step::NotReady);
+        if !self.is_ready && !releasing {
+            return Ok(LeaseOutcome::NotReady);
         }
         let sequence = match &newest {
-            Some(turn) => turn.sequence.saturating_add(1),
+            Some(record) => record.sequence.saturating_add(1),
             None => self.first_sequence(&mut client).await?,
         };
         let attempt = self.clock.wall_us();
-        let epoch = match self.taken {
-            Some((taken, epoch)) if taken == sequence => epoch.wrapping_add(1),
-            _ => newest.as_ref().map_or(0, |turn| turn.epoch),
+        let epoch = match self.conflict {
+            Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
+            _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
-        let stored = self.store(&mut client, (sequence, epoch), attempt, ending).await?;
+        let stored = self.store(&mut client, (sequence, epoch), attempt, releasing).await?;
         // A competitor's record would be newer than the one that both have read.
-        let is_older = |stored: &Turn| {
+        let is_older = |stored: &LeaseRecord| {
             let is_before =
-                |it: &Turn| it.partition == stored.partition && stored.offset <= it.offset;
+                |it: &LeaseRecord| it.partition == stored.partition && stored.offset <= it.offset;
             newest.as_ref().is_some_and(is_before)
         };
         let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
-            self.taken = Some((sequence, epoch));
+            self.conflict = Some((sequence, epoch));
             return Err(LeaseError::SequenceTaken);
         };
         if stored.instance != self.instance {
-            debug!(instance = stored.instance, "another consumer of this name took the turn first");
-            self.seen = Some((stored, self.clock.monotonic_ms()));
-            return Ok(Step::Others);
+            debug!(
+                instance = stored.instance,
+                "another consumer with this id acquired the lease first"
+            );
+            self.last_seen = Some((stored, self.clock.monotonic_ms()));
+            return Ok(LeaseOutcome::HeldByOther);
         }
         // The broker may return the lease record of an earlier attempt that used the same sequence number. That old
         // record does not renew the lease, because another consumer may have taken over since.
         if stored.attempt != attempt {
-            return Err(LeaseError::Behind);
+            return Err(LeaseError::StaleRecord);
         }
-        self.seen = Some((stored, now_ms));
-        if !ending {
+        self.last_seen = Some((stored, now_ms));
+        if !releasing {
             self.sent_ms = Some(now_ms);
         }
-        Ok(Step::Ours { after_another: !ours })
+        Ok(LeaseOutcome::Acquired { took_over: !is_holder })
     }
 
     /// Returns the sequence number to start with when the log contains no lease record. The number is above the
@@ -310,12 +313,12 @@ impl Lease {
     async fn first_sequence(&self, client: &mut Client) -> Result<u64, LeaseError> {
         let partitions = client.cluster().await?.partitions;
         let count = u32::try_from(partitions.len()).unwrap_or(u32::MAX).max(1);
-        // Use the start offset of the partition that holds the lease records (`own`). Another partition's start offset
-        // could be far higher. After a sequence number that high, the broker would refuse records with lower numbers as
-        // too old.
-        let own = Partitioner::new(count).route(self.topic.as_bytes());
-        let own = partitions.iter().find(|partition| partition.id == own);
-        Ok(own.map_or(0, |partition| partition.start.0) + 1)
+        // Use the start offset of the partition that holds the lease records (`lease_partition`). Another partition's
+        // start offset could be far higher. After a sequence number that high, the broker would refuse records with
+        // lower numbers as too old.
+        let lease_partition = Partitioner::new(count).route(self.topic.as_bytes());
+        let lease_partition = partitions.iter().find(|partition| partition.id == lease_partition);
+        Ok(lease_partition.map_or(0, |partition| partition.start.0) + 1)
     }
 
     /// Tries to store a lease record that makes this consumer the active one. Returns the record that the broker has
@@ -326,23 +329,23 @@ impl Lease {
         client: &mut Client,
         (sequence, epoch): (u64, u64),
         attempt: u64,
-        ending: bool,
-    ) -> Result<Option<Turn>, LeaseError> {
+        releasing: bool,
+    ) -> Result<Option<LeaseRecord>, LeaseError> {
         let mut payload = json!({
             "ts": self.clock.wall_ms(),
-            "value": u8::from(!ending),
+            "value": u8::from(!releasing),
             "unit": "consumer",
             "instance": self.instance,
             "attempt": attempt,
             "sequence": sequence,
             "epoch": epoch,
             "evaluating": self.has_evaluated,
-            "state": if ending { "ended" } else { "working" },
+            "state": if releasing { "ended" } else { "working" },
         });
-        if let (Some(payload), Ok(Value::Object(watching))) =
-            (payload.as_object_mut(), serde_json::to_value(&*self.watching.borrow_and_update()))
+        if let (Some(payload), Ok(Value::Object(status))) =
+            (payload.as_object_mut(), serde_json::to_value(&*self.status.borrow_and_update()))
         {
-            payload.extend(watching);
+            payload.extend(status);
         }
         let payload = payload.to_string();
         let mut config = self.config.clone();
@@ -350,7 +353,11 @@ impl Lease {
             config.id = format!("{}.{epoch}", config.id);
         }
         let producer = match self.producer.take() {
-            Some((of, kept)) if of == epoch && kept.next_sequence() == sequence => kept,
+            Some((producer_epoch, cached))
+                if producer_epoch == epoch && cached.next_sequence() == sequence =>
+            {
+                cached
+            }
             _ => Producer::open(config, sequence, Arc::clone(&self.clock)),
         };
         self.is_storing = true;
@@ -372,14 +379,14 @@ impl Lease {
         client: &mut Client,
         partition: PartitionId,
         offset: Offset,
-    ) -> Result<Option<Turn>, LeaseError> {
+    ) -> Result<Option<LeaseRecord>, LeaseError> {
         let (pattern, partition) = (self.pattern.clone(), Some(partition));
         // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
         // yet.
         let wait_ms = 2_000;
         let request = FetchRequest { pattern, offset, partition, max: 1, wait_ms };
         let fetched = match client.fetch(&request).await {
-            Err(ClientError::Refused(error)) if error.code == ErrorCode::OffsetOutOfRange => {
+            Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
                 return Ok(None);
             }
             fetched => fetched?,
@@ -389,109 +396,108 @@ impl Lease {
         if message.is_none() && fetched.next.iter().all(|(_, next)| *next <= offset) {
             return Err(LeaseError::Unreadable(offset));
         }
-        Ok(message.map(turn))
+        Ok(message.map(parse_record))
     }
 }
 
 /// Parses a lease record, which is stored under `consumers/{id}`. A record that names no consumer process (`instance`)
 /// is treated as a released lease, so any consumer may take over.
-fn turn(message: &Message) -> Turn {
+fn parse_record(message: &Message) -> LeaseRecord {
     let Message { partition, offset, .. } = *message;
     let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     let instance = record["instance"].as_str().unwrap_or_default().to_owned();
-    let ended = instance.is_empty() || record["state"] == "ended";
+    let released = instance.is_empty() || record["state"] == "ended";
     let attempt = record["attempt"].as_u64().unwrap_or_default();
     let sequence = record["sequence"].as_u64().unwrap_or(u64::MAX).min(offset.0 + 1);
     let epoch = record["epoch"].as_u64().unwrap_or_default();
     // Earlier releases do not write this field.
-    let evaluating = !ended && record["evaluating"] != false;
-    Turn { partition, offset, sequence, epoch, evaluating, instance, attempt, ended }
+    let evaluating = !released && record["evaluating"] != false;
+    LeaseRecord { partition, offset, sequence, epoch, evaluating, instance, attempt, released }
 }
 
-/// Which of several consumers of the same name is active.
+/// Which of several consumers with the same id is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turns {
+pub enum LeaseStatus {
     /// It is not known yet which consumer is active.
     Unknown,
     /// Another consumer is active.
-    Others,
+    Standby,
     /// This consumer is active.
-    Ours {
-        /// When this consumer must stop judging samples unless it has renewed its lease, in milliseconds of the
+    Active {
+        /// When this consumer must stop evaluating samples unless it has renewed its lease, in milliseconds of the
         /// monotonic clock.
         until_ms: u64,
         /// How many times this consumer has taken over from another consumer since this process was started.
-        others: u32,
+        takeovers: u32,
     },
 }
 
-/// Makes this consumer the active one as soon as no other is, and keeps it active until `stop` is signalled.
-pub async fn keep(
+/// Acquires the lease as soon as it is free, and renews it until `stop` is signalled.
+pub async fn run_lease_task(
     mut lease: Lease,
-    turns: watch::Sender<Turns>,
+    status_tx: watch::Sender<LeaseStatus>,
     progress: Progress,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let mut others = 0;
+    let mut takeovers = 0;
     let mut failing = false;
     // The last failed login that was logged, and the number of failed logins in a row.
-    let (mut denied, mut denials) = (None, 0_u32);
+    let (mut last_login_error, mut login_failures) = (None, 0_u32);
     loop {
         lease.is_ready = progress.ready_ms() >= lease.sent_ms;
         lease.has_evaluated = lease.sent_ms.is_some() && progress.evaluated_ms() >= lease.sent_ms;
-        let seen_before = lease.seen.as_ref().map(|(turn, _)| turn.offset);
-        let step = tokio::select! {
-            step = lease.step() => step,
+        let previous_offset = lease.last_seen.as_ref().map(|(record, _)| record.offset);
+        let outcome = tokio::select! {
+            outcome = lease.acquire_or_renew() => outcome,
             _ = &mut stop => break,
         };
-        progress.set_error(Component::Lease, step.as_ref().err().map(ToString::to_string));
-        if step.is_ok() {
-            (failing, denied, denials) = (false, None, 0);
+        progress.set_error(Component::Lease, outcome.as_ref().err().map(ToString::to_string));
+        if outcome.is_ok() {
+            (failing, last_login_error, login_failures) = (false, None, 0);
         }
-        let wait = match step {
-            Ok(Step::Ours { after_another }) => {
-                others += u32::from(after_another);
+        let wait = match outcome {
+            Ok(LeaseOutcome::Acquired { took_over }) => {
+                takeovers += u32::from(took_over);
                 let until_ms = lease.valid_until_ms();
-                turns.send_replace(Turns::Ours { until_ms, others });
-                RENEW_EVERY
+                status_tx.send_replace(LeaseStatus::Active { until_ms, takeovers });
+                RENEW_INTERVAL
             }
-            Ok(Step::Others) => {
+            Ok(LeaseOutcome::HeldByOther) => {
                 // The first record that is read may be of any age, so only a later one shows progress.
-                if let (Some(before), Some((turn, _))) = (seen_before, &lease.seen)
-                    && turn.offset != before
-                    && turn.evaluating
+                if let (Some(before), Some((record, _))) = (previous_offset, &lease.last_seen)
+                    && record.offset != before
+                    && record.evaluating
                 {
                     progress.mark_evaluated();
                 }
-                turns.send_replace(Turns::Others);
-                LOOK_EVERY
+                status_tx.send_replace(LeaseStatus::Standby);
+                POLL_INTERVAL
             }
-            Ok(Step::NotReady) => LOOK_EVERY,
+            Ok(LeaseOutcome::NotReady) => POLL_INTERVAL,
             Err(LeaseError::Client(ClientError::Login { broker, error })) => {
-                if denied.as_ref() != Some(&error) {
-                    warn!("waiting for this consumer's turn: {broker}: {error}; trying again");
-                    denied = Some(error);
+                if last_login_error.as_ref() != Some(&error) {
+                    warn!("cannot acquire the lease: {broker}: {error}; trying again");
+                    last_login_error = Some(error);
                 }
-                denials = denials.saturating_add(1);
-                LOOK_EVERY.max(Backoff::default().ceiling(denials))
+                login_failures = login_failures.saturating_add(1);
+                POLL_INTERVAL.max(Backoff::default().ceiling(login_failures))
             }
             Err(error) => {
                 // The error is logged once, because the check is repeated every second and the reason seldom changes.
                 if !std::mem::replace(&mut failing, true) {
-                    warn!(%error, "cannot check whether it is this consumer's turn: trying again");
+                    warn!(%error, "cannot acquire or renew the lease: retrying");
                 }
-                LOOK_EVERY
+                POLL_INTERVAL
             }
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            // Each lease record includes `watching`, which lists this consumer's rules and mutes, among other things.
-            // If `watching` changes, the lease is renewed at once, so that the web page soon shows the change.
-            Ok(()) = lease.watching.changed(), if wait == RENEW_EVERY => {}
+            // If the consumer's status changes, the lease is renewed at once, so that the web UI soon shows the change.
+            Ok(()) = lease.status.changed(), if wait == RENEW_INTERVAL => {}
             _ = &mut stop => break,
         }
     }
-    if let Err(error) = lease.end().await {
-        debug!(%error, "the end of this turn is not stored: others wait until it expires");
+    if let Err(error) = lease.release().await {
+        debug!(%error, "cannot release the lease: standby consumers wait until it expires");
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::rules::{Mistakes, Rule, Rules, file};
+use crate::rules::{Rule, RuleErrors, RuleSet, file};
 
 /// The maximum length of a rules file in bytes. A thousand rules with long comments fit into it.
 const BYTES_MAX: u64 = 1 << 20;
@@ -28,22 +28,22 @@ pub enum LoadError {
         /// The file.
         path: PathBuf,
     },
-    /// The rules file has mistakes.
+    /// The rules file has errors.
     #[error("{0}")]
-    Mistakes(Mistakes),
+    Invalid(RuleErrors),
 }
 
 /// Reads and checks a rules file. Returns its rules together with the built-in ones.
 ///
 /// # Errors
 /// [`LoadError`].
-pub fn load_rules(path: &Path) -> Result<Rules, LoadError> {
-    let unreadable = |source| LoadError::Read { path: path.to_owned(), source };
-    if std::fs::metadata(path).map_err(unreadable)?.len() > BYTES_MAX {
+pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
+    let read_error = |source| LoadError::Read { path: path.to_owned(), source };
+    if std::fs::metadata(path).map_err(read_error)?.len() > BYTES_MAX {
         return Err(LoadError::TooLong { path: path.to_owned() });
     }
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
-    file::parse(path, &text).map(Rules::with_defaults).map_err(LoadError::Mistakes)
+    let text = std::fs::read_to_string(path).map_err(read_error)?;
+    file::parse(path, &text).map(RuleSet::with_defaults).map_err(LoadError::Invalid)
 }
 
 /// Reads a file that holds one secret, without the blanks and line ends around it.
@@ -65,7 +65,7 @@ pub fn load_template(path: &Path) -> io::Result<String> {
     std::fs::read_to_string(path)
 }
 
-/// Checks a rules file. Mistakes are printed to stderr, one a line, and the exit code is then 1.
+/// Checks a rules file. Errors are printed to stderr, one a line, and the exit code is then 1.
 ///
 /// # Errors
 /// When the file cannot be read.
@@ -80,11 +80,11 @@ pub fn check_rules(file: &Path) -> anyhow::Result<ExitCode> {
             }
             let count = rules.list.len();
             let file = file.display();
-            anstream::println!("{file}: no mistake; {count} rules with the built-in ones");
+            anstream::println!("{file}: no errors; {count} rules, including the built-in ones");
             Ok(ExitCode::SUCCESS)
         }
-        Err(LoadError::Mistakes(mistakes)) => {
-            anstream::eprintln!("{mistakes}");
+        Err(LoadError::Invalid(rule_errors)) => {
+            anstream::eprintln!("{rule_errors}");
             Ok(ExitCode::FAILURE)
         }
         Err(error) => Err(error.into()),

@@ -8,7 +8,7 @@ use aklight_common::settings;
 use aklight_consumer::ConsumerArgs;
 use clap::Parser;
 
-/// Follows topics, checks records against rules, and sends alerts.
+/// Subscribes to topics, evaluates alert rules, and sends notifications.
 #[derive(Debug, Parser)]
 #[command(name = "aklight-consumer", version)]
 struct Args {

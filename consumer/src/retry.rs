@@ -1,9 +1,9 @@
-//! Sends messages from the command line: `aklight alerts retry` sends dead letters (messages that could not be
-//! delivered) again, `aklight alerts test` sends a test message through the channels.
+//! Sends notifications from the command line: `aklight alerts retry` resends dead letters, and `aklight alerts test`
+//! sends a test notification through the channels.
 //!
 //! A delivery service may have accepted a message although the request timed out. So if the service supports look-ups,
 //! the command checks whether the service already has a message before sending it again. Messages that are out of date
-//! are not sent. Otherwise people could be told that an alert fires although it ended long ago, and no message about
+//! are not sent. Otherwise users could be notified that an alert fires although it ended long ago, and no message about
 //! its end would follow.
 
 use std::collections::BTreeMap;
@@ -13,99 +13,103 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_common::private;
+use aklight_common::file_mode;
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
 
 use crate::RetryArgs;
-use crate::alerts::dead::{DeadLetter, DeadLetters};
-use crate::alerts::what;
-use crate::alerts::{Alert, Destination, Memory, Notice, store};
+use crate::alerts::dead_letter::{DeadLetter, DeadLetterFile};
+use crate::alerts::describe;
+use crate::alerts::{Alert, ConsumerState, Destination, PendingNotification, store};
 use crate::notify::ChannelArgs;
-use crate::notify::carrier::Carrier;
-use crate::notify::figures::moment;
-use crate::notify::sender::{Event, Order, Patience, Sender};
-use crate::rules::{Channel, Kind};
+use crate::notify::format::format_time;
+use crate::notify::notifier::Notifier;
+use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
+use crate::rules::{ChangeKind, Channel};
 
 /// Returns the timeouts and limits for messages that are sent from the command line. They allow only a few attempts and
 /// one check of the delivery status, because a user waits at the terminal.
-fn patience() -> Patience {
-    Patience {
+fn cli_retry_policy() -> RetryPolicy {
+    RetryPolicy {
         age_max: Duration::from_secs(10),
         backoff_max: Duration::from_secs(5),
-        follow_up: vec![Duration::from_secs(3)],
-        ..Patience::default()
+        status_polls: vec![Duration::from_secs(3)],
+        ..RetryPolicy::default()
     }
 }
 
-/// Resends all undelivered messages (dead letters) in a consumer's folder. Messages that fail again are kept, and
-/// the exit code is then 1.
+/// Resends all dead letters in a consumer's directory. Those that fail again are kept, and the exit code is then 1.
 ///
 /// # Errors
 /// When the messages cannot be read, or no channel is set up.
 pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<ExitCode> {
-    let (patience, clock) = (patience(), SystemClock::shared());
-    let carriers =
-        args.channels.resolve(&patience, &clock).map_err(|wrong| anyhow!(wrong.join("\n")))?;
-    if carriers.is_empty() {
+    let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
+    let notifiers =
+        args.channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
+    if notifiers.is_empty() {
         bail!(
             "no channel is set up: set the variables that the consumer has (TWILIO_…, AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_…)"
         );
     }
-    private::keep();
-    let dead = DeadLetters::of(&args.offsets_dir);
-    let mails = carriers.iter().find(|carrier| carrier.channel() == Channel::Email);
-    let recipients = mails.map(Carrier::destinations).unwrap_or_default();
-    let letters: Vec<_> =
-        dead.take()?.into_iter().flat_map(|letter| letter.spread(&recipients)).collect();
-    if letters.is_empty() {
-        anstream::println!("no dead letters in {}", dead.path().display());
+    file_mode::set_private_umask();
+    let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
+    let email = notifiers.iter().find(|notifier| notifier.channel() == Channel::Email);
+    let recipients = email.map(Notifier::destinations).unwrap_or_default();
+    let dead_letters: Vec<_> = dead_letter_file
+        .take()?
+        .into_iter()
+        .flat_map(|dead_letter| dead_letter.split_by_recipient(&recipients))
+        .collect();
+    if dead_letters.is_empty() {
+        anstream::println!("no dead letters in {}", dead_letter_file.path().display());
         return Ok(ExitCode::SUCCESS);
     }
-    let letters = still_so(letters, &args.offsets_dir);
-    let failed = in_runtime(send_again(&letters, &carriers, patience, &dead, clock))?;
-    dead.forget_taken()?;
-    anstream::println!("{} sent, {failed} kept", letters.len() - failed);
+    let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
+    let failed = in_runtime(resend(&dead_letters, &notifiers, policy, &dead_letter_file, clock))?;
+    dead_letter_file.remove_taken()?;
+    anstream::println!("{} sent, {failed} kept", dead_letters.len() - failed);
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The result of a test message.
 #[derive(Debug)]
-pub struct TestResult {
+pub struct ChannelTestResult {
     /// The notification channel that was tested, such as e-mail.
     pub channel: Channel,
     /// The recipient.
     pub to: String,
     /// Why the message could not be sent, or `None` if it was sent.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
 }
 
-/// Sends a test message through each configured channel that `wanted` selects. This process sends the
+/// Sends a test message through each configured channel that `filter` selects. This process sends the
 /// messages itself.
 ///
 /// # Errors
-/// All mistakes in the settings of the channels.
-pub fn try_channels(
+/// All errors in the settings of the channels.
+pub fn test_channels(
     channels: &ChannelArgs,
     by: &str,
-    wanted: impl Fn(Channel) -> bool,
-) -> anyhow::Result<Vec<TestResult>> {
-    let (patience, clock) = (patience(), SystemClock::shared());
-    let carriers =
-        channels.resolve(&patience, &clock).map_err(|wrong| anyhow!(wrong.join("\n")))?;
+    filter: impl Fn(Channel) -> bool,
+) -> anyhow::Result<Vec<ChannelTestResult>> {
+    let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
+    let notifiers =
+        channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
     let alert = Alert::test("this command", by, clock.wall_ms());
     in_runtime(async {
-        let mut answers = Vec::new();
-        for carrier in carriers.iter().filter(|carrier| wanted(carrier.channel())) {
-            for destination in carrier.destinations() {
-                let (channel, to) = (carrier.channel(), destination.shown());
-                let order =
-                    Order { notice: Notice::new(1, destination, alert.clone()), maybe_sent: false };
-                let trouble = send(order, "test", carrier, &patience, &clock).await?;
-                answers.push(TestResult { channel, to, trouble });
+        let mut results = Vec::new();
+        for notifier in notifiers.iter().filter(|notifier| filter(notifier.channel())) {
+            for destination in notifier.destinations() {
+                let (channel, to) = (notifier.channel(), destination.display_name());
+                let request = SendRequest {
+                    notification: PendingNotification::new(1, destination, alert.clone()),
+                    maybe_sent: false,
+                };
+                let error = send(request, "test", notifier, &policy, &clock).await?;
+                results.push(ChannelTestResult { channel, to, error });
             }
         }
-        Ok(answers)
+        Ok(results)
     })
 }
 
@@ -114,108 +118,122 @@ fn in_runtime<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resul
     runtime.context("cannot start the runtime")?.block_on(work)
 }
 
-/// Hands one message to the service that delivers it and waits for the result. Returns the reason if the message could
+/// Passes one message to the service that delivers it and waits for the result. Returns the reason if the message could
 /// not be sent.
 async fn send(
-    order: Order,
+    request: SendRequest,
     consumer: &str,
-    carrier: &Carrier,
-    patience: &Patience,
+    notifier: &Notifier,
+    policy: &RetryPolicy,
     clock: &SharedClock,
 ) -> anyhow::Result<Option<String>> {
-    let (orders, queue) = mpsc::channel(1);
+    let (requests, queue) = mpsc::channel(1);
     let (events_in, mut events) = mpsc::channel(1);
-    let sender = Sender::new(consumer, carrier.clone(), patience.clone(), Arc::clone(clock));
-    orders.send(order).await.context("the queue is closed")?;
-    drop(orders);
-    let working = tokio::spawn(sender.run(queue, events_in));
-    let mut trouble = None;
+    let sender =
+        NotificationSender::new(consumer, notifier.clone(), policy.clone(), Arc::clone(clock));
+    requests.send(request).await.context("the queue is closed")?;
+    drop(requests);
+    let task = tokio::spawn(sender.run(queue, events_in));
+    let mut error = None;
     while let Some(event) = events.recv().await {
-        if let Event::Dead { reason, .. } = event {
-            trouble = Some(reason);
+        if let DeliveryEvent::Failed { reason, .. } = event {
+            error = Some(reason);
         }
     }
-    working.await.context("the sender ended unexpectedly")?;
-    Ok(trouble)
+    task.await.context("the sender ended unexpectedly")?;
+    Ok(error)
 }
 
-/// Removes outdated alerts from the undelivered messages `letters`, and returns the messages that still contain an
+/// Removes outdated alerts from the dead letters, and returns those that still contain an
 /// alert. An alert is outdated if its state (firing or resolved) in the message differs from its current state. The
 /// current state comes from the state file of the consumer that created the message. If there is no such file, the
 /// message is returned unchanged.
-fn still_so(letters: Vec<DeadLetter>, folder: &Path) -> Vec<DeadLetter> {
-    let mut memories: BTreeMap<String, Option<Memory>> = BTreeMap::new();
-    let mut left = Vec::new();
-    for letter in letters {
-        let look = || store::look(folder, &letter.consumer);
-        let memory = memories.entry(letter.consumer.clone()).or_insert_with(look);
-        let is_so = |alert: &&Alert| {
-            let Some(memory) = memory else { return true };
-            let mut standings = memory.standings.iter();
-            let fires = standings.any(|it| {
+fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter> {
+    let mut states: BTreeMap<String, Option<ConsumerState>> = BTreeMap::new();
+    let mut remaining = Vec::new();
+    for dead_letter in dead_letters {
+        let load_state = || store::read_unlocked(dir, &dead_letter.consumer);
+        let state = states.entry(dead_letter.consumer.clone()).or_insert_with(load_state);
+        let is_current = |alert: &&Alert| {
+            let Some(state) = state else { return true };
+            let mut entries = state.alert_states.iter();
+            let fires = entries.any(|it| {
                 (&it.rule, &it.topic) == (&alert.rule, &alert.topic) && it.state.is_firing()
             });
-            fires != (alert.kind == Kind::Resolved)
+            fires != (alert.kind == ChangeKind::Resolved)
         };
-        let alerts: Vec<_> = letter.notice.alerts().filter(is_so).cloned().collect();
-        if alerts.len() == letter.notice.alerts().count() {
-            left.push(letter);
+        let alerts: Vec<_> =
+            dead_letter.notification.alerts().filter(is_current).cloned().collect();
+        if alerts.len() == dead_letter.notification.alerts().count() {
+            remaining.push(dead_letter);
             continue;
         }
-        match letter.notice.telling(alerts, &letter.consumer) {
-            Some(notice) => left.push(DeadLetter { notice, ..letter }),
-            None => anstream::println!("not sent, out of date: {}", what(&letter.notice.alert)),
+        match dead_letter.notification.with_alerts(alerts, &dead_letter.consumer) {
+            Some(notification) => remaining.push(DeadLetter { notification, ..dead_letter }),
+            None => anstream::println!(
+                "not sent, out of date: {}",
+                describe(&dead_letter.notification.alert)
+            ),
         }
     }
-    left
+    remaining
 }
 
-/// Returns the service that delivers a message for `wanted`, and the recipient that gets it. If a webhook is no longer
-/// set up, the first webhook gets its messages, as in a running consumer.
-fn route<'a>(carriers: &'a [Carrier], wanted: &Destination) -> Option<(&'a Carrier, Destination)> {
-    let own = carriers.iter().find(|carrier| carrier.destinations().contains(wanted));
-    let carrier = own.or_else(|| carriers.iter().find(|it| it.channel() == wanted.channel()))?;
-    match carrier {
-        Carrier::Webhook(_) => Some((carrier, carrier.destinations().pop()?)),
-        Carrier::Twilio(_) | Carrier::Email(_) => Some((carrier, wanted.clone())),
+/// Returns the service that delivers a message for `destination`, and the recipient that gets it. If a webhook is no
+/// longer set up, the first webhook gets its messages, as in a running consumer.
+fn route<'a>(
+    notifiers: &'a [Notifier],
+    destination: &Destination,
+) -> Option<(&'a Notifier, Destination)> {
+    let exact = notifiers.iter().find(|notifier| notifier.destinations().contains(destination));
+    let notifier =
+        exact.or_else(|| notifiers.iter().find(|it| it.channel() == destination.channel()))?;
+    match notifier {
+        Notifier::Webhook(_) => Some((notifier, notifier.destinations().pop()?)),
+        Notifier::Twilio(_) | Notifier::Email(_) => Some((notifier, destination.clone())),
     }
 }
 
-/// Sends the undelivered messages `letters` again. Messages that fail again are appended to `dead`.
-/// Returns the number of messages that failed.
+/// Resends dead letters. Those that fail again are appended to the dead letter file. Returns their number.
 ///
 /// # Errors
 /// When a message that failed cannot be stored. All messages are then kept for the next attempt.
-pub async fn send_again(
-    letters: &[DeadLetter],
-    carriers: &[Carrier],
-    patience: Patience,
-    dead: &DeadLetters,
+pub async fn resend(
+    dead_letters: &[DeadLetter],
+    notifiers: &[Notifier],
+    policy: RetryPolicy,
+    dead_letter_file: &DeadLetterFile,
     clock: SharedClock,
 ) -> anyhow::Result<usize> {
     let mut failed = 0;
     // A message's id is unique only within one consumer. So each message is sent separately, under the name of the
     // consumer that created it.
-    for letter in letters {
-        let to = letter.notice.destination.shown();
-        let shown = what(&letter.notice.alert);
-        let channel = letter.notice.destination.channel();
-        let Some((carrier, destination)) = route(carriers, &letter.notice.destination) else {
+    for dead_letter in dead_letters {
+        let to = dead_letter.notification.destination.display_name();
+        let description = describe(&dead_letter.notification.alert);
+        let channel = dead_letter.notification.destination.channel();
+        let Some((notifier, destination)) = route(notifiers, &dead_letter.notification.destination)
+        else {
             failed += 1;
-            anstream::println!("kept, {to}: {shown}: {} is not set up", channel.as_str());
-            dead.append(letter)?;
+            anstream::println!("kept, {to}: {description}: {} is not set up", channel.as_str());
+            dead_letter_file.append(dead_letter)?;
             continue;
         };
-        let to = destination.shown();
-        let notice = Notice { sid: None, destination, ..letter.notice.clone() };
-        let order = Order { notice, maybe_sent: true };
-        let reason = send(order, &letter.consumer, carrier, &patience, &clock).await?;
+        let to = destination.display_name();
+        let notification =
+            PendingNotification { sid: None, destination, ..dead_letter.notification.clone() };
+        let request = SendRequest { notification, maybe_sent: true };
+        let reason = send(request, &dead_letter.consumer, notifier, &policy, &clock).await?;
         match reason {
-            None => anstream::println!("sent to {to}: {shown}"),
+            None => anstream::println!("sent to {to}: {description}"),
             Some(reason) => {
                 failed += 1;
-                anstream::println!("kept, {to}: {shown}: {reason}");
-                dead.append(&DeadLetter { at: moment(clock.wall_ms()), reason, ..letter.clone() })?;
+                anstream::println!("kept, {to}: {description}: {reason}");
+                dead_letter_file.append(&DeadLetter {
+                    at: format_time(clock.wall_ms()),
+                    reason,
+                    ..dead_letter.clone()
+                })?;
             }
         }
     }
@@ -225,41 +243,47 @@ pub async fn send_again(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alerts::memory::Standing;
-    use crate::rules::machine::{Phase, TopicState};
+    use crate::alerts::state::AlertState;
+    use crate::rules::state_machine::{AlertPhase, TopicState};
 
     #[test]
-    fn a_letter_about_what_is_no_longer_so_is_not_sent() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let letter = |rule: &str, kind: Kind| {
+    fn an_outdated_dead_letter_is_not_sent() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dead_letter = |rule: &str, kind: ChangeKind| {
             let alert = Alert { rule: rule.to_owned(), kind, ..Alert::example() };
             DeadLetter {
                 at: "2026-11-21T02:52:07Z".to_owned(),
                 consumer: "c".to_owned(),
                 reason: "refused".to_owned(),
-                notice: Notice::new(1, Destination::Console, alert),
+                notification: PendingNotification::new(1, Destination::Console, alert),
             }
         };
-        let letters = vec![
-            letter("lasts", Kind::Fired),
-            letter("over", Kind::Fired),
-            letter("lasts", Kind::Resolved),
-            letter("over", Kind::Resolved),
+        let dead_letters = vec![
+            dead_letter("lasts", ChangeKind::Fired),
+            dead_letter("over", ChangeKind::Fired),
+            dead_letter("lasts", ChangeKind::Resolved),
+            dead_letter("over", ChangeKind::Resolved),
         ];
-        assert_eq!(still_so(letters.clone(), folder.path()), letters, "all, without a state file");
-        let (store, mut memory) = store::Store::open(folder.path(), "c", 1).expect("opened");
-        memory.standings.push(Standing {
+        assert_eq!(
+            remove_outdated(dead_letters.clone(), dir.path()),
+            dead_letters,
+            "all, without a state file"
+        );
+        let (store, mut state) = store::StateFile::open(dir.path(), "c", 1).expect("opened");
+        state.alert_states.push(AlertState {
             rule: "lasts".to_owned(),
             topic: Alert::example().topic,
             state: TopicState {
-                phase: Phase::Firing { since_ms: 1, said_ms: 1 },
+                phase: AlertPhase::Firing { since_ms: 1, notified_ms: 1 },
                 ..TopicState::default()
             },
         });
-        store.write(&memory).expect("written");
-        let left = still_so(letters, folder.path());
-        let left: Vec<_> =
-            left.iter().map(|it| (it.notice.alert.rule.as_str(), it.notice.alert.kind)).collect();
-        assert_eq!(left, [("lasts", Kind::Fired), ("over", Kind::Resolved)]);
+        store.write(&state).expect("written");
+        let remaining = remove_outdated(dead_letters, dir.path());
+        let remaining: Vec<_> = remaining
+            .iter()
+            .map(|it| (it.notification.alert.rule.as_str(), it.notification.alert.kind))
+            .collect();
+        assert_eq!(remaining, [("lasts", ChangeKind::Fired), ("over", ChangeKind::Resolved)]);
     }
 }

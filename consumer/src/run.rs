@@ -1,19 +1,19 @@
 //! Runs a consumer: handles signals, time, the connections to brokers and the tasks that send messages.
 //!
-//! Of several consumers of the same name, only one is active and subscribes (see [`crate::lease`]). While a consumer
-//! does not know whether it is still the active one, it processes no more records (see module `turns`). Consumers that
-//! keep no state are always active.
+//! Of several consumers with the same id, only one is active and subscribes (see [`crate::lease`]). While a consumer
+//! does not know whether it is still the active one, it processes no more records (see module `lease_task`). Consumers
+//! that keep no state are always active.
 //!
 //! The tokio runtime has two workers, because the consumer's main loop may block on a disk or a stopped terminal, and
 //! alerts must still be sent meanwhile. The [`crate::watchdog`] has a thread of its own.
 
 mod activity;
+mod clock_jump;
 mod cluster;
-mod moments;
+mod lease_task;
 mod probe;
 mod process;
 mod signals;
-mod turns;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use aklight_common::client::{BrokerInfo, Client, ClientConfig, Subscription, SubscriptionEvent};
 use aklight_common::clock::SharedClock;
-use aklight_common::private;
+use aklight_common::file_mode;
 use aklight_common::text::with_causes;
 use aklight_common::wire::{ErrorCode, WireError};
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
@@ -32,25 +32,25 @@ use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
 
 use crate::ConsumerArgs;
-use crate::alerts::Memory;
-use crate::alerts::dead::DeadLetters;
-use crate::alerts::memory::{ANNOUNCEMENTS_MAX, NOTICES_MAX};
-use crate::alerts::store::{self, Store};
-use crate::engine::{Engine, Outlet, Parts};
-use crate::lease::{Lease, Turns, keep};
+use crate::alerts::ConsumerState;
+use crate::alerts::dead_letter::DeadLetterFile;
+use crate::alerts::state::{ALERT_EVENTS_MAX, NOTIFICATIONS_MAX};
+use crate::alerts::store::{self, StateFile};
+use crate::engine::{Engine, EngineParts, NotifierHandle};
+use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::load::load_rules;
-use crate::notify::announce::announce;
+use crate::notify::alert_events::publish_alert_events;
 use crate::notify::console::Console;
-use crate::notify::sender::{Event, Sender};
-use crate::rules::Book;
-use crate::setup::{Setup, warn_of_channels_not_set_up};
+use crate::notify::sender::{DeliveryEvent, NotificationSender};
+use crate::rules::RuleEvaluator;
+use crate::setup::{Setup, warn_unconfigured_channels};
+use crate::status::ConsumerStatus;
 use crate::watchdog::Progress;
-use crate::watching::Watching;
 use activity::{Activity, send_heartbeats};
-use moments::Moments;
+use clock_jump::ClockJumpDetector;
+use lease_task::{LeaseTask, lease_changed};
 pub use process::run;
 use signals::Signals;
-use turns::{Turn, turned};
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
@@ -62,52 +62,55 @@ const TICKS_PER_WRITE: u32 = 10;
 /// further alerts, one write stores all of them. Processing this many records takes about a millisecond.
 const BATCH_MAX: usize = 256;
 /// How long the shutdown waits for outstanding replies from delivery services and the broker.
-const ANSWERS_GRACE: Duration = Duration::from_secs(2);
+const DRAIN_GRACE: Duration = Duration::from_secs(2);
 /// How long the shutdown waits until the broker has confirmed the last acknowledgements.
 const CLOSE_GRACE: Duration = Duration::from_secs(4);
 
 impl Setup {
     /// Runs the main loop until a signal or an error ends it. Every task that it has started then ends too.
-    async fn follow(self, signals: &mut Signals, progress: Progress) -> anyhow::Result<ExitCode> {
-        let Self { args, config, rules, carriers, heartbeat, patience, clock } = self;
-        private::close(&args.offsets_dir, |name| store::is_ours(&args.offsets_dir, name));
+    async fn run(self, signals: &mut Signals, progress: Progress) -> anyhow::Result<ExitCode> {
+        let Self { args, config, rules, notifiers, heartbeat, policy, clock } = self;
+        file_mode::restrict(&args.offsets_dir, |name| {
+            store::is_consumer_file(&args.offsets_dir, name)
+        });
         let now_ms = clock.wall_ms();
-        let (store, memory) = if args.persistent {
-            let (store, memory) = Store::open(&args.offsets_dir, &args.id, now_ms)?;
-            (Some(store), memory)
+        let (store, state) = if args.persistent {
+            let (store, state) = StateFile::open(&args.offsets_dir, &args.id, now_ms)?;
+            (Some(store), state)
         } else {
-            (None, Memory::new(&args.id, now_ms))
+            (None, ConsumerState::new(&args.id, now_ms))
         };
-        let channels: Vec<_> = carriers.iter().map(|carrier| carrier.channel()).collect();
-        warn_of_channels_not_set_up(&rules.list, &channels);
+        let channels: Vec<_> = notifiers.iter().map(|notifier| notifier.channel()).collect();
+        warn_unconfigured_channels(&rules.list, &channels);
         info!(
             id = args.id,
             brokers = args.brokers,
             rules = rules.list.len(),
             channels =
                 channels.iter().map(|channel| channel.as_str()).collect::<Vec<_>>().join(","),
-            "watching"
+            "consumer started"
         );
-        let (events_in, events) = mpsc::channel(NOTICES_MAX);
+        let (events_in, events) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut senders = JoinSet::new();
-        let mut outlets = Vec::new();
-        for carrier in carriers {
-            let (orders, queue) = mpsc::channel(NOTICES_MAX);
-            let (channel, destinations) = (carrier.channel(), carrier.destinations());
-            outlets.push(Outlet { channel, destinations, orders });
-            let sender = Sender::new(&args.id, carrier, patience.clone(), Arc::clone(&clock));
-            let sender = sender.with_page(args.channels.page());
+        let mut handles = Vec::new();
+        for notifier in notifiers {
+            let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
+            let (channel, destinations) = (notifier.channel(), notifier.destinations());
+            handles.push(NotifierHandle { channel, destinations, requests });
+            let sender =
+                NotificationSender::new(&args.id, notifier, policy.clone(), Arc::clone(&clock));
+            let sender = sender.with_ui_url(args.channels.ui_url());
             senders.spawn(sender.run(queue, events_in.clone()));
         }
-        let (announcements, queue) = mpsc::channel(ANNOUNCEMENTS_MAX);
-        let (announced_in, announced) = mpsc::channel(ANNOUNCEMENTS_MAX);
-        let first = memory.announcements.front().map_or(memory.next_sequence, |a| a.sequence);
+        let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
+        let (published_in, published) = mpsc::channel(ALERT_EVENTS_MAX);
+        let first = state.alert_events.front().map_or(state.next_sequence, |a| a.sequence);
         // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
         // adds that prefix.
         let producer =
-            ClientConfig { id: memory.producer.clone(), prefixes_id: true, ..config.clone() };
+            ClientConfig { id: state.producer.clone(), prefixes_id: true, ..config.clone() };
         let mut tasks = JoinSet::new();
-        tasks.spawn(announce(producer, first, Arc::clone(&clock), queue, announced_in));
+        tasks.spawn(publish_alert_events(producer, first, Arc::clone(&clock), queue, published_in));
         let (brokers_in, brokers) = mpsc::channel(1);
         let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
         tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_in));
@@ -116,76 +119,76 @@ impl Setup {
         }
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
-        let dead = DeadLetters::of(&args.offsets_dir);
+        let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
         let group_wait_ms = u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX);
-        let parts = Parts {
-            book: Book::new(rules.list),
-            quiet: rules.quiet,
-            memory,
+        let parts = EngineParts {
+            evaluator: RuleEvaluator::new(rules.list),
+            quiet_hours: rules.quiet_hours,
+            state,
             store,
-            dead,
+            dead_letter_file,
             console,
             group_wait_ms,
-            outlets,
-            announcements,
+            notifiers: handles,
+            alert_events,
         };
-        let instance = parts.memory.producer.clone();
+        let instance = parts.state.producer.clone();
         let mut engine = Engine::new(parts, now_ms);
-        let turn = match args.persistent {
+        let lease_task = match args.persistent {
             true => {
-                let (says, watching) = watch::channel(engine.watching());
-                let lease = Lease::new(&config, &args.id, &instance, Arc::clone(&clock), watching)?;
-                let (turns_in, turns) = watch::channel(Turns::Unknown);
+                let (status_tx, status_rx) = watch::channel(engine.status());
+                let lease =
+                    Lease::new(&config, &args.id, &instance, Arc::clone(&clock), status_rx)?;
+                let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
                 let (stop, stopped) = oneshot::channel();
-                let keeper = tokio::spawn(keep(lease, turns_in, progress.clone(), stopped));
-                Some(Turn { turns, stop, keeper, says })
+                let handle =
+                    tokio::spawn(run_lease_task(lease, lease_status_tx, progress.clone(), stopped));
+                Some(LeaseTask { lease_status, stop, handle, status_tx })
             }
             false => {
-                engine.begin(now_ms);
+                engine.activate(now_ms);
                 None
             }
         };
-        let shell = Shell {
+        let main_loop = MainLoop {
             started_ms: clock.monotonic_ms(),
             args,
             config,
-            moments: Moments::new(Arc::clone(&clock)),
+            clock_jumps: ClockJumpDetector::new(Arc::clone(&clock)),
             clock,
             engine,
-            turn,
+            lease_task,
             subscription: None,
             subscribed: Vec::new(),
-            held: VecDeque::new(),
+            buffered: VecDeque::new(),
             progress,
             activity: Activity::default(),
             brokers,
             connected: false,
-            holding: false,
-            others: 0,
-            said_waiting: false,
-            said_watching: None,
+            is_evaluating: false,
+            takeovers: 0,
+            logged_standby: false,
+            logged_status: None,
             events,
             _events_in: events_in,
-            announced,
+            published,
             ticks: 0,
         };
-        shell.run(senders, signals).await
+        main_loop.run(senders, signals).await
     }
 }
 
 /// The state of the consumer's main loop.
-struct Shell {
+struct MainLoop {
     /// When the consumer was started, by the monotonic clock.
     started_ms: u64,
     args: ConsumerArgs,
     config: ClientConfig,
     clock: SharedClock,
-    moments: Moments,
+    clock_jumps: ClockJumpDetector,
     engine: Engine,
-    /// The task that acquires and renews the lease. The lease ensures that only one of several consumers
-    /// with the same id is active. This field is `None` if the consumer stores no state, because such a
-    /// consumer is always active.
-    turn: Option<Turn>,
+    /// `None` if the consumer stores no state, because such a consumer is always active.
+    lease_task: Option<LeaseTask>,
     /// The subscription to the topics. It is opened when this consumer becomes the active one among the consumers with
     /// the same id.
     subscription: Option<Subscription>,
@@ -193,27 +196,27 @@ struct Shell {
     subscribed: Vec<Pattern>,
     /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
     /// at most one record.
-    held: VecDeque<SubscriptionEvent>,
+    buffered: VecDeque<SubscriptionEvent>,
     progress: Progress,
     activity: Activity,
     brokers: mpsc::Receiver<Vec<BrokerInfo>>,
     connected: bool,
     /// How many times this consumer has taken over from another consumer with the same id.
-    others: u32,
-    said_waiting: bool,
-    /// The last logged summary of what the consumer watches, and how long the consumer had been running at that time.
-    said_watching: Option<(Watching, Duration)>,
+    takeovers: u32,
+    logged_standby: bool,
+    /// The last logged summary of the consumer's status, and how long the consumer had been running at that time.
+    logged_status: Option<(ConsumerStatus, Duration)>,
     /// Whether this consumer processes records now. It pauses while another consumer with the same id is active, and
     /// while too many of its alerts are waiting to be stored at a broker.
-    holding: bool,
-    events: mpsc::Receiver<Event>,
+    is_evaluating: bool,
+    events: mpsc::Receiver<DeliveryEvent>,
     /// An unused sender. It keeps the channel `events` open even if no task holds a sender.
-    _events_in: mpsc::Sender<Event>,
-    announced: mpsc::Receiver<u64>,
+    _events_in: mpsc::Sender<DeliveryEvent>,
+    published: mpsc::Receiver<u64>,
     ticks: u32,
 }
 
-impl Shell {
+impl MainLoop {
     async fn run(
         mut self,
         senders: JoinSet<()>,
@@ -222,18 +225,18 @@ impl Shell {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let code = loop {
-            self.look_at_turn().await?;
-            let receives = !self.has_held_record();
+            self.check_lease().await?;
+            let can_receive = !self.has_buffered_record();
             tokio::select! {
-                () = std::future::ready(()), if self.holding && !self.held.is_empty() => self.take_held().await?,
-                event = next(&mut self.subscription), if receives => match event {
-                    Some(event) => self.take(event).await?,
+                () = std::future::ready(()), if self.is_evaluating && !self.buffered.is_empty() => self.process_buffered().await?,
+                event = next_event(&mut self.subscription), if can_receive => match event {
+                    Some(event) => self.on_subscription_event(event).await?,
                     None => bail!("the connection's task ended unexpectedly: this is a bug in the consumer, please report it"),
                 },
-                () = turned(&mut self.turn) => {}
+                () = lease_changed(&mut self.lease_task) => {}
                 _ = tick.tick() => self.on_tick(),
                 Some(event) = self.events.recv() => self.on_event(event),
-                Some(sequence) = self.announced.recv() => self.on_announced(sequence),
+                Some(sequence) = self.published.recv() => self.on_published(sequence),
                 Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
                 code = signals.next() => match code {
                     Some(code) => break code,
@@ -241,24 +244,24 @@ impl Shell {
                 },
             }
             if self.engine.is_urgent() {
-                self.take_waiting().await?;
+                self.process_ready_events().await?;
                 self.commit();
             }
         };
-        self.end(senders).await;
+        self.shutdown(senders).await;
         Ok(code)
     }
 
     /// Processes the events that have already arrived, up to a limit. If a thousand alerts fire at once, the state file
     /// is then written only a few times, and not once for each alert.
-    async fn take_waiting(&mut self) -> anyhow::Result<()> {
+    async fn process_ready_events(&mut self) -> anyhow::Result<()> {
         for _ in 0..BATCH_MAX {
-            if !self.holds() || !self.held.is_empty() {
+            if !self.can_evaluate() || !self.buffered.is_empty() {
                 break;
             }
-            let next = next(&mut self.subscription);
+            let next = next_event(&mut self.subscription);
             match tokio::time::timeout(Duration::ZERO, next).await {
-                Ok(Some(event)) => self.take(event).await?,
+                Ok(Some(event)) => self.on_subscription_event(event).await?,
                 Ok(None) | Err(_) => break,
             }
         }
@@ -271,8 +274,8 @@ impl Shell {
                 let now_ms = self.now_ms();
                 self.engine.on_message(&message, now_ms);
                 self.activity.has_evaluated = true;
-                if self.engine.has_other_rules() {
-                    self.subscribe_anew().await;
+                if self.engine.take_rules_changed() {
+                    self.resubscribe().await;
                 }
             }
             SubscriptionEvent::Connected { broker, positions } => {
@@ -280,22 +283,22 @@ impl Shell {
                 self.connected = true;
                 self.catch_up(&positions).await;
                 let now_ms = self.now_ms();
-                self.engine.watch(Some(now_ms));
+                self.engine.set_receiving_since(Some(now_ms));
             }
             SubscriptionEvent::Disconnected { reason, retry_in } => {
                 debug!(reason, retry_in_ms = retry_in.as_millis(), "not connected");
                 self.connected = false;
-                self.engine.watch(None);
+                self.engine.set_receiving_since(None);
             }
-            SubscriptionEvent::Refused(error) if is_final(&error) => {
+            SubscriptionEvent::Rejected(error) if is_permanent(&error) => {
                 bail!("the broker refused: {error}")
             }
-            SubscriptionEvent::Refused(error) if error.code == ErrorCode::Forbidden => {
+            SubscriptionEvent::Rejected(error) if error.code == ErrorCode::Forbidden => {
                 self.drop_forbidden_patterns().await;
             }
             // The subscription itself logs a denial of access once and tries again.
-            SubscriptionEvent::Refused(error) if error.code.is_denial() => {}
-            SubscriptionEvent::Refused(error) => warn!(%error, "the broker refused"),
+            SubscriptionEvent::Rejected(error) if error.code.is_auth_error() => {}
+            SubscriptionEvent::Rejected(error) => warn!(%error, "the broker refused"),
         }
         Ok(())
     }
@@ -305,18 +308,18 @@ impl Shell {
     /// If an acknowledgement did not reach the broker, it is sent again. If the broker's log was replaced by a shorter
     /// one, the consumer starts again at the broker's offset.
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
-        let ends = self.ends().await;
-        self.engine.read_backlog(&ends);
-        let behind = self.engine.behind(positions);
-        if behind.is_empty() {
+        let ends = self.end_offsets().await;
+        self.engine.set_backlog(&ends);
+        let lagging = self.engine.lagging_partitions(positions);
+        if lagging.is_empty() {
             return;
         }
         self.commit();
-        for (partition, position, next) in behind {
+        for (partition, position, next) in lagging {
             let end = ends.iter().find(|(p, _)| *p == partition).map(|(_, end)| *end);
             if end.is_some_and(|end| end < next) {
                 warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Starting again at the position that the broker names");
-                self.engine.restart_partition(partition, position);
+                self.engine.reset_partition(partition, position);
             } else if let Some((topic, offset, partition)) = self.engine.last_processed(partition) {
                 self.ack(&topic, offset, partition);
             }
@@ -324,19 +327,20 @@ impl Shell {
     }
 
     /// Returns the end offset of each partition, or an empty list if no broker replies. Partitions without a known
-    /// leader are left out, because the broker then reports the end of its own copy, which may lag behind the log.
-    async fn ends(&self) -> Vec<(PartitionId, Offset)> {
-        let ask = async {
+    /// leader are omitted, because the broker then reports the end of its own replica, which may lag.
+    async fn end_offsets(&self) -> Vec<(PartitionId, Offset)> {
+        let request = async {
             let mut client = Client::connect(self.config.clone()).await?;
             client.cluster().await
         };
-        match tokio::time::timeout(self.config.request_timeout, ask).await {
+        match tokio::time::timeout(self.config.request_timeout, request).await {
             Ok(Ok(cluster)) => {
-                let led = cluster.partitions.iter().filter(|partition| partition.leader.is_some());
-                led.map(|partition| (partition.id, partition.end)).collect()
+                let with_leader =
+                    cluster.partitions.iter().filter(|partition| partition.leader.is_some());
+                with_leader.map(|partition| (partition.id, partition.end)).collect()
             }
             Ok(Err(error)) => {
-                warn!(%error, "cannot ask how long the log is");
+                warn!(%error, "cannot get the end offsets");
                 Vec::new()
             }
             Err(_) => Vec::new(),
@@ -345,26 +349,26 @@ impl Shell {
 
     /// Returns the time of day. If the clock was changed, all stored times are adjusted first.
     fn now_ms(&mut self) -> u64 {
-        let (now_ms, set_by_ms) = self.moments.now();
-        if let Some(by_ms) = set_by_ms {
-            self.engine.clock_set(by_ms);
+        let (now_ms, jump_ms) = self.clock_jumps.now();
+        if let Some(by_ms) = jump_ms {
+            self.engine.on_clock_jump(by_ms);
         }
         now_ms
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: DeliveryEvent) {
         let now_ms = self.now_ms();
         self.engine.on_event(event, now_ms);
     }
 
     fn on_tick(&mut self) {
         let now_ms = self.now_ms();
-        self.engine.pass_backlog();
-        if self.holds() {
+        self.engine.tick_backlog();
+        if self.can_evaluate() {
             self.engine.on_tick(now_ms);
         }
         self.report_progress();
-        self.say_what_is_watched();
+        self.report_status();
         self.ticks = (self.ticks + 1) % TICKS_PER_WRITE;
         if self.ticks == 0 || self.engine.has_due(now_ms) {
             self.commit();
@@ -378,9 +382,9 @@ impl Shell {
         }
     }
 
-    fn on_announced(&mut self, sequence: u64) {
-        self.engine.on_announced(sequence);
-        for (topic, offset, partition) in self.engine.recorded() {
+    fn on_published(&mut self, sequence: u64) {
+        self.engine.on_published(sequence);
+        for (topic, offset, partition) in self.engine.take_ackable() {
             self.ack(&topic, offset, partition);
         }
     }
@@ -400,48 +404,48 @@ impl Shell {
             Ok(rules) => {
                 info!(rules = rules.list.len(), file = %file.display(), "rules read again");
                 self.engine.replace_rules(rules);
-                self.subscribe_anew().await;
+                self.resubscribe().await;
             }
             Err(error) => {
                 error!(
                     error = with_causes(&error),
                     kept = self.engine.rules().len(),
-                    "the rules cannot be read again: the old ones stay in force"
+                    "the rules cannot be read again: the old ones stay in effect"
                 );
             }
         }
     }
 
-    async fn end(mut self, mut senders: JoinSet<()>) {
+    async fn shutdown(mut self, mut senders: JoinSet<()>) {
         self.commit();
         // Wait for the messages and records that are being sent, because they may still be delivered.
         self.drain_events().await;
         senders.abort_all();
         self.commit();
-        let told = async {
-            let told = match self.subscription.take() {
+        let is_confirmed = async {
+            let is_confirmed = match self.subscription.take() {
                 Some(subscription) => subscription.close().await,
                 None => true,
             };
-            // The lease (`turn`) is released only after the broker has confirmed the last acknowledgement, so that the
+            // The lease is released only after the broker has confirmed the last acknowledgement, so that the
             // next active consumer begins after the acknowledged records.
-            if let Some(Turn { stop, keeper, .. }) = self.turn.take() {
+            if let Some(LeaseTask { stop, handle, .. }) = self.lease_task.take() {
                 let _ = stop.send(());
-                let _ = keeper.await;
+                let _ = handle.await;
             }
-            told
+            is_confirmed
         };
-        match tokio::time::timeout(CLOSE_GRACE, told).await {
+        match tokio::time::timeout(CLOSE_GRACE, is_confirmed).await {
             Ok(true) => {}
             Ok(false) | Err(_) => info!("the broker may have older positions than the file"),
         }
-        self.engine.say_totals();
+        self.engine.log_totals();
     }
 
     /// Waits for the results of the messages and records that are still being sent, and processes them. Stops waiting
-    /// after `ANSWERS_GRACE`.
+    /// after `DRAIN_GRACE`.
     async fn drain_events(&mut self) {
-        let deadline = tokio::time::sleep(ANSWERS_GRACE);
+        let deadline = tokio::time::sleep(DRAIN_GRACE);
         tokio::pin!(deadline);
         while self.engine.is_busy() {
             tokio::select! {
@@ -450,14 +454,14 @@ impl Shell {
                     self.on_event(event);
                     self.commit();
                 }
-                Some(sequence) = self.announced.recv() => self.on_announced(sequence),
+                Some(sequence) = self.published.recv() => self.on_published(sequence),
             }
         }
     }
 }
 
 /// Returns the next event of the subscription. Waits forever if there is no subscription yet.
-async fn next(subscription: &mut Option<Subscription>) -> Option<SubscriptionEvent> {
+async fn next_event(subscription: &mut Option<Subscription>) -> Option<SubscriptionEvent> {
     match subscription {
         Some(subscription) => subscription.next().await,
         None => std::future::pending().await,
@@ -465,6 +469,6 @@ async fn next(subscription: &mut Option<Subscription>) -> Option<SubscriptionEve
 }
 
 /// Whether an error is permanent, so that retrying is useless.
-fn is_final(error: &WireError) -> bool {
+fn is_permanent(error: &WireError) -> bool {
     matches!(error.code, ErrorCode::BadPattern | ErrorCode::BadCommand)
 }

@@ -19,7 +19,8 @@ pub const VALUE: &str = "value";
 pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of MONITORING.md.
-const OWN_FORMAT: [&str; 4] = ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
+const NATIVE_PREFIXES: [&str; 4] =
+    ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
 
 /// A series with a longer interval is irregular. A broker estimates at most twice this interval, whatever the real gap
 /// was, and lowers the estimate by an eighth with each early sample.
@@ -28,14 +29,14 @@ const REGULAR_INTERVAL_MS_MAX: u64 = 150_000;
 /// A measured sample.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// When the sample was measured, by the clock of the machine that measured it, or `None` if the payload does not
+    /// When the sample was measured, by the clock of the host that measured it, or `None` if the payload does not
     /// contain the time.
     pub at_ms: Option<u64>,
     /// Whether the sample could not be sent when it was measured.
     pub late: bool,
     /// Whether the sample was delayed before it arrived here, because it could not be sent or because no consumer was
     /// running.
-    pub waited: bool,
+    pub delayed: bool,
     /// The time between two samples of the topic.
     pub interval_ms: u64,
     /// Whether the source's interval is unknown, so that a gap between two samples does not mean that any are missing.
@@ -69,18 +70,18 @@ impl Sample {
     /// # Errors
     /// When the topic is one of AKLight's own and the payload is invalid, or when the payload ends a series.
     pub fn from_record(topic: &Topic, payload: &[u8]) -> Result<Self, SampleError> {
-        if OWN_FORMAT.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
+        if NATIVE_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
             return Self::parse(payload);
         }
-        let text = || std::str::from_utf8(payload).ok().map(str::trim).into();
-        let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| text()) {
+        let as_text = || std::str::from_utf8(payload).ok().map(str::trim).into();
+        let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| as_text()) {
             Value::Object(fields) => fields,
             value => Map::from_iter([(VALUE.to_owned(), value)]),
         };
         let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
         let mut sample = Self::from_fields(fields);
         let is_series = series::parts(topic.as_str()).is_some();
-        if is_series && sample.word(VALUE) == Some("stale") {
+        if is_series && sample.text(VALUE) == Some("stale") {
             return Err(SampleError::Stale);
         }
         sample.at_ms = sample.at_ms.filter(|ms| is_unix_ms(topic.as_str(), *ms));
@@ -101,7 +102,7 @@ impl Sample {
     pub fn parse(payload: &[u8]) -> Result<Self, SampleError> {
         let fields = match serde_json::from_slice(payload) {
             Ok(Value::Object(fields)) => fields,
-            // People and scripts may send the value alone.
+            // Users and scripts may send the value alone.
             Ok(Value::Number(value)) => Map::from_iter([(VALUE.to_owned(), value.into())]),
             Ok(other) => return Err(SampleError::NotJson(format!("it is {other}"))),
             Err(error) => return Err(SampleError::NotJson(error.to_string())),
@@ -121,7 +122,7 @@ impl Sample {
         Self {
             at_ms,
             late,
-            waited: late,
+            delayed: late,
             interval_ms,
             irregular: false,
             repeated: false,
@@ -168,7 +169,7 @@ impl Sample {
 
     /// Returns the text in a field of the payload, if there is one. A boolean is returned as `true` or `false`.
     #[must_use]
-    pub fn word(&self, field: &str) -> Option<&str> {
+    pub fn text(&self, field: &str) -> Option<&str> {
         match self.get(field)? {
             Value::String(text) => Some(text),
             Value::Bool(true) => Some("true"),
@@ -183,7 +184,7 @@ impl Sample {
         match self.coerced_number(field) {
             Some(1.0) => Some(true),
             Some(0.0) => Some(false),
-            _ => self.word(field)?.parse().ok(),
+            _ => self.text(field)?.parse().ok(),
         }
     }
 
@@ -194,7 +195,7 @@ impl Sample {
     }
 
     /// Returns the name and the text of every field whose value is a text.
-    pub fn words(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn text_fields(&self) -> impl Iterator<Item = (&str, &str)> {
         self.fields.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
     }
 }
@@ -204,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_unit_is_cut() {
+    fn a_long_unit_is_truncated() {
         let payload = format!(r#"{{"value":1,"unit":"{}"}}"#, "x".repeat(1 << 20));
         assert_eq!(Sample::parse(payload.as_bytes()).expect("a sample").unit.len(), UNIT_CHARS_MAX);
     }
@@ -218,15 +219,15 @@ mod tests {
         assert_eq!((sample.late, sample.interval_ms), (true, 1_000));
         assert_eq!(sample.number("fs_used_percent"), Some(3.5));
         assert_eq!(sample.number("late"), None);
-        assert_eq!((sample.word("late"), sample.word("unit")), (Some("true"), Some("%")));
+        assert_eq!((sample.text("late"), sample.text("unit")), (Some("true"), Some("%")));
         assert_eq!((sample.flag("late"), sample.flag("value")), (Some(true), None));
-        assert_eq!((sample.word("value"), sample.word("none")), (None, None));
+        assert_eq!((sample.text("value"), sample.text("none")), (None, None));
         let bare = Sample::parse(br#"{"value":1,"interval_ms":60000}"#).expect("a sample");
         assert_eq!((bare.at_ms, bare.late, bare.interval_ms), (None, false, 60_000));
     }
 
     #[test]
-    fn what_is_no_sample_says_why() {
+    fn an_invalid_payload_gives_the_reason() {
         assert_eq!(Sample::parse(b" 42").expect("a sample").value, 42.0);
         for broken in [&b""[..], b"{", b"[1]", b"\xff", b"null"] {
             assert!(matches!(Sample::parse(broken), Err(SampleError::NotJson(_))));

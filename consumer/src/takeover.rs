@@ -1,14 +1,14 @@
 //! Reads the records that another consumer with the same id has stored at a broker, so that this
-//! consumer can take over from it. See [`Left`].
+//! consumer can take over from it. See [`PredecessorState`].
 
 use aklight_common::client::{Client, ClientConfig, ClientError};
 use aklight_common::wire::ErrorCode;
 use aklight_common::{Pattern, PatternError};
 
 use crate::alerts::actions;
-use crate::engine::adopting::Left;
+use crate::engine::failover::PredecessorState;
 
-/// The reason why the records of another consumer of the same name cannot be read. The caller tries again.
+/// The reason why the records of another consumer with the same id cannot be read. The caller tries again.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error(transparent)]
@@ -23,31 +23,31 @@ pub(crate) enum TakeoverError {
 const STATES: &str = "metrics/docker/+/+/state";
 
 /// Reads the records from which this consumer rebuilds the state of its predecessor, an earlier consumer with the same
-/// name. `awaited` matches the topics that are checked for missing samples. `followed` matches the topics that this
-/// consumer subscribes to.
-pub(crate) async fn read(
+/// name. `absence_patterns` matches the topics that are checked for missing samples. `subscribed` matches the topics
+/// that this consumer subscribes to.
+pub(crate) async fn read_predecessor_state(
     config: &ClientConfig,
     consumer: &str,
-    mut awaited: Vec<Pattern>,
-    followed: &[Pattern],
-) -> Result<Left, TakeoverError> {
+    mut absence_patterns: Vec<Pattern>,
+    subscribed: &[Pattern],
+) -> Result<PredecessorState, TakeoverError> {
     let mut client = Client::connect(config.clone()).await?;
     let infos = client.last(&Pattern::new("info/docker/#")?).await?;
-    let mut heard = Vec::new();
-    awaited.push(Pattern::new(STATES)?);
-    for pattern in awaited {
+    let mut last_samples = Vec::new();
+    absence_patterns.push(Pattern::new(STATES)?);
+    for pattern in absence_patterns {
         match client.last(&pattern).await {
             // The consumer reports the rule when its subscription is denied.
-            Err(ClientError::Refused(error)) if error.code == ErrorCode::Forbidden => {}
-            last => heard.extend(last?),
+            Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {}
+            last => last_samples.extend(last?),
         }
     }
-    heard.retain(|message| followed.iter().any(|it| it.matches(message.topic.as_str())));
+    last_samples.retain(|message| subscribed.iter().any(|it| it.matches(message.topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
-    // Fetches all records about users' actions and about message deliveries. There are few such records,
-    // because each one is either written by a person or describes a message to a person.
+    // Fetches all records about users' actions and about message deliveries. There are few such records, because each
+    // one is either written by a user or describes a notification.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;
-    Ok(Left { infos, heard, alerts, actions, deliveries })
+    Ok(PredecessorState { infos, last_samples, alerts, actions, deliveries })
 }

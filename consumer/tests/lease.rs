@@ -8,57 +8,66 @@ mod watchdog;
 
 use aklight_common::client::{ClientConfig, Producer};
 use aklight_common::clock::SystemClock;
-use aklight_consumer::lease::{Lease, Step};
-use aklight_consumer::watching::Watching;
-use support::{Consumer, FakeBroker, now_ms, until};
+use aklight_consumer::lease::{Lease, LeaseOutcome};
+use aklight_consumer::status::ConsumerStatus;
+use support::{ConsumerProcess, FakeBroker, now_ms, until};
 
 /// Returns the lease of one of several consumers with the id `c1`. `instance` distinguishes them.
 fn lease(broker: &FakeBroker, instance: &str) -> Lease {
     let config = ClientConfig::new(vec![broker.address.to_string()], "c1");
-    let (_, watching) = tokio::sync::watch::channel(Watching::default());
-    Lease::new(&config, "c1", instance, SystemClock::shared(), watching).expect("an id")
+    let (_, status) = tokio::sync::watch::channel(ConsumerStatus::default());
+    Lease::new(&config, "c1", instance, SystemClock::shared(), status).expect("an id")
 }
 
 /// Lease records say which consumer is active. The sequence number of the first lease record is derived from the start
 /// offset of the partition that holds these records. The much higher start offset of another partition must have no
 /// effect.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_keeps_its_turn_where_another_partition_begins_far_beyond_that_of_the_turns() {
+async fn the_lease_ignores_the_start_offset_of_other_partitions() {
     let broker = FakeBroker::start();
     broker.log().start = 52_500;
     let mut first = lease(&broker, "first");
     for _ in 0..3 {
-        assert_eq!(first.step().await.expect("a turn"), Step::Ours { after_another: false });
+        assert_eq!(
+            first.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: false }
+        );
     }
-    first.end().await.expect("ended");
+    first.release().await.expect("ended");
     let mut second = lease(&broker, "second");
-    for after_another in [true, false] {
-        assert_eq!(second.step().await.expect("a turn"), Step::Ours { after_another });
+    for took_over in [true, false] {
+        assert_eq!(
+            second.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over }
+        );
     }
-    assert_eq!(first.step().await.expect("an answer"), Step::Others);
+    assert_eq!(first.acquire_or_renew().await.expect("a response"), LeaseOutcome::HeldByOther);
 }
 
 /// A consumer sends all its lease renewals over one connection, because each new connection adds a
 /// line to the broker's log.
 #[tokio::test(flavor = "multi_thread")]
-async fn turns_share_a_connection() {
+async fn renewals_share_a_connection() {
     let broker = FakeBroker::start();
     let mut lease = lease(&broker, "first");
     for _ in 0..3 {
-        assert_eq!(lease.step().await.expect("a turn"), Step::Ours { after_another: false });
+        assert_eq!(
+            lease.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: false }
+        );
     }
-    lease.end().await.expect("ended");
-    assert_eq!(broker.log().turns.len(), 4);
-    assert_eq!(broker.log().turn_takers, 1);
+    lease.release().await.expect("ended");
+    assert_eq!(broker.log().leases.len(), 4);
+    assert_eq!(broker.log().lease_producers, 1);
 }
 
-/// The record that renews a consumer's lease also says what the consumer watches and what is muted.
-/// The web page shows this information.
+/// The record that renews a consumer's lease also says what the consumer watches and what is muted. The web UI shows
+/// this information.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_turn_says_what_is_watched_and_at_once_what_is_muted() {
+async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
     let broker = FakeBroker::start();
-    let folder = tempfile::tempdir().expect("a folder");
-    let consumer = Consumer::start(&broker, folder.path(), &["--samples"], &[]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
     until("registered", || broker.log().registrations == 1).await;
     broker.sample("nas", now_ms(), 5.0);
     broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#);
@@ -67,33 +76,38 @@ async fn a_turn_says_what_is_watched_and_at_once_what_is_muted() {
         format!(r#"{{"action":"mute","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#);
     broker.append("actions/alerts", &mute);
     let newest = || {
-        let turn = broker.log().turns.last().map(|(_, payload)| payload.clone());
-        turn.and_then(|turn| serde_json::from_str::<serde_json::Value>(&turn).ok())
+        let record = broker.log().leases.last().map(|(_, payload)| payload.clone());
+        record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
     };
-    until("it is muted", || newest().is_some_and(|turn| turn["mutes"][0]["by"] == "anna")).await;
-    let turn = newest().expect("a turn");
-    assert_eq!((&turn["machines"], &turn["containers"]), (&1.into(), &1.into()), "{turn}");
-    assert!(turn["rules"].as_u64() > Some(5) && turn["channels"][0] == "console", "{turn}");
+    until("it is muted", || newest().is_some_and(|record| record["mutes"][0]["by"] == "anna"))
+        .await;
+    let record = newest().expect("a lease");
+    assert_eq!((&record["machines"], &record["containers"]), (&1.into(), &1.into()), "{record}");
+    assert!(record["rules"].as_u64() > Some(5) && record["channels"][0] == "console", "{record}");
     consumer.signal(nix::sys::signal::Signal::SIGTERM);
-    consumer.ended();
-    let turn = newest().expect("a turn");
-    assert_eq!((&turn["state"], &turn["value"]), (&"ended".into(), &0.into()));
+    consumer.wait();
+    let record = newest().expect("a lease");
+    assert_eq!((&record["state"], &record["value"]), (&"ended".into(), &0.into()));
 }
 
-/// If the broker refuses the records that renew a consumer's lease, the consumer judges no samples
-/// and reports this in its log.
+/// If the broker refuses the records that renew a consumer's lease, the consumer evaluates no samples and reports this
+/// in its log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_whose_turns_are_refused_says_that_it_judges_nothing() {
+async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
     let broker = FakeBroker::start();
-    let folder = tempfile::tempdir().expect("a folder");
-    let consumer = Consumer::start(&broker, folder.path(), &["--samples"], &[]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
     until("registered", || broker.log().registrations == 1).await;
-    broker.log().refuses_turns = true;
-    until("it says so", || consumer.log().contains("ERROR")).await;
-    assert!(consumer.log().contains("no samples are judged"), "{}", consumer.log());
+    broker.log().refuses_leases = true;
+    until("the error is logged", || consumer.log().contains("ERROR")).await;
+    assert!(
+        consumer.log().contains("alerting paused: cannot renew the lease"),
+        "{}",
+        consumer.log()
+    );
     broker.sample("web", now_ms(), 5.0);
-    broker.log().refuses_turns = false;
-    until("it goes on", || consumer.log().contains("judging samples again")).await;
+    broker.log().refuses_leases = false;
+    until("it resumes", || consumer.log().contains("alerting resumed")).await;
     consumer.until_line("metrics/docker/web/cpu 5.0 %").await;
 }
 
@@ -104,17 +118,26 @@ async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
     for taken in [2, 1_000_000_000_000_000] {
         let broker = FakeBroker::start();
         let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
-        first.step().await.expect("a lease");
+        first.acquire_or_renew().await.expect("a lease");
         let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));
         let config = ClientConfig::new(vec![broker.address.to_string()], &id);
         let other = Producer::open(config, taken, SystemClock::shared());
         other.send("metrics/x", b"consumers/c1", b"1").await.expect("stored");
-        first.step().await.expect_err("the sequence number is taken");
+        first.acquire_or_renew().await.expect_err("the sequence number is taken");
         for _ in 0..3 {
-            assert_eq!(first.step().await.expect("renewed"), Step::Ours { after_another: false });
-            assert_eq!(second.step().await.expect("an answer"), Step::Others);
+            assert_eq!(
+                first.acquire_or_renew().await.expect("renewed"),
+                LeaseOutcome::Acquired { took_over: false }
+            );
+            assert_eq!(
+                second.acquire_or_renew().await.expect("a response"),
+                LeaseOutcome::HeldByOther
+            );
         }
-        first.end().await.expect("ended");
-        assert_eq!(second.step().await.expect("a lease"), Step::Ours { after_another: true });
+        first.release().await.expect("ended");
+        assert_eq!(
+            second.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: true }
+        );
     }
 }

@@ -4,8 +4,10 @@
 
 use std::path::Path;
 
-use aklight_consumer::rules::machine::{Phase, Reading, TopicState, on_sample, on_tick};
-use aklight_consumer::rules::{Audience, Change, Condition, DEFAULTS, Kind, Rule, file};
+use aklight_consumer::rules::state_machine::{
+    AlertPhase, RuleInput, TopicState, on_sample, on_tick,
+};
+use aklight_consumer::rules::{Audience, ChangeKind, Condition, DEFAULTS, Rule, StateChange, file};
 use aklight_consumer::sample::Sample;
 use proptest::prelude::*;
 
@@ -15,34 +17,34 @@ const START_MS: u64 = 1_795_229_527_000;
 
 fn rule(conditions: &str) -> Rule {
     let text = format!("[[rule]]\nname = \"r\"\nmatch = \"m/#\"\n{conditions}\n");
-    file::parse(Path::new("test"), &text).expect("a right rule").list.remove(0)
+    file::parse(Path::new("test"), &text).expect("a valid rule").list.remove(0)
 }
 
-/// Judges one sample by a rule. The sample has the given fields and was measured at `at_ms`.
-/// Changes nothing if the rule ignores the sample.
-fn judge(
+/// Evaluates one sample by a rule. The sample has the given fields and was measured at `at_ms`. Changes nothing if the
+/// rule ignores the sample.
+fn evaluate(
     rule: &Rule,
     state: &TopicState,
     at_ms: u64,
     fields: &str,
     now_ms: u64,
-) -> (TopicState, Option<Change>) {
+) -> (TopicState, Option<StateChange>) {
     let payload = format!("{{\"ts\":{at_ms},{fields}}}");
     let sample = Sample::parse(payload.as_bytes()).expect(&payload);
-    match Reading::of(rule, &sample, now_ms) {
-        Some(reading) => on_sample(rule, state, reading, now_ms),
+    match RuleInput::new(rule, &sample, now_ms) {
+        Some(input) => on_sample(rule, state, input, now_ms),
         None => (state.clone(), None),
     }
 }
 
-fn number(
+fn evaluate_number(
     rule: &Rule,
     state: &TopicState,
     at_ms: u64,
     value: f64,
     now_ms: u64,
-) -> (TopicState, Option<Change>) {
-    judge(rule, state, at_ms, &format!("\"value\":{value}"), now_ms)
+) -> (TopicState, Option<StateChange>) {
+    evaluate(rule, state, at_ms, &format!("\"value\":{value}"), now_ms)
 }
 
 fn ms(text: &str) -> u64 {
@@ -52,19 +54,19 @@ fn ms(text: &str) -> u64 {
 /// Runs a test script whose lines are `time | event | expected change of the alert`. An event is `tick` (only time has
 /// passed), or a sample such as `81`, `81 @3m` (measured 3 minutes ago), `81 @-3m` (its time is 3 minutes ahead) or
 /// `late 81 @3m` (the payload has `"late":true`). If the sample is a word, it is the value of the field `health`.
-fn story(conditions: &str, script: &str) {
-    story_of(1_000, conditions, script);
+fn run_script(conditions: &str, script: &str) {
+    run_script_with_interval(1_000, conditions, script);
 }
 
-/// Plays a test script (see the function `story`). Its samples state `interval_ms` as their
+/// Plays a test script (see the function `run_script`). Its samples state `interval_ms` as their
 /// sampling interval.
-fn story_of(interval_ms: u64, conditions: &str, script: &str) {
+fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
     let rule = rule(conditions);
     let mut state = TopicState::default();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let parts: Vec<_> = line.split('|').map(str::trim).collect();
-        let [moment, event, expect] = parts[..] else { panic!("three parts: {line}") };
-        let now_ms = START_MS + ms(moment);
+        let [time, event, expect] = parts[..] else { panic!("three parts: {line}") };
+        let now_ms = START_MS + ms(time);
         let (after, change) = if event == "tick" {
             on_tick(&rule, &state, now_ms, START_MS)
         } else {
@@ -82,224 +84,229 @@ fn story_of(interval_ms: u64, conditions: &str, script: &str) {
                 Err(_) => format!("\"value\":1,\"health\":\"{}\"", value.trim()),
             };
             let fields = format!("{fields},\"late\":{late},\"interval_ms\":{interval_ms}");
-            judge(&rule, &state, now_ms - age + ahead, &fields, now_ms)
+            evaluate(&rule, &state, now_ms - age + ahead, &fields, now_ms)
         };
         state = after;
-        assert_eq!(change.map_or_else(String::new, |change| said(&change)), expect, "{line}");
+        assert_eq!(change.map_or_else(String::new, |change| describe(&change)), expect, "{line}");
     }
 }
 
-fn said(change: &Change) -> String {
+fn describe(change: &StateChange) -> String {
     let kind = match change.kind {
-        Kind::Pending => "pending",
-        Kind::Lapsed => "lapsed",
-        Kind::Fired => "fired",
-        Kind::Reminder => "reminder",
-        Kind::Resolved => "resolved",
+        ChangeKind::Pending => "pending",
+        ChangeKind::Cancelled => "cancelled",
+        ChangeKind::Fired => "fired",
+        ChangeKind::Reminder => "reminder",
+        ChangeKind::Resolved => "resolved",
     };
-    let who = match change.audience {
-        Audience::Everyone => "everyone",
-        Audience::Quiet => "quiet",
-        Audience::AllButConsole => "telephone",
+    let audience = match change.audience {
+        Audience::AllChannels => "all",
+        Audience::ConsoleOnly => "console",
+        Audience::AllButConsole => "remote",
     };
-    format!("{kind}, {who}")
+    format!("{kind}, {audience}")
 }
 
 const CPU: &str = "fire = \"> 80\"\nclear = \"< 70\"\nfor = \"5s\"";
 
 #[test]
-fn it_fires_when_the_threshold_held_for_long_enough_and_clears_below_the_other() {
-    story(
+fn a_rule_fires_after_for_and_resolves_at_the_clear_threshold() {
+    run_script(
         CPU,
         "0s | 50 |
-         1s | 81 | pending, quiet
+         1s | 81 | pending, console
          3s | 85 |
          5s | 99 |
-         6s | 82 | fired, everyone
+         6s | 82 | fired, all
          7s | 99 |
          8s | 75 |
-         9s | 69 | resolved, everyone
+         9s | 69 | resolved, all
         10s | 69 |",
     );
 }
 
 #[test]
-fn a_short_peak_lapses_and_the_next_one_begins_anew() {
-    story(
+fn a_short_peak_is_cancelled_and_the_next_one_restarts_for() {
+    run_script(
         CPU,
-        "0s | 81 | pending, quiet
-         4s | 80 | lapsed, quiet
-         5s | 81 | pending, quiet
+        "0s | 81 | pending, console
+         4s | 80 | cancelled, console
+         5s | 81 | pending, console
          9s | 81 |
-        10s | 81 | fired, everyone",
+        10s | 81 | fired, all",
     );
 }
 
 #[test]
 fn without_for_the_first_sample_fires_and_without_clear_the_first_other_one_clears() {
-    story("fire = \">= 80\"", "0s | 80 | fired, everyone\n1s | 79.9 | resolved, everyone");
+    run_script("fire = \">= 80\"", "0s | 80 | fired, all\n1s | 79.9 | resolved, all");
 }
 
 #[test]
-fn a_load_that_dips_is_a_load_where_the_mean_counts() {
+fn an_average_fires_despite_dips() {
     let mut script = String::new();
     for second in 0..=180_u64 {
         // For the first two minutes, the load dips to 0 in every fifth second. The alert must fire despite these dips,
         // because the rule checks the one-minute average. After that the load stays 0, so the alert must end.
         let value = if second >= 120 || second % 5 == 4 { 0 } else { 100 };
-        let said = match second {
-            60 => "fired, everyone",
-            130 => "resolved, everyone",
+        let expected = match second {
+            60 => "fired, all",
+            130 => "resolved, all",
             _ => "",
         };
-        script += &format!("{second}s | {value} | {said}\n");
+        script += &format!("{second}s | {value} | {expected}\n");
     }
-    story("fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"", &script);
+    run_script("fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"", &script);
 }
 
 /// A failure happens every hour, and there is no problem in between. The first failure, its end and the second failure
 /// are reported. The second alert then stays firing between the later failures, so they cause no more messages.
 #[test]
-fn what_fails_every_hour_is_not_told_every_hour() {
-    let mut told = Vec::new();
+fn an_hourly_failure_does_not_notify_every_hour() {
+    let mut changes = Vec::new();
     let rule = rule("fire = \"== 1\"\nclear_for = \"1m\"");
     let mut state = TopicState::default();
     for minute in 0..24 * 60_u64 {
         let value = if minute % 60 == 0 && minute <= 600 { 1.0 } else { 0.0 };
         let now_ms = START_MS + minute * 60_000;
-        let (after, change) = number(&rule, &state, now_ms, value, now_ms);
+        let (after, change) = evaluate_number(&rule, &state, now_ms, value, now_ms);
         state = after;
-        told.extend(change.map(|change| (change.kind, minute)));
+        changes.extend(change.map(|change| (change.kind, minute)));
     }
     // An alert that fires again soon is deliberately harder to end. The pause between the two failures is 59 minutes, so
     // the second alert ends only after twice that time (118 minutes) has passed without a failure. The last failure is
     // over at minute 601, so the alert ends at minute 719.
-    let expect = [(Kind::Fired, 0), (Kind::Resolved, 2), (Kind::Fired, 60), (Kind::Resolved, 719)];
-    assert_eq!(told, expect);
+    let expect = [
+        (ChangeKind::Fired, 0),
+        (ChangeKind::Resolved, 2),
+        (ChangeKind::Fired, 60),
+        (ChangeKind::Resolved, 719),
+    ];
+    assert_eq!(changes, expect);
 }
 
 #[test]
-fn a_hole_between_two_samples_is_no_unbroken_run() {
-    story(
+fn a_gap_between_samples_restarts_for() {
+    run_script(
         CPU,
-        "0s     | 81 | pending, quiet
+        "0s     | 81 | pending, console
          1m 1s  | 81 |
          1m 5s  | 81 |
-         1m 6s  | 81 | fired, everyone",
+         1m 6s  | 81 | fired, all",
     );
 }
 
 #[test]
-fn a_reminder_comes_as_often_as_asked_while_it_is_known_to_last() {
-    story(
+fn reminders_repeat_while_samples_are_fresh() {
+    run_script(
         "fire = \"> 80\"\nrepeat = \"1m\"",
-        "0s     | 81   | fired, everyone
+        "0s     | 81   | fired, all
          59s    | 82   |
          59s    | tick |
-         1m     | tick | reminder, everyone
+         1m     | tick | reminder, all
          1m 1s  | tick |
-         2m     | tick | reminder, everyone
+         2m     | tick | reminder, all
          3m     | tick |
          3m 1s  | 83   |
-         3m 2s  | tick | reminder, everyone
-         3m 3s  | 10   | resolved, everyone
+         3m 2s  | tick | reminder, all
+         3m 3s  | 10   | resolved, all
          9m     | tick |",
     );
 }
 
 #[test]
-fn what_its_source_marked_as_late_changes_the_state_and_wakes_nobody() {
-    story(
+fn a_late_sample_changes_the_state_without_a_notification() {
+    run_script(
         "fire = \"> 80\"",
-        "0s    | late 81 @3m    | fired, quiet
+        "0s    | late 81 @3m    | fired, console
          1s    | late 82 @5s    |
-         2s    | late 10 @2s    | resolved, quiet",
+         2s    | late 10 @2s    | resolved, console",
     );
 }
 
 #[test]
-fn the_first_sample_that_is_not_late_makes_up_for_what_people_missed() {
-    story(
+fn the_first_timely_sample_sends_the_missed_notification() {
+    run_script(
         "fire = \"> 80\"",
-        "0s     | late 81 @3m | fired, quiet
-         1s     | 82          | fired, telephone
+        "0s     | late 81 @3m | fired, console
+         1s     | 82          | fired, remote
          2s     | 82          |
-         10m    | late 10 @5s | resolved, quiet
-         10m 1s | 10          | resolved, telephone
+         10m    | late 10 @5s | resolved, console
+         10m 1s | 10          | resolved, remote
          10m 2s | 10          |",
     );
 }
 
-/// An alert ends and fires again before people are told of its end. They get no second "firing" message,
-/// because the last message that they got already says that the alert fires.
+/// An alert ends and fires again before users are notified of its end. They get no second "firing" message, because the
+/// last message that they got already indicates that the alert fires.
 #[test]
-fn what_fires_again_before_its_end_was_told_is_no_news() {
-    story(
+fn firing_again_before_the_resolution_is_sent_does_not_notify() {
+    run_script(
         "fire = \"> 80\"",
-        "0s | 81          | fired, everyone
-         1s | late 10 @0s | resolved, quiet
-         2s | 81          | fired, quiet
-         3s | 10          | resolved, everyone",
+        "0s | 81          | fired, all
+         1s | late 10 @0s | resolved, console
+         2s | 81          | fired, console
+         3s | 10          | resolved, all",
     );
 }
 
 #[test]
-fn a_sample_that_was_overtaken_says_nothing_new() {
-    story(
+fn an_out_of_order_sample_is_ignored() {
+    run_script(
         "fire = \"> 80\"",
         "10s | 50          |
          11s | 90 @3s      |
          12s | late 90 @1h |
-         13s | 90          | fired, everyone",
+         13s | 90          | fired, all",
     );
 }
 
-/// An alert fires at the same moment even if the measuring machine's clock is wrong.
+/// An alert fires at the same time even if the source host's clock is wrong.
 #[test]
-fn a_wrong_clock_at_the_source_holds_nothing_back() {
-    for wrong in ["3m", "1day", "2years", "-3m", "-1day", "-2years"] {
+fn source_clock_skew_does_not_delay_an_alert() {
+    for skew in ["3m", "1day", "2years", "-3m", "-1day", "-2years"] {
         let script = format!(
-            "0s  | 50 @{wrong} |
-             1s  | 90 @{wrong} | pending, quiet
-             5s  | 90 @{wrong} |
-             6s  | 90 @{wrong} | fired, everyone
-             7s  | 50 @{wrong} | resolved, everyone"
+            "0s  | 50 @{skew} |
+             1s  | 90 @{skew} | pending, console
+             5s  | 90 @{skew} |
+             6s  | 90 @{skew} | fired, all
+             7s  | 50 @{skew} | resolved, all"
         );
-        story(CPU, &script);
+        run_script(CPU, &script);
     }
 }
 
 #[test]
-fn a_clock_that_stands_still_at_the_source_holds_nothing_back() {
-    let script = "1s | 90 @0s  | pending, quiet
+fn a_frozen_source_clock_does_not_delay_an_alert() {
+    let script = "1s | 90 @0s  | pending, console
                   5s | 90 @4s  |
-                  6s | 90 @5s  | fired, everyone";
-    story(CPU, script);
+                  6s | 90 @5s  | fired, all";
+    run_script(CPU, script);
 }
 
-/// The measuring machine's clock is changed twice: while the value is beyond the limit, and while
-/// the alert fires. Neither change affects the durations that the rule measures.
+/// The source host's clock is changed twice: while the value is beyond the limit, and while the alert fires. Neither
+/// change affects the durations that the rule measures.
 #[test]
-fn a_clock_that_is_set_at_the_source_holds_nothing_and_hurries_nothing() {
+fn source_clock_jumps_do_not_affect_durations() {
     for (one, other) in [("1h", "0s"), ("0s", "1h"), ("0s", "-1day"), ("-1year", "20years")] {
         let script = format!(
             "0s  | 50 @{one}   |
-             1s  | 90 @{one}   | pending, quiet
+             1s  | 90 @{one}   | pending, console
              4s  | 90 @{one}   |
              5s  | 90 @{other} |
-             6s  | 90 @{other} | fired, everyone
+             6s  | 90 @{other} | fired, all
              7s  | 90 @{other} |
-             8s  | 50 @{one}   | resolved, everyone"
+             8s  | 50 @{one}   | resolved, all"
         );
-        story(CPU, &script);
+        run_script(CPU, &script);
         let script = format!(
             "0s     | 0 @{one}   |
-             1m     | 3 @{one}   | fired, everyone
+             1m     | 3 @{one}   | fired, all
              2m     | 3 @{other} |
              10m59s | 3 @{other} |
-             11m    | 3 @{other} | resolved, everyone"
+             11m    | 3 @{other} | resolved, all"
         );
-        story("fire = \"> 2\"\nincrease = \"10m\"", &script);
+        run_script("fire = \"> 2\"\nincrease = \"10m\"", &script);
     }
 }
 
@@ -307,57 +314,57 @@ fn a_clock_that_is_set_at_the_source_holds_nothing_and_hurries_nothing() {
 /// minute apart, or slightly less. If all samples meet a condition, the rule still treats the
 /// condition as uninterrupted.
 #[test]
-fn a_run_of_seldom_samples_is_unbroken() {
-    story_of(
+fn jitter_of_infrequent_samples_is_not_a_gap() {
+    run_script_with_interval(
         60_000,
         CPU,
         "0s        | 50 |
-         1m        | 90 | pending, quiet
-         2m 5ms    | 90 | fired, everyone
+         1m        | 90 | pending, console
+         2m 5ms    | 90 | fired, all
          3m 3ms    | 90 |
-         4m 9ms    | 50 | resolved, everyone",
+         4m 9ms    | 50 | resolved, all",
     );
-    story_of(
+    run_script_with_interval(
         300_000,
         "fire = \"> 80\"\nclear_for = \"1m\"",
-        "0s     | 90 | fired, everyone
+        "0s     | 90 | fired, all
          5m 1ms | 50 |
-         10m    | 50 | resolved, everyone",
+         10m    | 50 | resolved, all",
     );
 }
 
 #[test]
-fn silence_is_counted_in_intervals_of_the_source() {
-    for (interval_ms, absent, rings) in
+fn absence_is_counted_in_intervals_of_the_source() {
+    for (interval_ms, absent, fires_after) in
         [(1_000, "30s", "30s"), (20_000, "30s", "60s"), (60_000, "30s", "3m"), (60_000, "5m", "5m")]
     {
         let script = format!(
             "0s | 1 |
              {}ms | tick |
-             {rings} | tick | fired, everyone",
-            ms(rings) - 1
+             {fires_after} | tick | fired, all",
+            ms(fires_after) - 1
         );
-        story_of(interval_ms, &format!("absent = \"{absent}\""), &script);
+        run_script_with_interval(interval_ms, &format!("absent = \"{absent}\""), &script);
     }
 }
 
 #[test]
-fn a_word_fires_and_is_over_only_when_it_stayed_away_for_long_enough() {
-    story(
+fn a_text_rule_fires_and_resolves_only_after_clear_for() {
+    run_script(
         "field = \"health\"\nfire = \"== unhealthy\"\nfor = \"10s\"\nclear_for = \"1m\"",
         "0s    | starting  |
-         1s    | unhealthy | pending, quiet
-         11s   | unhealthy | fired, everyone
+         1s    | unhealthy | pending, console
+         11s   | unhealthy | fired, all
          20s   | healthy   |
          40s   | unhealthy |
          60s   | healthy   |
          1m55s | healthy   |
-         2m    | healthy   | resolved, everyone",
+         2m    | healthy   | resolved, all",
     );
 }
 
 #[test]
-fn a_yes_or_no_is_a_boolean_or_a_number() {
+fn a_flag_is_a_boolean_or_a_number() {
     let rule = rule("field = \"oom_killed\"\nfire = \"== true\"");
     for (fields, fires) in [
         ("\"value\":0,\"oom_killed\":1", true),
@@ -366,7 +373,7 @@ fn a_yes_or_no_is_a_boolean_or_a_number() {
         ("\"value\":0,\"oom_killed\":false", false),
         ("\"value\":0", false),
     ] {
-        let (_, change) = judge(&rule, &TopicState::default(), START_MS, fields, START_MS);
+        let (_, change) = evaluate(&rule, &TopicState::default(), START_MS, fields, START_MS);
         assert_eq!(change.is_some(), fires, "{fields}");
     }
 }
@@ -374,96 +381,96 @@ fn a_yes_or_no_is_a_boolean_or_a_number() {
 /// A container fails and starts again every 20 seconds for five minutes. The alert must fire only once and end only
 /// once.
 #[test]
-fn a_flapping_container_rings_once() {
+fn a_flapping_container_fires_once() {
     let rule = rule("fire = \"== 1\"\nclear = \"== 0\"\nclear_for = \"1m\"");
     let mut state = TopicState::default();
-    let mut told = Vec::new();
+    let mut changes = Vec::new();
     for second in 0..600 {
         let failed = if second < 300 { f64::from(second / 20 % 2) } else { 0.0 };
         let now_ms = START_MS + u64::try_from(second).expect("small") * 1000;
-        let (after, change) = number(&rule, &state, now_ms, failed, now_ms);
+        let (after, change) = evaluate_number(&rule, &state, now_ms, failed, now_ms);
         state = after;
-        told.extend(change.map(|change| (second, change.kind)));
+        changes.extend(change.map(|change| (second, change.kind)));
     }
     // The last failure ended at 280 s. The alert ends a minute later.
-    assert_eq!(told, [(20, Kind::Fired), (340, Kind::Resolved)]);
+    assert_eq!(changes, [(20, ChangeKind::Fired), (340, ChangeKind::Resolved)]);
 }
 
 #[test]
-fn a_hole_between_two_samples_is_no_time_of_being_clear() {
-    story(
+fn a_gap_between_samples_restarts_clear_for() {
+    run_script(
         "fire = \"> 80\"\nclear_for = \"1m\"",
-        "0s    | 81 | fired, everyone
+        "0s    | 81 | fired, all
          10s   | 10 |
          3m    | 10 |
          3m59s | 10 |
-         4m    | 10 | resolved, everyone",
+         4m    | 10 | resolved, all",
     );
 }
 
 #[test]
-fn growth_within_a_window_fires_and_a_counter_that_began_anew_is_a_new_baseline() {
-    story(
+fn an_increase_fires_and_a_counter_reset_is_a_new_baseline() {
+    run_script(
         "fire = \"> 2\"\nincrease = \"10m\"",
         "0s     | 7 |
          1m     | 8 |
          2m     | 9 |
          3m     | 0 |
-         4m     | 1 | fired, everyone
+         4m     | 1 | fired, all
          5m     | 1 |
          10m59s | 1 |
-         11m    | 1 | resolved, everyone
-         11m1s  | 2 | fired, everyone",
+         11m    | 1 | resolved, all
+         11m1s  | 2 | fired, all",
     );
 }
 
-/// An alert fires while it is muted. People get no reminder, because they were never told of the
-/// alert. Instead, they get the first message about the alert when the mute ends.
+/// An alert fires while it is muted. Users get no reminder, because they were never notified of the alert. Instead,
+/// they get the first message about the alert when the mute ends.
 #[test]
-fn a_reminder_is_none_for_a_telephone_that_was_not_told() {
+fn no_reminder_is_sent_before_the_firing_notification() {
     let rule = rule("fire = \"> 80\"\nrepeat = \"1m\"");
-    let (mut state, _) = number(&rule, &TopicState::default(), START_MS, 90.0, START_MS);
-    state.told = false;
+    let (mut state, _) = evaluate_number(&rule, &TopicState::default(), START_MS, 90.0, START_MS);
+    state.firing_notified = false;
     let now_ms = START_MS + 60_000;
     let (state, reminder) = on_tick(&rule, &state, now_ms, START_MS);
-    assert_eq!(reminder.map(|change| said(&change)).as_deref(), Some("reminder, quiet"));
-    let (_, change) = number(&rule, &state, now_ms, 90.0, now_ms);
-    assert_eq!(change.map(|change| said(&change)).as_deref(), Some("fired, telephone"));
+    assert_eq!(reminder.map(|change| describe(&change)).as_deref(), Some("reminder, console"));
+    let (_, change) = evaluate_number(&rule, &state, now_ms, 90.0, now_ms);
+    assert_eq!(change.map(|change| describe(&change)).as_deref(), Some("fired, remote"));
 }
 
 #[test]
-fn silence_that_was_withheld_is_told_when_it_may_be() {
+fn a_suppressed_absence_alert_is_sent_when_allowed() {
     let rule = rule("absent = \"30s\"");
-    let state = TopicState { heard_ms: START_MS, ..TopicState::default() };
+    let state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
     let (mut state, fired) = on_tick(&rule, &state, START_MS + 30_000, START_MS);
-    assert_eq!(fired.map(|change| said(&change)).as_deref(), Some("fired, everyone"));
-    state.told = false;
+    assert_eq!(fired.map(|change| describe(&change)).as_deref(), Some("fired, all"));
+    state.firing_notified = false;
     let (state, again) = on_tick(&rule, &state, START_MS + 31_000, START_MS);
-    assert_eq!(again.map(|change| said(&change)).as_deref(), Some("fired, telephone"));
+    assert_eq!(again.map(|change| describe(&change)).as_deref(), Some("fired, remote"));
     assert_eq!(on_tick(&rule, &state, START_MS + 32_000, START_MS).1, None);
 }
 
 #[test]
-fn silence_fires_by_the_consumers_clock_and_the_next_sample_ends_it() {
-    story(
+fn absence_fires_by_the_consumer_clock_and_the_next_sample_resolves_it() {
+    run_script(
         "absent = \"30s\"\nrepeat = \"1m\"",
         "0s     | 1    |
          29s    | tick |
          29s    | 1    |
          58s    | tick |
-         59s    | tick | fired, everyone
+         59s    | tick | fired, all
          1m 30s | tick |
-         1m 59s | tick | reminder, everyone
-         2m     | 1    | resolved, everyone
+         1m 59s | tick | reminder, all
+         2m     | 1    | resolved, all
          2m 29s | tick |
-         2m 30s | tick | fired, everyone",
+         2m 30s | tick | fired, all",
     );
 }
 
 #[test]
-fn silence_counts_only_from_when_the_consumer_was_listening() {
+fn absence_counts_only_while_the_consumer_is_connected() {
     let rule = rule("absent = \"30s\"");
-    let state = TopicState { heard_ms: START_MS, ..TopicState::default() };
+    let state = TopicState { last_seen_ms: START_MS, ..TopicState::default() };
     let connected_ms = START_MS + ms("1h");
     assert_eq!(on_tick(&rule, &state, connected_ms + ms("29s"), connected_ms).1, None);
     assert!(on_tick(&rule, &state, connected_ms + ms("30s"), connected_ms).1.is_some());
@@ -478,14 +485,14 @@ proptest! {
     ) {
         let rule = rule(CPU);
         let mut state = TopicState::default();
-        let mut told = 0;
+        let mut changes = 0;
         for (n, value) in values.iter().enumerate() {
             let now_ms = START_MS + 1000 * n as u64;
-            let (after, change) = number(&rule, &state, now_ms, *value, now_ms);
+            let (after, change) = evaluate_number(&rule, &state, now_ms, *value, now_ms);
             state = after;
-            told += usize::from(change.is_some_and(|c| matches!(c.kind, Kind::Fired | Kind::Resolved)));
+            changes += usize::from(change.is_some_and(|c| matches!(c.kind, ChangeKind::Fired | ChangeKind::Resolved)));
         }
-        prop_assert!(told <= 1, "{told} changes");
+        prop_assert!(changes <= 1, "{changes} changes");
     }
 
     /// A rule fires if and only if the value has been beyond the threshold in every sample for the
@@ -500,23 +507,22 @@ proptest! {
         let mut run_from_ms: Option<u64> = None;
         for (value, step) in samples {
             now_ms += step;
-            let was_firing = matches!(state.phase, Phase::Firing { .. });
-            let (after, change) = number(&rule, &state, now_ms, value, now_ms);
+            let was_firing = matches!(state.phase, AlertPhase::Firing { .. });
+            let (after, change) = evaluate_number(&rule, &state, now_ms, value, now_ms);
             state = after;
             run_from_ms = if value > 80.0 { run_from_ms.or(Some(now_ms)) } else { None };
             let held = run_from_ms.is_some_and(|from| now_ms - from >= 5000);
-            let fired = change.is_some_and(|c| c.kind == Kind::Fired);
+            let fired = change.is_some_and(|c| c.kind == ChangeKind::Fired);
             prop_assert_eq!(fired, held && !was_firing);
-            let resolved = change.is_some_and(|c| c.kind == Kind::Resolved);
+            let resolved = change.is_some_and(|c| c.kind == ChangeKind::Resolved);
             prop_assert_eq!(resolved, was_firing && value < 70.0);
         }
     }
 
-    /// People are never told twice in a row that an alert fires, or twice in a row that it is over.
-    /// This holds even if samples are late or if the measuring machine's clock is changed
-    /// repeatedly.
+    /// Users are never notified twice in a row that an alert fires, or twice in a row that it is over. This holds even
+    /// if samples are late or if the source host's clock is changed repeatedly.
     #[test]
-    fn people_hear_firing_and_resolved_in_turn(
+    fn firing_and_resolved_notifications_alternate(
         samples in prop::collection::vec(
             (0.0..160.0_f64, 0..2000_u64, 0..240_000_u64, any::<bool>()),
             1..200,
@@ -525,44 +531,43 @@ proptest! {
         let rule = rule("fire = \"> 80\"");
         let mut state = TopicState::default();
         let mut now_ms = START_MS;
-        let mut heard = Kind::Resolved;
+        let mut last_kind = ChangeKind::Resolved;
         for (value, step, age, late) in samples {
             now_ms += step;
             let fields = format!("\"value\":{value},\"late\":{late}");
-            let (after, change) = judge(&rule, &state, now_ms - age, &fields, now_ms);
+            let (after, change) = evaluate(&rule, &state, now_ms - age, &fields, now_ms);
             state = after;
-            if let Some(Change { kind, audience: Audience::Everyone | Audience::AllButConsole, late, .. }) = change {
+            if let Some(StateChange { kind, audience: Audience::AllChannels | Audience::AllButConsole, late, .. }) = change {
                 prop_assert!(!late);
-                prop_assert!(kind != heard);
-                heard = kind;
+                prop_assert!(kind != last_kind);
+                last_kind = kind;
             }
         }
     }
 }
 
-/// Parses a rules file with every kind of mistake, and compares the messages about them with the
-/// expected ones.
+/// Parses a rules file with every kind of error, and compares the messages about them with the expected ones.
 #[test]
-fn every_mistake_is_told_at_once_with_its_place_and_what_to_write_instead() {
-    let text = include_str!("rules/mistakes.toml");
-    let mistakes = file::parse(Path::new("mistakes.toml"), text).expect_err("mistakes");
-    let expect = include_str!("rules/mistakes.expected");
-    let found = mistakes.to_string();
-    assert_eq!(found.trim_end(), expect.trim_end(), "\n--- found:\n{found}\n---");
+fn all_errors_are_reported_with_position_and_suggestion() {
+    let text = include_str!("rules/errors.toml");
+    let errors = file::parse(Path::new("errors.toml"), text).expect_err("errors");
+    let expect = include_str!("rules/errors.expected");
+    let actual = errors.to_string();
+    assert_eq!(actual.trim_end(), expect.trim_end(), "\n--- found:\n{actual}\n---");
 }
 
 #[test]
-fn what_is_no_toml_is_told_with_its_place() {
+fn invalid_toml_is_reported_with_its_position() {
     let text = "[[rule]]\nname = \"a\nmatch = \"m\"\n";
-    let mistakes = file::parse(Path::new("x.toml"), text).expect_err("no TOML").to_string();
-    assert!(mistakes.starts_with("x.toml:2:"), "{mistakes}");
-    assert!(mistakes.contains("not valid TOML"), "{mistakes}");
+    let errors = file::parse(Path::new("x.toml"), text).expect_err("no TOML").to_string();
+    assert!(errors.starts_with("x.toml:2:"), "{errors}");
+    assert!(errors.contains("not valid TOML"), "{errors}");
 }
 
 /// The file of the built-in rules also serves as documentation, so it must show every key that a rule may have.
 #[test]
-fn the_built_in_rules_hold_no_mistake_and_show_every_key() {
-    let rules = file::parse(Path::new("config/rules.toml"), DEFAULTS).expect("no mistake").list;
+fn the_built_in_rules_are_valid_and_show_every_key() {
+    let rules = file::parse(Path::new("config/rules.toml"), DEFAULTS).expect("valid rules").list;
     assert!(rules.iter().any(|rule| matches!(rule.condition, Condition::Absent { .. })));
     for key in file::KEYS.iter().chain(&file::QUIET_KEYS) {
         let is_shown = |line: &str| line.trim_start_matches('#').starts_with(&format!("{key} = "));
@@ -591,13 +596,13 @@ fire = "> 99"
 name = "container-throttled"
 enabled = false
 "#;
-    let rules = file::parse(Path::new("own.toml"), text).expect("no mistake").with_defaults().list;
+    let rules = file::parse(Path::new("own.toml"), text).expect("valid rules").with_defaults().list;
     let built_in = aklight_consumer::rules::defaults().list;
     assert_eq!(rules.len(), built_in.len());
-    let of = |name: &str| rules.iter().find(|rule| rule.name == name);
-    assert!(of("orders").is_some() && of("container-failed").is_some());
-    assert!(of("container-throttled").is_none());
-    let disk = of("disk-full").expect("replaced");
+    let find = |name: &str| rules.iter().find(|rule| rule.name == name);
+    assert!(find("orders").is_some() && find("container-failed").is_some());
+    assert!(find("container-throttled").is_none());
+    let disk = find("disk-full").expect("replaced");
     assert_eq!(disk.pattern.to_string(), "metrics/docker/+/disk");
 }
 
@@ -606,7 +611,7 @@ enabled = false
 #[test]
 fn every_rule_of_the_demonstration_has_the_name_of_a_built_in_one() {
     let text = include_str!("../../config/demo.toml");
-    let demo = file::parse(Path::new("config/demo.toml"), text).expect("no mistake");
+    let demo = file::parse(Path::new("config/demo.toml"), text).expect("valid rules");
     let count = demo.list.len();
     assert!(count > 0);
     assert_eq!(demo.with_defaults().list.len(), aklight_consumer::rules::defaults().list.len());
@@ -616,14 +621,14 @@ fn every_rule_of_the_demonstration_has_the_name_of_a_built_in_one() {
 fn quiet_hours_are_read_with_the_rules() {
     let text =
         "[quiet]\nfrom = \"22:00\"\nto = \"07:00\"\nzone = \"UTC\"\nexcept = [\"critical\"]\n";
-    let rules = file::parse(Path::new("x"), text).expect("right");
-    assert!(rules.list.is_empty() && rules.quiet.is_some());
+    let rules = file::parse(Path::new("x"), text).expect("valid");
+    assert!(rules.list.is_empty() && rules.quiet_hours.is_some());
 }
 
 #[test]
-fn an_empty_file_is_no_rules() {
+fn an_empty_file_has_no_rules() {
     assert_eq!(
         file::parse(Path::new("x"), "# none\n"),
-        Ok(aklight_consumer::rules::Rules::default())
+        Ok(aklight_consumer::rules::RuleSet::default())
     );
 }

@@ -1,13 +1,12 @@
-//! Simulates a working day of an ordinary server, and judges it by the built-in rules. The rules
-//! must report exactly what a person wants to be told, and nothing else.
+//! Simulates a working day of an ordinary server, and evaluates it with the built-in rules. The rules must report
+//! exactly the problems that need action, and nothing else.
 //!
-//! The machine has four CPUs and ten services. At night there are a backup and an upgrade, in the
-//! morning a deployment of all services. One service leaks memory until it is killed, one crashes
-//! every hour, and the second disk becomes full.
+//! The host has four CPUs and ten services. At night there are a backup and an upgrade, in the morning a deployment of
+//! all services. One service leaks memory until it is killed, one crashes every hour, and the second disk becomes full.
 
 use aklight_common::Topic;
-use aklight_consumer::replay::Replay;
-use aklight_consumer::rules::{Kind, defaults};
+use aklight_consumer::backtest::Backtest;
+use aklight_consumer::rules::{ChangeKind, defaults};
 use serde_json::{Value, json};
 
 /// The interval of the samples in seconds. The rules use minutes, so shorter intervals are not
@@ -49,7 +48,7 @@ fn leaked(second: u64) -> f64 {
     (20.0 + 80.0 * (second.saturating_sub(since)) as f64 / whole).min(100.0)
 }
 
-fn cpu_of_machine(second: u64) -> f64 {
+fn host_cpu(second: u64) -> f64 {
     if within(second, 3 * HOUR, 4 * MINUTE) {
         return 100.0; // the upgrade
     }
@@ -71,7 +70,7 @@ fn samples(second: u64) -> Vec<(String, Value)> {
     let mut all = vec![
         (
             "cpu".to_owned(),
-            json!({ "value": 4.0 * cpu_of_machine(second), "limit_percent": cpu_of_machine(second) }),
+            json!({ "value": 4.0 * host_cpu(second), "limit_percent": host_cpu(second) }),
         ),
         ("memory".to_owned(), json!({ "value": 61.0 })),
         (
@@ -105,30 +104,31 @@ fn samples(second: u64) -> Vec<(String, Value)> {
 }
 
 #[test]
-fn a_working_day_tells_exactly_what_needs_somebody() {
-    let mut replay = Replay::new(defaults());
-    let mut told = Vec::new();
+fn a_working_day_notifies_only_of_actionable_problems() {
+    let mut backtest = Backtest::new(defaults());
+    let mut notifications = Vec::new();
     for second in (0..24 * HOUR).step_by(usize::try_from(STEP_S).expect("small")) {
         let at_ms = BEGIN_MS + second * 1000;
         for (metric, mut sample) in samples(second) {
             sample["ts"] = json!(at_ms);
             sample["interval_ms"] = json!(STEP_S * 1000);
             let topic = Topic::new(&format!("metrics/docker/nas/{metric}")).expect("a topic");
-            for rung in replay.play(&topic, sample.to_string().as_bytes(), at_ms) {
-                if !rung.loud {
+            for fired in backtest.process_record(&topic, sample.to_string().as_bytes(), at_ms) {
+                if !fired.is_sent {
                     continue;
                 }
-                let kind = if rung.alert.kind == Kind::Resolved { "over" } else { "fired" };
+                let kind = if fired.alert.kind == ChangeKind::Resolved { "over" } else { "fired" };
                 let time = format!("{:02}:{:02}", second / HOUR, second / MINUTE % 60);
-                let subject = rung.alert.topic.trim_start_matches("metrics/docker/nas/").to_owned();
-                told.push(format!("{time} {kind} {} {subject}", rung.alert.rule));
+                let subject =
+                    fired.alert.topic.trim_start_matches("metrics/docker/nas/").to_owned();
+                notifications.push(format!("{time} {kind} {} {subject}", fired.alert.rule));
             }
         }
     }
     // The simulated day includes a backup, an upgrade and a deployment. These three are normal work, so none of the
     // expected messages below is about them.
     assert_eq!(
-        told,
+        notifications,
         [
             // This container fails every hour. After the second failure, the rule waits longer than an hour before it
             // ends the alert. So the alert stays firing, and no more messages are sent.

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use aklight_common::record::{BodyBuilder, Records};
+use aklight_common::record::{RecordBatchBuilder, Records};
 use aklight_common::topic::check_topic;
-use aklight_common::wire::{Command, Line, LineCutter, Reply};
+use aklight_common::wire::{Command, Line, LineDecoder, Reply};
 
 /// How long each fuzz target runs as a plain test. This is long enough for a few hundred thousand
 /// inputs, and short enough to run after every change.
@@ -20,22 +20,22 @@ const LINE_BYTES_MAX: usize = 64;
 
 /// Splits a stream into lines in two ways, checks that the results are equal, and returns the
 /// lines. The first way takes the lines one by one. The second way feeds the stream in two parts
-/// and takes all lines of a part at once. The value of the first byte says where the stream is cut.
+/// and takes all lines of a part at once. The value of the first byte determines where the stream is cut.
 fn lines(stream: &[u8]) -> Vec<Line> {
     let cut = stream.first().map_or(0, |at| usize::from(*at)).min(stream.len());
     let (before, after) = stream.split_at(cut);
-    let mut cutter = LineCutter::new(LINE_BYTES_MAX);
+    let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     let mut in_parts = Vec::new();
     for part in [before, after] {
-        cutter.buffer().extend_from_slice(part);
-        in_parts.extend(cutter.lines().iter().map(|line| match line {
-            Line::Whole(line) => Line::Whole(line.to_vec().into()),
+        decoder.buffer().extend_from_slice(part);
+        in_parts.extend(decoder.lines().iter().map(|line| match line {
+            Line::Complete(line) => Line::Complete(line.to_vec().into()),
             Line::TooLong => Line::TooLong,
         }));
     }
-    let mut cutter = LineCutter::new(LINE_BYTES_MAX);
-    cutter.buffer().extend_from_slice(stream);
-    let whole: Vec<Line> = std::iter::from_fn(|| cutter.next_line()).collect();
+    let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
+    decoder.buffer().extend_from_slice(stream);
+    let whole: Vec<Line> = std::iter::from_fn(|| decoder.next_line()).collect();
     assert_eq!(in_parts, whole, "cut at {cut}");
     whole
 }
@@ -44,7 +44,7 @@ fn lines(stream: &[u8]) -> Vec<Line> {
 /// for the first line, whatever its length, so that decoders are also tested with long lines.
 fn each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
     for line in lines(stream) {
-        if let Line::Whole(line) = line {
+        if let Line::Complete(line) = line {
             check(&line);
         }
     }
@@ -88,12 +88,12 @@ fn bodies() {
         if !records.is_sorted_by_key(|record| record.time_us) {
             return;
         }
-        // The decoder also accepts topic names that every broker refuses. Such input is skipped,
+        // The decoder also accepts topic names that every broker rejects. Such input is skipped,
         // because these names are never written.
         if records.iter().any(|record| check_topic(record.topic.as_bytes()).is_err()) {
             return;
         }
-        let mut builder = BodyBuilder::new();
+        let mut builder = RecordBatchBuilder::new();
         records.iter().for_each(|record| builder.push(record));
         let body = builder.finish();
         let again: Result<Vec<_>, _> = body.records().collect();

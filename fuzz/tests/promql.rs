@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use aklight_promql::{Error, Query, Sample, Selection, Series, Source, Steps};
+use aklight_promql::{Error, Querier, Query, Sample, SelectRequest, Series, Steps};
 
 const VALUES: [f64; 8] =
     [0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
@@ -47,16 +47,16 @@ fn build(form: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> Stri
     form.chars().map(expand).collect()
 }
 
-/// A source of series built from the fuzzer's input. Samples may be unordered, repeated, downsampled or end markers.
-struct Odd<'a>(&'a [u8]);
+/// A querier with series built from the fuzzer's input. Samples may be unordered, repeated, downsampled or end markers.
+struct FuzzQuerier<'a>(&'a [u8]);
 
-impl Source for Odd<'_> {
-    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error> {
+impl Querier for FuzzQuerier<'_> {
+    fn select(&mut self, selection: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
         let sample = |&[time, kind]: &[u8; 2]| Sample {
             ms: i64::from(time) * 2_000,
             value: VALUES[usize::from(kind) % VALUES.len()],
             spacing_ms: if kind > 240 { u32::MAX } else { 0 },
-            is_end: kind % 16 == 9,
+            is_stale: kind % 16 == 9,
         };
         let names = [("a", "1"), ("a", "+Inf"), ("a", "NaN"), ("b", "1"), ("b", "x"), ("b", "1")];
         let series = names.into_iter().enumerate().map(|(nth, (name, le))| Series {
@@ -79,20 +79,23 @@ fn queries() {
         let built = build("V", &mut input.iter().copied(), 0);
         // Replacing one character of a valid query exercises the parser's error handling.
         let [at, by] = [1, 2].map(|back| input.iter().rev().nth(back).copied().unwrap_or_default());
-        let damaged = built
+        let mutated = built
             .chars()
             .enumerate()
             .map(|(nth, c)| if nth == usize::from(at) % built.len() { by.into() } else { c });
-        for text in [&String::from_utf8_lossy(input).into_owned(), &damaged.collect(), &built] {
+        for text in [&String::from_utf8_lossy(input).into_owned(), &mutated.collect(), &built] {
             let Ok(query) = Query::parse(text) else { continue };
-            drop(query.at(300_000, &mut Odd(input)));
-            if let Ok(lines) = query.over(steps, &mut Odd(input)) {
+            drop(query.instant_query(300_000, &mut FuzzQuerier(input)));
+            if let Ok(results) = query.range_query(steps, &mut FuzzQuerier(input)) {
                 assert_eq!(
-                    lines.iter().map(|it| &it.labels).collect::<BTreeSet<_>>().len(),
-                    lines.len(),
+                    results.iter().map(|it| &it.labels).collect::<BTreeSet<_>>().len(),
+                    results.len(),
                     "{text}"
                 );
-                assert!(lines.iter().all(|it| it.values.len() == steps.times().count()), "{text}");
+                assert!(
+                    results.iter().all(|it| it.values.len() == steps.times().count()),
+                    "{text}"
+                );
             }
         }
     });

@@ -9,7 +9,7 @@ use aklight_common::settings::state_dir;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::engine::Files;
+use crate::engine::FileAccess;
 use crate::programs::Programs;
 use crate::workers::Balance;
 
@@ -20,11 +20,11 @@ pub struct SharedArgs {
     #[arg(long, visible_alias = "join", env = "AKLIGHT_BROKERS", default_value = "127.0.0.1:7000",
           value_name = "HOST:PORT,…", value_parser = brokers)]
     brokers: Brokers,
-    /// The name under which this process is shown [default: the machine's name]
+    /// The name under which this process is shown [default: the host name]
     #[arg(long, env = "AKLIGHT_ID", value_name = "NAME")]
     id: Option<String>,
-    /// The folder of the programs that jobs may run [default: none]
-    #[arg(long, env = "AKLIGHT_PROGRAMS", value_name = "DIR", value_parser = folder)]
+    /// The directory of the programs that jobs may run [default: none]
+    #[arg(long, env = "AKLIGHT_PROGRAMS", value_name = "DIR", value_parser = existing_dir)]
     programs: Option<PathBuf>,
     #[command(flatten)]
     login: LoginArgs,
@@ -36,13 +36,13 @@ pub struct ServerArgs {
     /// The settings that workers have too.
     #[command(flatten)]
     pub shared: SharedArgs,
-    /// The folder in which jobs may read and write files; workers must have it at the same path [default: none]
-    #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = folder)]
+    /// The directory in which jobs may read and write files; workers must have it at the same path [default: none]
+    #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = existing_dir)]
     files: Option<PathBuf>,
-    /// Take workers at this address, as in 10.0.0.5:7060. It asks for no login: use a private network
+    /// Accept workers at this address, as in 10.0.0.5:7060. It has no authentication: use a private network
     #[arg(long, env = "AKLIGHT_JOBS_LISTEN", value_name = "ADDRESS:PORT")]
     pub listen: Option<SocketAddr>,
-    /// The name or address at which workers reach this machine [default: that of --listen, or the machine's name]
+    /// The name or address at which workers reach this host [default: that of --listen, or the host name]
     #[arg(long, env = "AKLIGHT_ADVERTISE", value_name = "HOST")]
     advertise: Option<String>,
     /// Which of the free workers gets a task
@@ -62,7 +62,7 @@ pub struct WorkerArgs {
     /// The first of the two ports at which the server and other workers connect [default: any]
     #[arg(long, env = "AKLIGHT_WORKER_PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub port: Option<u16>,
-    /// The folder for the rows between two stages [default: jobs in /var/lib/aklight for root, in
+    /// The directory for the rows between two stages [default: jobs in /var/lib/aklight for root, in
     /// ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_WORK_DIR", value_name = "DIR", hide_default_value = true,
           default_value_os_t = state_dir().join("jobs"))]
@@ -71,9 +71,9 @@ pub struct WorkerArgs {
 
 /// The settings of `aklight-jobs beside`.
 #[derive(Debug, Args)]
-pub struct BesideArgs {
-    /// A further folder in which the stored definitions of tables may name files
-    #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = folder)]
+pub struct LocalArgs {
+    /// A further directory in which the stored definitions of tables may name files
+    #[arg(long, env = "AKLIGHT_FILES", value_name = "DIR", value_parser = existing_dir)]
     pub files: Option<PathBuf>,
 }
 
@@ -84,9 +84,9 @@ fn brokers(list: &str) -> Result<Brokers, String> {
     parse_brokers(list).map(Brokers).map_err(|error| error.to_string())
 }
 
-fn folder(text: &str) -> Result<PathBuf, String> {
+fn existing_dir(text: &str) -> Result<PathBuf, String> {
     let path = std::fs::canonicalize(text).ok().filter(|path| path.is_dir());
-    path.ok_or_else(|| "this folder does not exist".to_owned())
+    path.ok_or_else(|| "this directory does not exist".to_owned())
 }
 
 fn host_name() -> String {
@@ -102,7 +102,7 @@ impl SharedArgs {
         }
     }
 
-    /// Returns the name under which this process is shown: `--id`, or else the machine's name.
+    /// Returns the name under which this process is shown: `--id`, or else the host name.
     pub fn name(&self) -> String {
         self.id.clone().unwrap_or_else(host_name)
     }
@@ -115,8 +115,8 @@ impl SharedArgs {
 
 impl ServerArgs {
     /// Returns the files that jobs may use.
-    pub fn files(&self) -> Files {
-        self.files.clone().map_or(Files::Denied, Files::Within)
+    pub fn files(&self) -> FileAccess {
+        self.files.clone().map_or(FileAccess::Denied, FileAccess::Within)
     }
 
     /// Returns the host at which workers reach a server that listens at `address`.
@@ -130,7 +130,7 @@ impl ServerArgs {
 }
 
 /// Waits for SIGTERM or SIGINT.
-pub async fn ending() -> anyhow::Result<()> {
+pub async fn shutdown_signal() -> anyhow::Result<()> {
     let (mut terminated, mut interrupted) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     tokio::select! {

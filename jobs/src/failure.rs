@@ -1,24 +1,24 @@
 //! Turns errors into text for users, and decides whether a run that has failed is repeated.
 //!
-//! An error from a worker reaches the server only as text. So a temporary error is marked by words in its text, and the
-//! same rule applies to errors from this process.
+//! An error from a worker reaches the server only as text. So a temporary error is tagged by a marker in its text, and
+//! the same rule applies to errors from this process.
 
 use aklight_common::client::ClientError;
 use aklight_common::jobs::JournalError;
 use aklight_common::wire::ErrorCode;
 
-/// These words are added to the text of an error that will go away when the brokers or workers are available again.
+/// The marker in the text of an error that will go away when the brokers or workers are available again.
 pub const TEMPORARY: &str = "temporary failure";
 
 /// Returns the text of an error from the brokers. If a retry may succeed, the text includes `TEMPORARY`.
-pub fn of_broker(error: &ClientError) -> String {
+pub fn broker_error_text(error: &ClientError) -> String {
     match error {
-        _ if error.is_passing() => format!("{error} ({TEMPORARY})"),
-        ClientError::Refused(refusal) if refusal.code == ErrorCode::OffsetOutOfRange => {
+        _ if error.is_retryable() => format!("{error} ({TEMPORARY})"),
+        ClientError::Rejected(rejection) if rejection.code == ErrorCode::OffsetOutOfRange => {
             // Retention may have deleted records before the run read them. The next attempt reads those that are left.
             format!(
-                "records of the input were deleted or are damaged: {} ({TEMPORARY})",
-                refusal.text
+                "records of the input were deleted or are corrupt: {} ({TEMPORARY})",
+                rejection.text
             )
         }
         _ => error.to_string(),
@@ -26,12 +26,12 @@ pub fn of_broker(error: &ClientError) -> String {
 }
 
 /// Returns the text of any error, with its causes.
-pub fn text(error: &anyhow::Error) -> String {
+pub fn error_text(error: &anyhow::Error) -> String {
     if let Some(JournalError::Client(error)) = error.downcast_ref() {
-        return of_broker(error);
+        return broker_error_text(error);
     }
     if let Some(error) = error.downcast_ref() {
-        return of_broker(error);
+        return broker_error_text(error);
     }
     // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
     error.chain().map(ToString::to_string).fold(String::new(), |all, cause| match all.as_str() {
@@ -47,7 +47,7 @@ pub fn is_temporary(text: &str) -> bool {
 }
 
 /// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in
-/// `Job failed …: Task failed due to …: DataFusionError(Execution("the message"))`.
+/// `Job failed …: ProgramTask failed due to …: DataFusionError(Execution("the message"))`.
 pub fn without_debug_format(error: &str) -> String {
     let task = error.split_once("Task failed due to ").and_then(|(_, task)| task.split_once(": "));
     // If several tasks have failed, each has a line.
@@ -71,9 +71,10 @@ fn message_in(debug: &str) -> String {
         return strings.join(": ");
     }
     let variant = debug.split([',', ')']).next().and_then(|it| it.rsplit('(').next());
-    let words = variant.unwrap_or(debug).chars().flat_map(|letter| {
-        letter.is_uppercase().then_some(' ').into_iter().chain(letter.to_lowercase())
-    });
+    let words = variant
+        .unwrap_or(debug)
+        .chars()
+        .flat_map(|c| c.is_uppercase().then_some(' ').into_iter().chain(c.to_lowercase()));
     words.collect::<String>().trim().to_owned()
 }
 

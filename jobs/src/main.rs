@@ -9,23 +9,23 @@
 //! | [`workers`] | runs plans on other processes with Ballista |
 //! | [`worker`] | runs one worker process |
 //! | [`runner`] | freezes, stages, commits and publishes the runs of one job |
-//! | [`server`] | holds the lease, and carries out the orders of clients |
-//! | [`beside`] | runs one job for the command `aklight` when no server is present |
+//! | [`server`] | holds the lease, and executes the commands of clients |
+//! | [`local`] | runs one job for the command `aklight` when no server is present |
 //!
-//! `aklight_common::jobs` defines the records through which clients and servers talk.
+//! `aklight_common::jobs` defines the records through which clients and servers communicate.
 
 mod args;
-mod beside;
 mod decode;
 mod engine;
+mod example_data;
 mod failure;
+mod local;
 mod log;
 mod output;
 mod programs;
 mod progress;
 mod runner;
 mod server;
-mod shop;
 mod worker;
 mod workers;
 
@@ -46,7 +46,8 @@ const STACK_BYTES: usize = 16 << 20;
 
 /// SQL and map-reduce over AKLight's topics, queues and files.
 ///
-/// `aklight sql` and `aklight job` use this program. Start a server to keep jobs running, and workers to use more machines.
+/// `aklight sql` and `aklight job` use this program. Start a server to keep jobs running, and workers to use more
+/// hosts.
 #[derive(Debug, Parser)]
 #[command(name = "aklight-jobs", version, max_term_width = 100)]
 struct Cli {
@@ -63,10 +64,10 @@ enum Command {
     /// Run tasks for the active server
     Worker(args::WorkerArgs),
     /// Generate the data of the coffee shop example
-    ShopData(shop::ShopArgs),
+    ShopData(example_data::ShopArgs),
     /// Read a job from standard input and run it; `aklight` starts this command
     #[command(hide = true)]
-    Beside(args::BesideArgs),
+    Beside(args::LocalArgs),
 }
 
 fn main() -> ExitCode {
@@ -81,11 +82,12 @@ fn main() -> ExitCode {
     let name = if matches!(command, Command::Beside(_)) { "aklight" } else { "aklight-jobs" };
     run(command).map_or_else(
         |error| {
-            let text = failure::text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
+            let text =
+                failure::error_text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
             // The text may quote a record, so control characters are replaced before it reaches the terminal.
             eprintln!(
                 "{name}: {}",
-                text.replace(|c| c != '\n' && aklight_common::text::steers(c), "\u{fffd}")
+                text.replace(|c| c != '\n' && aklight_common::text::is_control_char(c), "\u{fffd}")
             );
             ExitCode::FAILURE
         },
@@ -97,17 +99,17 @@ fn run(command: Command) -> anyhow::Result<()> {
     let runtime =
         || Builder::new_multi_thread().enable_all().thread_stack_size(STACK_BYTES).build();
     let main = runtime()?;
-    let ended = match command {
+    let result = match command {
         Command::Server(args) => {
             let compute = runtime()?;
-            let ended = main.block_on(server::run(&args, compute.handle()));
+            let result = main.block_on(server::run(&args, compute.handle()));
             compute.shutdown_background();
-            ended
+            result
         }
         Command::Worker(args) => main.block_on(worker::run(&args)),
-        Command::ShopData(args) => shop::run(&args),
-        Command::Beside(args) => main.block_on(beside::run(args)),
+        Command::ShopData(args) => example_data::run(&args),
+        Command::Beside(args) => main.block_on(local::run(args)),
     };
     main.shutdown_background();
-    ended
+    result
 }

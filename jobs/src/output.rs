@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use aklight_common::jobs::Format;
-use aklight_common::text::steers;
+use aklight_common::text::is_control_char;
 use anyhow::Result;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -26,17 +26,17 @@ pub async fn write(
 ) -> Result<u64> {
     let mut writer = match format {
         _ if schema.fields().is_empty() => return Ok(0),
-        Format::Table => Writer::Table(Vec::new(), out),
-        Format::Csv => {
-            Writer::Csv(Box::new(csv::WriterBuilder::new().with_header(has_header).build(out)))
-        }
+        Format::Table => OutputWriter::Table(Vec::new(), out),
+        Format::Csv => OutputWriter::Csv(Box::new(
+            csv::WriterBuilder::new().with_header(has_header).build(out),
+        )),
         Format::Json => {
-            Writer::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
+            OutputWriter::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
         }
         Format::Parquet => {
             let properties =
                 WriterProperties::builder().set_compression(Compression::ZSTD(Default::default()));
-            Writer::Parquet(Box::new(ArrowWriter::try_new(
+            OutputWriter::Parquet(Box::new(ArrowWriter::try_new(
                 out,
                 schema.clone(),
                 Some(properties.build()),
@@ -53,19 +53,19 @@ pub async fn write(
     Ok(count as u64)
 }
 
-enum Writer<W: Write + Send> {
+enum OutputWriter<W: Write + Send> {
     Table(Vec<RecordBatch>, W),
     Csv(Box<csv::Writer<W>>),
     Json(json::LineDelimitedWriter<W>),
     Parquet(Box<ArrowWriter<W>>),
 }
 
-impl<W: Write + Send> Writer<W> {
+impl<W: Write + Send> OutputWriter<W> {
     fn write(&mut self, batch: &RecordBatch, rows_before: usize) -> Result<()> {
         match self {
-            Self::Table(shown, _) => {
-                let room = TABLE_ROWS_MAX.saturating_sub(rows_before).min(batch.num_rows());
-                shown.extend((room > 0).then(|| batch.slice(0, room)));
+            Self::Table(batches, _) => {
+                let remaining = TABLE_ROWS_MAX.saturating_sub(rows_before).min(batch.num_rows());
+                batches.extend((remaining > 0).then(|| batch.slice(0, remaining)));
             }
             Self::Csv(writer) => writer.write(batch)?,
             Self::Json(writer) => writer.write(batch)?,
@@ -76,11 +76,15 @@ impl<W: Write + Send> Writer<W> {
 
     fn finish(self, schema: SchemaRef, count: usize) -> Result<()> {
         match self {
-            Self::Table(shown, mut out) => {
-                let schema = shown.first().map_or(schema, RecordBatch::schema);
-                let table = pretty_format_batches_with_schema(schema, &shown)?.to_string();
+            Self::Table(batches, mut out) => {
+                let schema = batches.first().map_or(schema, RecordBatch::schema);
+                let table = pretty_format_batches_with_schema(schema, &batches)?.to_string();
                 // Anybody may have written the records, so control characters are replaced to protect the terminal.
-                writeln!(out, "{}", table.replace(|c| c != '\n' && steers(c), "\u{fffd}"))?;
+                writeln!(
+                    out,
+                    "{}",
+                    table.replace(|c| c != '\n' && is_control_char(c), "\u{fffd}")
+                )?;
                 if count > TABLE_ROWS_MAX {
                     writeln!(
                         out,

@@ -11,48 +11,51 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::Pool;
+use aklight_common::client::ConnectionPool;
 use aklight_common::jobs::{Journal, Lease};
-use aklight_common::{ports, private};
+use aklight_common::{file_mode, ports};
 use anyhow::{Context, Result};
 use ballista_core::config::TaskSchedulingPolicy;
 use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_process};
 use tokio::time::sleep;
 
-use crate::args::{WorkerArgs, ending};
+use crate::args::{WorkerArgs, shutdown_signal};
 use crate::programs::Codec;
 use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
 use crate::{engine, failure};
 
 /// How often the worker reads the lease, the record that names the active jobs server.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Works until the process is told to end.
+/// Runs until the process receives a shutdown signal.
 pub async fn run(args: &WorkerArgs) -> Result<()> {
-    private::keep();
+    file_mode::set_private_umask();
     let (dir, _lock) = work_dir(&args.work_dir).with_context(|| {
-        format!("{} cannot be used: name another folder with --work-dir", args.work_dir.display())
+        format!(
+            "{} cannot be used: choose another directory with --work-dir",
+            args.work_dir.display()
+        )
     })?;
-    let journal = Journal { pool: Pool::new(args.shared.config()) };
-    let is_ending = tokio::select! {
+    let journal = Journal { pool: ConnectionPool::new(args.shared.config()) };
+    let is_shutdown = tokio::select! {
         // The shutdown signal is checked first. Otherwise Ballista, which also receives the signal, would wait for its
         // running tasks. That is pointless, because the server repeats the whole run anyway.
         biased;
-        ended = ending() => ended.map(|()| true),
-        served = serve(args, &journal, &dir) => served.map(|()| false),
+        result = shutdown_signal() => result.map(|()| true),
+        result = serve(args, &journal, &dir) => result.map(|()| false),
     };
-    // An error is ignored, because the folder is cleared at the next start too.
+    // An error is ignored, because the directory is cleared at the next start too.
     let _ = fs::remove_dir_all(&dir);
-    if is_ending? {
+    if is_shutdown? {
         return Ok(());
     }
     let mut arguments = std::env::args_os();
-    let mut again = std::process::Command::new("/proc/self/exe");
-    Err(again.arg0(arguments.next().unwrap_or_default()).args(arguments).exec())
-        .context("the worker cannot start itself again")
+    let mut reexec = std::process::Command::new("/proc/self/exe");
+    Err(reexec.arg0(arguments.next().unwrap_or_default()).args(arguments).exec())
+        .context("cannot restart the worker")
 }
 
-/// Works for one server, until another server takes over or the server dismisses this worker.
+/// Works for one server, until another server takes over or the server deregisters this worker.
 async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     let (instance, address) = next_server(journal, None).await;
     tracing::info!(server = address, "joining a jobs server");
@@ -64,9 +67,9 @@ async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     tokio::pin!(next);
     tokio::select! {
         _ = &mut next => return Ok(()),
-        ended = executor => match ended {
-            Ok(()) => tracing::warn!("the jobs server has dismissed this worker: joining again"),
-            Err(error) => tracing::warn!(error = failure::text(&error), "cannot work for the jobs server"),
+        result = executor => match result {
+            Ok(()) => tracing::warn!("the jobs server has deregistered this worker: rejoining"),
+            Err(error) => tracing::warn!(error = failure::error_text(&error), "cannot run tasks for the jobs server"),
         },
     }
     // The pause keeps a worker that cannot reach the server from starting again and again.
@@ -74,32 +77,34 @@ async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the active server accepts workers and its instance id differs from `known`. Returns the server's
+/// Waits until the active server accepts workers and its instance id differs from `current`. Returns the server's
 /// instance id and address.
-async fn next_server(journal: &Journal, known: Option<&str>) -> (String, String) {
-    let mut said = String::new();
+async fn next_server(journal: &Journal, current: Option<&str>) -> (String, String) {
+    let mut last_logged = String::new();
     loop {
-        let waiting = match journal.server().await {
-            Ok(Some(Lease { instance, .. })) if known == Some(&instance) => String::new(),
+        let status = match journal.server().await {
+            Ok(Some(Lease { instance, .. })) if current == Some(&instance) => String::new(),
             Ok(Some(Lease { instance, scheduler: Some(address), .. })) => {
                 return (instance, address);
             }
-            Ok(Some(_)) => "the jobs server takes no workers: start it with --listen".to_owned(),
+            Ok(Some(_)) => {
+                "the jobs server does not accept workers: start it with --listen".to_owned()
+            }
             Ok(None) => "waiting for a jobs server".to_owned(),
             Err(error) => error.to_string(),
         };
-        if waiting != said && !waiting.is_empty() {
-            tracing::info!("{waiting}");
+        if status != last_logged && !status.is_empty() {
+            tracing::info!("{status}");
         }
-        said = waiting;
-        sleep(LOOK).await;
+        last_logged = status;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorProcessConfig> {
     let server =
-        tokio::net::lookup_host(server).await?.next().context("its name has no address")?;
-    let own = own_address(server)?;
+        tokio::net::lookup_host(server).await?.next().context("cannot resolve the host name")?;
+    let local_ip = local_address(server)?;
     let host = |address: IpAddr| {
         if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
     };
@@ -107,14 +112,14 @@ async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorP
         Some(port) => (port, port + 1),
         None => (ports::reserve(0)?.port(), ports::reserve(0)?.port()),
     };
-    let (pool, spills) = (Pool::new(args.shared.config()), dir.join("spills"));
+    let (pool, spills) = (ConnectionPool::new(args.shared.config()), dir.join("spills"));
     let runtime = move |_: &_| {
         engine::runtime(pool.clone(), Arc::default()).with_temp_file_path(&spills).build_arc()
     };
     Ok(ExecutorProcessConfig {
         executor_id: format!("{}#{:08x}", args.shared.name(), rand::random::<u32>()),
-        bind_host: host(own),
-        external_host: Some(host(own)),
+        bind_host: host(local_ip),
+        external_host: Some(host(local_ip)),
         port,
         grpc_port,
         scheduler_host: host(server.ip()),
@@ -126,19 +131,20 @@ async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorP
         grpc_max_encoding_message_size: MESSAGE_BYTES_MAX,
         executor_heartbeat_interval_seconds: HEARTBEAT_S,
         override_runtime_producer: Some(Arc::new(runtime)),
-        override_physical_codec: Some(Codec::shared(args.shared.programs())),
+        override_physical_codec: Some(Codec::new_shared(args.shared.programs())),
         ..ExecutorProcessConfig::default()
     })
 }
 
-/// Returns the address of this machine on its route to the server. No packet is sent.
-fn own_address(server: SocketAddr) -> std::io::Result<IpAddr> {
+/// Returns the address of this host on its route to the server. No packet is sent.
+fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind(if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
     socket.connect(server)?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns an empty folder that no other worker uses, and its lock. The folder of a dead worker is reused if possible.
+/// Returns an empty directory that no other worker uses, and its lock. The directory of a dead worker is reused if
+/// possible.
 fn work_dir(parent: &Path) -> Result<(PathBuf, File)> {
     fs::create_dir_all(parent)?;
     for number in 1..=1_000 {

@@ -19,24 +19,24 @@ pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The maximum number of free buffers that are kept for reuse. A reader of a compressed segment uses
 /// three at a time.
-const SPARE_MAX: usize = 3;
+const POOL_SIZE_MAX: usize = 3;
 
-static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// A buffer for a range of a file.
-pub(crate) struct Buffer {
+pub(crate) struct ReadBuffer {
     memory: Vec<u8>,
     start: usize,
     len: usize,
 }
 
-impl Buffer {
+impl ReadBuffer {
     /// Returns a buffer for reading `len` bytes from a file at `position`. For speed, the bytes begin at the same
     /// offset within a page in memory as in the file.
     pub(crate) fn new(position: u64, len: usize) -> Self {
-        let spare = if len <= BUFFER_BYTES { SPARE.lock().pop() } else { None };
+        let pooled = if len <= BUFFER_BYTES { POOL.lock().pop() } else { None };
         let new = || vec![0; len.max(BUFFER_BYTES) + 2 * PAGE_BYTES];
-        let memory = spare.unwrap_or_else(new);
+        let memory = pooled.unwrap_or_else(new);
         let page = memory.as_ptr().align_offset(PAGE_BYTES);
         // An interpreter that runs the tests, such as Miri, may be unable to compute the alignment. The offset 0
         // is then used, because the alignment affects only speed.
@@ -46,29 +46,29 @@ impl Buffer {
 
     /// Returns the first `len` bytes as `Bytes`, without copying. The buffer is released when the last clone is
     /// dropped.
-    pub(crate) fn share(mut self, len: usize) -> Bytes {
+    pub(crate) fn into_bytes(mut self, len: usize) -> Bytes {
         self.len = len.min(self.len);
         Bytes::from_owner(self)
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.memory[self.start..self.start + self.len]
     }
 }
 
-impl AsMut<[u8]> for Buffer {
+impl AsMut<[u8]> for ReadBuffer {
     fn as_mut(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.start + self.len]
     }
 }
 
-impl Drop for Buffer {
+impl Drop for ReadBuffer {
     fn drop(&mut self) {
-        let mut spare = SPARE.lock();
-        if self.memory.len() == BUFFER_BYTES + 2 * PAGE_BYTES && spare.len() < SPARE_MAX {
-            spare.push(std::mem::take(&mut self.memory));
+        let mut pool = POOL.lock();
+        if self.memory.len() == BUFFER_BYTES + 2 * PAGE_BYTES && pool.len() < POOL_SIZE_MAX {
+            pool.push(std::mem::take(&mut self.memory));
         }
     }
 }
@@ -78,30 +78,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_lie_within_a_page_as_they_do_in_their_file() {
+    fn buffer_has_the_page_offset_of_its_file_position() {
         for (position, len) in [(0, 1), (1, BUFFER_BYTES), (4095, 4096), (70_000, 1 << 20)] {
-            let mut buffer = Buffer::new(position, len);
+            let mut buffer = ReadBuffer::new(position, len);
             assert_eq!(buffer.as_ref().len(), len);
             assert_eq!(
                 buffer.as_ref().as_ptr().addr() % PAGE_BYTES,
                 position as usize % PAGE_BYTES
             );
             buffer.as_mut().fill(7);
-            let shared = buffer.share(len / 2);
+            let shared = buffer.into_bytes(len / 2);
             assert_eq!((shared.len(), shared.iter().all(|byte| *byte == 7)), (len / 2, true));
         }
     }
 
     #[test]
-    fn a_buffer_that_somebody_reads_is_not_given_out() {
+    fn a_buffer_in_use_is_not_reused() {
         let fill = |byte| {
-            let mut buffer = Buffer::new(0, 1000);
+            let mut buffer = ReadBuffer::new(0, 1000);
             buffer.as_mut().fill(byte);
-            buffer.share(1000)
+            buffer.into_bytes(1000)
         };
         let all: Vec<_> = (0..10).map(fill).collect();
         for (byte, bytes) in (0..10).zip(&all) {
-            assert!(bytes.iter().all(|there| *there == byte), "{byte}");
+            assert!(bytes.iter().all(|actual| *actual == byte), "{byte}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The checksum covers everything after it. A new checkpoint is written to a temporary file, synced and renamed, so a
-//! crash leaves the previous one. A damaged checkpoint is treated as absent, which only costs the state machine a
+//! crash leaves the previous one. A corrupt checkpoint is treated as absent, which only costs the state machine a
 //! longer replay.
 
 use std::io::{self, IoSlice};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use aklight_common::RaftIndex;
 
 use crate::disk::{Disk, read_exact_at, write_all_at};
-use crate::slots::beside;
+use crate::double_write::temp_path;
 
 const MAGIC: [u8; 4] = *b"AKC1";
 const HEADER_BYTES: usize = 24;
@@ -31,15 +31,15 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
     header[4..8].copy_from_slice(&crc.to_le_bytes());
 
     let path = path(dir);
-    let beside = beside(&path);
-    let file = disk.create(&beside)?;
+    let temp_path = temp_path(&path);
+    let file = disk.create(&temp_path)?;
     write_all_at(&*file, &mut [IoSlice::new(&header), IoSlice::new(bytes)], 0)?;
     file.sync()?;
-    disk.rename(&beside, &path)?;
+    disk.rename(&temp_path, &path)?;
     disk.sync_dir(dir)
 }
 
-/// Reads the checkpoint. Returns `None` if it is absent or damaged.
+/// Reads the checkpoint. Returns `None` if it is absent or corrupt.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex, Vec<u8>)>> {
     let path = path(dir);
     let file = match disk.open_read(&path) {
@@ -47,12 +47,12 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex,
         other => other?,
     };
     // The buffer's size is taken from the size of the file and not from the length in the header, because
-    // the header may be damaged.
+    // the header may be corrupt.
     let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
     read_exact_at(&*file, &mut bytes, 0)?;
     let decoded = decode(&bytes);
     if decoded.is_none() {
-        tracing::warn!(path = %path.display(), "the checkpoint is damaged and is ignored");
+        tracing::warn!(path = %path.display(), "the checkpoint is corrupt and is ignored");
     }
     Ok(decoded)
 }
@@ -66,10 +66,10 @@ fn decode(bytes: &[u8]) -> Option<(RaftIndex, Vec<u8>)> {
     let crc = u32::from_le_bytes(header[4..8].try_into().ok()?);
     let index = u64::from_le_bytes(header[8..16].try_into().ok()?);
     let len = u64::from_le_bytes(header[16..24].try_into().ok()?);
-    let good = header[..4] == MAGIC
+    let is_valid = header[..4] == MAGIC
         && len == state.len() as u64
         && crc32c::crc32c(&bytes[CRC_FROM..]) == crc;
-    good.then(|| (RaftIndex(index), state.to_vec()))
+    is_valid.then(|| (RaftIndex(index), state.to_vec()))
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_checkpoint_reads_as_none() {
+    fn a_corrupt_checkpoint_reads_as_none() {
         let disk = MemoryDisk::new();
         write(&disk, Path::new(DIR), RaftIndex(3), b"state").expect("written");
         let path = path(Path::new(DIR));

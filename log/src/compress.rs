@@ -3,13 +3,13 @@
 //!
 //! ```text
 //! caller: check the segment ─▶ write and sync a compressed copy (….new) ─▶ check the copy
-//! writer: rename the copy ─▶ let readers use it ─▶ sync the folder
+//! writer: rename the copy ─▶ let readers use it ─▶ sync the directory
 //! ```
 //!
-//! A damaged segment is not compressed, because its bytes are evidence and a repair needs to know what surrounds the
-//! damage. A segment is replaced only after its compressed copy was read back batch by batch. If a segment could not
-//! be compressed, it is tried again when the log is next opened. But if the only cause was a lack of disk space, the
-//! segment is tried again as soon as there is enough space.
+//! A corrupt segment is not compressed, because its bytes are evidence and a repair needs to know what surrounds the
+//! corruption. A segment is replaced only after its compressed copy was read back batch by batch. If a segment could
+//! not be compressed, it is tried again when the log is next opened. But if the only cause was a lack of disk space,
+//! the segment is tried again as soon as there is enough space.
 //!
 //! Compression must still be possible when the disk is full. So the size of the compressed segment is estimated, and
 //! only that much space must be free. To keep this space free, the log refuses new records before the disk is full
@@ -23,14 +23,14 @@ use std::sync::atomic::Ordering;
 
 use aklight_common::RaftIndex;
 
-use crate::compressed::write::{Made, compress_beside, estimate};
+use crate::compressed::write::{StagedSegment, estimate, stage_compressed};
 use crate::disk::DiskFile;
-use crate::index::Summary;
+use crate::index::SegmentSummary;
 use crate::log::Log;
-use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
+use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::Segment;
 use crate::state::Shared;
-use crate::writer::Op;
+use crate::writer::WriterOp;
 
 /// Compressing a segment must leave this many bytes free on the disk, so that Raft votes and checkpoints can still be
 /// written.
@@ -38,7 +38,7 @@ const CHECKPOINT_BYTES: u64 = 1 << 20;
 
 /// The result of compressing a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Compressed {
+pub struct CompressionReport {
     /// The size of the segment before compression, in bytes.
     pub bytes: u64,
     /// The size of the segment after compression, in bytes.
@@ -53,36 +53,43 @@ impl Log {
     ///
     /// # Errors
     /// Errors of the file system. The segment is then unchanged. A full disk is not an error.
-    pub fn compress_next(&self, upto: RaftIndex) -> io::Result<Option<Compressed>> {
+    pub fn compress_next(&self, upto: RaftIndex) -> io::Result<Option<CompressionReport>> {
         let shared = self.shared();
-        let _one_at_a_time = shared.compressing.lock();
+        let _guard = shared.compressing.lock();
         while let Some(segment) = shared.next_to_compress(upto) {
-            let leave = || segment.stays_as_it_is.store(true, Ordering::Relaxed);
-            let Some(bytes) = shared.will_come_to(&segment).inspect_err(|_| leave())? else {
-                leave();
+            let skip = || segment.skip_compression.store(true, Ordering::Relaxed);
+            let Some(bytes) = shared.estimate_compressed_size(&segment).inspect_err(|_| skip())?
+            else {
+                skip();
                 continue;
             };
-            if self.is_closed() || !shared.has_free(bytes) {
+            if self.is_closed() || !shared.has_free_space(bytes) {
                 break;
             }
-            let made = match shared.compress(&segment) {
-                Ok(Some(made)) => made,
+            let staged = match shared.compress(&segment) {
+                Ok(Some(staged)) => staged,
                 Ok(None) => {
-                    leave();
+                    skip();
                     continue;
                 }
-                // The disk has filled up since `has_free` checked it above.
+                // The disk has filled up since `has_free_space` checked it above.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => break,
                 Err(error) => {
-                    leave();
+                    skip();
                     return Err(error);
                 }
             };
-            let compressed =
-                Compressed { bytes: segment.summary().size, compressed_bytes: made.bytes() };
-            let put = self.ask(|done| Op::PutCompressed { segment: segment.clone(), made, done });
-            put.inspect_err(|_| leave())?;
-            if !segment.stays_as_it_is.load(Ordering::Relaxed) {
+            let compressed = CompressionReport {
+                bytes: segment.summary().size,
+                compressed_bytes: staged.bytes(),
+            };
+            let swap_result = self.submit_and_wait(|done| WriterOp::SwapCompressed {
+                segment: segment.clone(),
+                staged,
+                done,
+            });
+            swap_result.inspect_err(|_| skip())?;
+            if !segment.skip_compression.load(Ordering::Relaxed) {
                 return Ok(Some(compressed));
             }
         }
@@ -94,13 +101,14 @@ impl Log {
     pub fn can_compress(&self, upto: RaftIndex) -> bool {
         let shared = self.shared();
         let next = shared.next_to_compress(upto);
-        let bytes = next.and_then(|segment| shared.will_come_to(&segment).ok().flatten());
-        bytes.is_some_and(|bytes| shared.has_free(bytes))
+        let bytes =
+            next.and_then(|segment| shared.estimate_compressed_size(&segment).ok().flatten());
+        bytes.is_some_and(|bytes| shared.has_free_space(bytes))
     }
 
     /// Whether the disk has no more space for records, or soon will have none, so that compressing is urgent.
     #[must_use]
-    pub fn is_short_of_room(&self) -> bool {
+    pub fn is_low_on_space(&self) -> bool {
         let reserve_bytes = self.shared().options.reserve_bytes;
         self.free_bytes().is_ok_and(|free| free < 2 * reserve_bytes)
     }
@@ -117,21 +125,21 @@ impl Log {
 
 impl Shared {
     /// Estimates the size of a segment after compression. Returns `None` if compression would save too little or the
-    /// segment is damaged.
-    fn will_come_to(&self, segment: &Segment) -> io::Result<Option<u64>> {
+    /// segment is corrupt.
+    fn estimate_compressed_size(&self, segment: &Segment) -> io::Result<Option<u64>> {
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-        // The list of known damage must be checked, because some damage cannot be found by reading the segment:
+        // The list of known corruption must be checked, because some corruption cannot be found by reading the segment:
         // entries may be missing between this segment and the next one.
-        if !segment.damages.lock().is_empty() {
+        if !segment.corruptions.lock().is_empty() {
             return Ok(None);
         }
         estimate(&**file, segment.summary().size)
     }
 
     /// Whether the disk has space for `bytes` in addition to what votes and checkpoints need.
-    fn has_free(&self, bytes: u64) -> bool {
-        let wanted = bytes + bytes / 8 + self.options.reserve_bytes.min(CHECKPOINT_BYTES);
-        self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted)
+    fn has_free_space(&self, bytes: u64) -> bool {
+        let needed = bytes + bytes / 8 + self.options.reserve_bytes.min(CHECKPOINT_BYTES);
+        self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= needed)
     }
 
     fn next_to_compress(&self, upto: RaftIndex) -> Option<Arc<Segment>> {
@@ -140,36 +148,37 @@ impl Shared {
         let next = segments.find(|segment| {
             segment.is_sealed()
                 && !segment.is_compressed()
-                && !segment.stays_as_it_is.load(Ordering::Relaxed)
+                && !segment.skip_compression.load(Ordering::Relaxed)
                 && segment.summary().next_index <= upto.next()
         });
         next.cloned()
     }
 
     /// Writes a compressed copy of a segment next to it. Returns `None` if compression saves too little or the segment
-    /// is damaged.
-    fn compress(&self, segment: &Segment) -> io::Result<Option<Made>> {
+    /// is corrupt.
+    fn compress(&self, segment: &Segment) -> io::Result<Option<StagedSegment>> {
         let summary = segment.summary();
         let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-        if let Some(broken) = first_broken(&**file, summary)? {
-            // The damaged entry is read only for the side effect: a read reports the damage and records it for all
+        if let Some(corrupt_index) = first_corrupt_index(&**file, summary)? {
+            // The corrupt entry is read only for the side effect: a read reports the corruption and records it for all
             // other readers.
-            let _ = self.read_indexes(broken, broken.next(), 0);
+            let _ = self.read_indexes(corrupt_index, corrupt_index.next(), 0);
             return Ok(None);
         }
         let now_us = self.clock.monotonic_us();
-        let made = compress_beside(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
-        let Some(made) = made else { return Ok(None) };
-        match first_broken(made.file(), summary) {
-            Ok(None) => Ok(Some(made)),
-            Ok(Some(broken)) => {
-                made.discard(&*self.disk);
+        let staged = stage_compressed(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
+        let Some(staged) = staged else { return Ok(None) };
+        match first_corrupt_index(staged.file(), summary) {
+            Ok(None) => Ok(Some(staged)),
+            Ok(Some(corrupt_index)) => {
+                staged.discard(&*self.disk);
                 let path = segment.path.display();
-                let text = format!("the compressed {path} cannot be read from entry {broken} on");
+                let text =
+                    format!("the compressed {path} cannot be read from entry {corrupt_index} on");
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
             }
             Err(error) => {
-                made.discard(&*self.disk);
+                staged.discard(&*self.disk);
                 Err(error)
             }
         }
@@ -177,15 +186,20 @@ impl Shared {
 }
 
 /// Returns the index of the first unreadable entry in a segment, or `None` if all entries can be read.
-pub(crate) fn first_broken(file: &dyn DiskFile, summary: Summary) -> io::Result<Option<RaftIndex>> {
-    let start = Next { index: summary.first_index, offset: summary.base_offset };
-    let end = Next { index: summary.next_index, offset: summary.end_offset };
-    let mut cursor = Cursor::new(file, 0, summary.size, Some(start), READ_CHUNK_BYTES);
+pub(crate) fn first_corrupt_index(
+    file: &dyn DiskFile,
+    summary: SegmentSummary,
+) -> io::Result<Option<RaftIndex>> {
+    let start = BatchStart { index: summary.first_index, offset: summary.base_offset };
+    let end = BatchStart { index: summary.next_index, offset: summary.end_offset };
+    let mut cursor = BatchCursor::new(file, 0, summary.size, Some(start), READ_CHUNK_BYTES);
     loop {
         match cursor.step()? {
-            Step::Batch(..) => {}
-            Step::End if cursor.next() == Some(end) => return Ok(None),
-            Step::End | Step::Broken => return Ok(Some(cursor.next().unwrap_or(start).index)),
+            ScanStep::Batch(..) => {}
+            ScanStep::End if cursor.next() == Some(end) => return Ok(None),
+            ScanStep::End | ScanStep::Invalid => {
+                return Ok(Some(cursor.next().unwrap_or(start).index));
+            }
         }
     }
 }

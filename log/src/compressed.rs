@@ -2,7 +2,7 @@
 //!
 //! A sealed segment may be compressed (see `compress`) once Raft can no longer truncate any of its entries. Its readers
 //! get a [`DiskFile`] that shows every batch at its original position. So positions, the index file and reports of
-//! damage stay valid. This is the file's format; all numbers are little-endian:
+//! corruption stay valid. This is the file's format; all numbers are little-endian:
 //!
 //! ```text
 //! at            size
@@ -19,8 +19,8 @@
 //! ```
 //!
 //! A block has no checksum, because every batch has its own. If a block can be decoded only in part, the rest of the
-//! block reads as zeros, and readers treat this like any other damage. If the header at one end of the file is
-//! damaged, the header at the other end is used. If a position in the table is wrong, the block is found from the end
+//! block reads as zeros, and readers treat this like any other corruption. If the header at one end of the file is
+//! corrupt, the header at the other end is used. If a position in the table is wrong, the block is found from the end
 //! of the block before it.
 
 pub(crate) mod write;
@@ -29,7 +29,7 @@ use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use crate::buffer::Buffer;
+use crate::buffer::ReadBuffer;
 use crate::disk::{Disk, DiskFile, read_exact_at};
 use crate::format::MAGIC as BATCH_MAGIC;
 
@@ -40,15 +40,15 @@ pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a
 /// typical read request.
-const BLOCKS_AT_ONCE: u64 = 16;
+const BLOCKS_PER_READ_MAX: u64 = 16;
 
 /// The magic number at the start of a compressed segment. An uncompressed segment starts with the magic number of a
 /// batch, and a single flipped bit cannot turn one into the other.
 const MAGIC: [u8; 4] = *b"LZAK";
 const LZ4: u32 = 1;
-const HEAD_BYTES: usize = 24;
-const BLOCK_HEAD_BYTES: usize = 12;
-const PLACE_BYTES: usize = 8;
+const HEADER_BYTES: usize = 24;
+const BLOCK_HEADER_BYTES: usize = 12;
+const POSITION_BYTES: usize = 8;
 
 /// A segment's file. It reads as uncompressed data, even if it is compressed on disk.
 #[derive(Clone)]
@@ -61,79 +61,81 @@ pub(crate) struct SegmentFile {
 
 /// Opens a segment's file, compressed or not.
 pub(crate) fn open(disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-    of_file(disk.open(path)?)
+    from_file(disk.open(path)?)
 }
 
 /// Opens a segment's file for reading only, compressed or not.
 pub(crate) fn open_read(disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-    of_file(disk.open_read(path)?)
+    from_file(disk.open_read(path)?)
 }
 
-fn of_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
+fn from_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let size = file.size()?;
     let raw = SegmentFile { file: file.clone(), compressed_bytes: None };
-    if size < 2 * HEAD_BYTES as u64 {
+    if size < 2 * HEADER_BYTES as u64 {
         return Ok(raw);
     }
-    let head_at = |at| -> io::Result<[u8; HEAD_BYTES]> {
-        let mut bytes = [0; HEAD_BYTES];
+    let header_at = |at| -> io::Result<[u8; HEADER_BYTES]> {
+        let mut bytes = [0; HEADER_BYTES];
         read_exact_at(&*file, &mut bytes, at)?;
         Ok(bytes)
     };
-    let first = head_at(0)?;
+    let first = header_at(0)?;
     if first.starts_with(&BATCH_MAGIC) {
         return Ok(raw);
     }
-    let last = Head::decode(&head_at(size - HEAD_BYTES as u64)?);
-    let Some(head) = Head::decode(&first).or(last) else { return Ok(raw) };
-    let Head { bytes, blocks } = head;
-    let behind_blocks =
-        (size - HEAD_BYTES as u64).checked_sub(u64::from(blocks) * PLACE_BYTES as u64);
-    // The file ends with the block table and a copy of the header. The table's position (`behind_blocks`) is computed
+    let last = FileHeader::decode(&header_at(size - HEADER_BYTES as u64)?);
+    let Some(header) = FileHeader::decode(&first).or(last) else { return Ok(raw) };
+    let FileHeader { bytes, blocks } = header;
+    let table_position =
+        (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
+    // The file ends with the block table and a copy of the header. The table's position (`table_position`) is computed
     // from the file's size. So it is trusted only if the file really ends with an intact copy of the header (`last`).
-    let table_at = behind_blocks.filter(|_| last == Some(head));
+    let table_at = table_position.filter(|_| last == Some(header));
     let blocks_end = table_at.unwrap_or(size);
-    let found = OnceLock::new();
-    let file = Arc::new(CompressedFile { file, bytes, blocks, table_at, blocks_end, found });
+    let scanned_positions = OnceLock::new();
+    let file =
+        Arc::new(CompressedFile { file, bytes, blocks, table_at, blocks_end, scanned_positions });
     Ok(SegmentFile { file, compressed_bytes: Some(size) })
 }
 
 /// The header of a compressed segment, which is stored at the beginning and at the end of its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Head {
+struct FileHeader {
     bytes: u64,
     blocks: u32,
 }
 
-impl Head {
+impl FileHeader {
     /// Returns the header for a segment of this length, or `None` if the segment is too long to be compressed.
-    fn of(bytes: u64) -> Option<Self> {
+    fn for_len(bytes: u64) -> Option<Self> {
         let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES as u64)).ok()?;
         Some(Self { bytes, blocks })
     }
 
-    fn encode(self) -> [u8; HEAD_BYTES] {
-        let mut head = [0; HEAD_BYTES];
-        head[..4].copy_from_slice(&MAGIC);
-        head[8..16].copy_from_slice(&self.bytes.to_le_bytes());
-        head[16..20].copy_from_slice(&self.blocks.to_le_bytes());
-        head[20..].copy_from_slice(&LZ4.to_le_bytes());
-        let crc = crc32c::crc32c(&head[8..]);
-        head[4..8].copy_from_slice(&crc.to_le_bytes());
-        head
+    fn encode(self) -> [u8; HEADER_BYTES] {
+        let mut header = [0; HEADER_BYTES];
+        header[..4].copy_from_slice(&MAGIC);
+        header[8..16].copy_from_slice(&self.bytes.to_le_bytes());
+        header[16..20].copy_from_slice(&self.blocks.to_le_bytes());
+        header[20..].copy_from_slice(&LZ4.to_le_bytes());
+        let crc = crc32c::crc32c(&header[8..]);
+        header[4..8].copy_from_slice(&crc.to_le_bytes());
+        header
     }
 
-    fn decode(head: &[u8; HEAD_BYTES]) -> Option<Self> {
-        let is_whole = head.starts_with(&MAGIC) && number(&head[4..]) == crc32c::crc32c(&head[8..]);
-        let bytes = u64::from(number(&head[8..])) | u64::from(number(&head[12..])) << 32;
-        let found = Self::of(bytes)?;
-        let fits = number(&head[16..]) == found.blocks && number(&head[20..]) == LZ4;
-        (is_whole && fits).then_some(found)
+    fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
+        let is_intact =
+            header.starts_with(&MAGIC) && read_u32(&header[4..]) == crc32c::crc32c(&header[8..]);
+        let bytes = u64::from(read_u32(&header[8..])) | u64::from(read_u32(&header[12..])) << 32;
+        let decoded = Self::for_len(bytes)?;
+        let fits = read_u32(&header[16..]) == decoded.blocks && read_u32(&header[20..]) == LZ4;
+        (is_intact && fits).then_some(decoded)
     }
 }
 
 /// Returns the first four bytes as a number; 0 if there are fewer.
-fn number(bytes: &[u8]) -> u32 {
+fn read_u32(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
@@ -143,17 +145,17 @@ struct CompressedFile {
     /// The length of the segment before compression.
     bytes: u64,
     blocks: u32,
-    /// The position of the table that says where each block begins; `None` if the end of the file is damaged.
+    /// The position of the table that says where each block begins; `None` if the end of the file is corrupt.
     table_at: Option<u64>,
     blocks_end: u64,
     /// The position of each block, found by scanning the file. Set only if the file's table of block positions has
     /// turned out to be wrong.
-    found: OnceLock<Vec<Option<u64>>>,
+    scanned_positions: OnceLock<Vec<Option<u64>>>,
 }
 
 impl CompressedFile {
     /// Returns the uncompressed size of a block in bytes.
-    fn len_of(&self, block: u64) -> usize {
+    fn block_len(&self, block: u64) -> usize {
         let left = self.bytes - block * BLOCK_BYTES as u64;
         usize::try_from(left).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
     }
@@ -161,71 +163,75 @@ impl CompressedFile {
     /// Returns the file positions of `blocks` consecutive blocks, starting with block number `from`,
     /// followed by the position where the last of them ends. The positions come from the file's table of
     /// blocks. The result is empty if the table cannot be found.
-    fn places(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
+    fn positions(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
         let Some(table_at) = self.table_at else { return Ok(Vec::new()) };
         let has_next = from + blocks < u64::from(self.blocks);
         let count = usize::try_from(blocks).map_err(io::Error::other)? + usize::from(has_next);
-        let mut bytes = vec![0; count * PLACE_BYTES];
-        read_exact_at(&*self.file, &mut bytes, table_at + from * PLACE_BYTES as u64)?;
-        let (places, _) = bytes.as_chunks();
-        let places = places.iter().map(|place| u64::from_le_bytes(*place));
-        Ok(places.chain((!has_next).then_some(self.blocks_end)).collect())
+        let mut bytes = vec![0; count * POSITION_BYTES];
+        read_exact_at(&*self.file, &mut bytes, table_at + from * POSITION_BYTES as u64)?;
+        let (positions, _) = bytes.as_chunks();
+        let positions = positions.iter().map(|position| u64::from_le_bytes(*position));
+        Ok(positions.chain((!has_next).then_some(self.blocks_end)).collect())
     }
 
     /// Returns the stored (compressed) size of block number `block`. The block is expected at the file
-    /// position `place`. Returns `None` if it does not begin there.
-    fn stored_at(&self, place: u64, block: u64) -> io::Result<Option<usize>> {
-        let room = self.blocks_end.checked_sub(place.saturating_add(BLOCK_HEAD_BYTES as u64));
-        let Some(room) = room else { return Ok(None) };
-        let mut head = [0; BLOCK_HEAD_BYTES];
-        read_exact_at(&*self.file, &mut head, place)?;
-        Ok(self.stored_len(&head, block).filter(|stored| *stored as u64 <= room))
+    /// position `position`. Returns `None` if it does not begin there.
+    fn stored_at(&self, position: u64, block: u64) -> io::Result<Option<usize>> {
+        let remaining =
+            self.blocks_end.checked_sub(position.saturating_add(BLOCK_HEADER_BYTES as u64));
+        let Some(remaining) = remaining else { return Ok(None) };
+        let mut header = [0; BLOCK_HEADER_BYTES];
+        read_exact_at(&*self.file, &mut header, position)?;
+        Ok(self.stored_len(&header, block).filter(|stored| *stored as u64 <= remaining))
     }
 
-    /// Reads the stored (compressed) size of a block from the block header `head`. Returns `None` if `head` is not the
-    /// header of the block with the number `block`.
-    fn stored_len(&self, head: &[u8], block: u64) -> Option<usize> {
-        let len = self.len_of(block);
-        let stored = number(head.get(8..)?) as usize;
-        let is_it = u64::from(number(head)) == block && number(&head[4..]) as usize == len;
-        (is_it && stored <= len).then_some(stored)
+    /// Reads the stored (compressed) size of a block from the block header `header`. Returns `None` if `header` is not
+    /// the header of the block with the number `block`.
+    fn stored_len(&self, header: &[u8], block: u64) -> Option<usize> {
+        let len = self.block_len(block);
+        let stored = read_u32(header.get(8..)?) as usize;
+        let is_match =
+            u64::from(read_u32(header)) == block && read_u32(&header[4..]) as usize == len;
+        (is_match && stored <= len).then_some(stored)
     }
 
     /// Finds the position of every block in the file. Each block is expected directly after the previous one. If it is
     /// not there, the position given in the file's table of blocks is tried.
-    fn find_all(&self) -> io::Result<&[Option<u64>]> {
-        if let Some(found) = self.found.get() {
+    fn scan_blocks(&self) -> io::Result<&[Option<u64>]> {
+        if let Some(found) = self.scanned_positions.get() {
             return Ok(found);
         }
-        let table = self.places(0, u64::from(self.blocks))?;
+        let table = self.positions(0, u64::from(self.blocks))?;
         let mut found = Vec::new();
-        let mut behind = Some(HEAD_BYTES as u64);
+        let mut expected = Some(HEADER_BYTES as u64);
         for block in 0..u64::from(self.blocks) {
             let by_table = usize::try_from(block).ok().and_then(|block| table.get(block)).copied();
-            let mut here = None;
-            for place in [behind, by_table].into_iter().flatten() {
-                if let Some(stored) = self.stored_at(place, block)? {
-                    here = Some((place, stored));
+            let mut located = None;
+            for position in [expected, by_table].into_iter().flatten() {
+                if let Some(stored) = self.stored_at(position, block)? {
+                    located = Some((position, stored));
                     break;
                 }
             }
-            found.push(here.map(|(place, _)| place));
-            behind = here.map(|(place, stored)| place + (BLOCK_HEAD_BYTES + stored) as u64);
+            found.push(located.map(|(position, _)| position));
+            expected =
+                located.map(|(position, stored)| position + (BLOCK_HEADER_BYTES + stored) as u64);
         }
-        Ok(self.found.get_or_init(|| found))
+        Ok(self.scanned_positions.get_or_init(|| found))
     }
 
     /// Decodes a block whose position in the file's table of blocks is wrong or missing.
-    fn decode_lost(&self, block: u64, into: &mut [u8]) -> io::Result<()> {
-        let all = self.find_all()?;
-        let place = usize::try_from(block).ok().and_then(|block| *all.get(block)?);
-        let stored = place.map(|place| self.stored_at(place, block)).transpose()?.flatten();
-        let (Some(place), Some(stored)) = (place, stored) else {
+    fn decode_by_scan(&self, block: u64, into: &mut [u8]) -> io::Result<()> {
+        let all = self.scan_blocks()?;
+        let position = usize::try_from(block).ok().and_then(|block| *all.get(block)?);
+        let stored =
+            position.map(|position| self.stored_at(position, block)).transpose()?.flatten();
+        let (Some(position), Some(stored)) = (position, stored) else {
             into.fill(0);
             return Ok(());
         };
         let mut bytes = vec![0; stored];
-        read_exact_at(&*self.file, &mut bytes, place + BLOCK_HEAD_BYTES as u64)?;
+        read_exact_at(&*self.file, &mut bytes, position + BLOCK_HEADER_BYTES as u64)?;
         decode(&bytes, into);
         Ok(())
     }
@@ -238,8 +244,8 @@ fn decode(stored: &[u8], into: &mut [u8]) {
         return;
     }
     if lz4_flex::block::decompress_into(stored, into).ok() != Some(into.len()) {
-        // A damaged block is decoded again over zeros, because the decoder does not report how much it wrote. The
-        // checksums of the batches reveal the damage.
+        // A corrupt block is decoded again over zeros, because the decoder does not report how much it wrote. The
+        // checksums of the batches reveal the corruption.
         into.fill(0);
         let _ = lz4_flex::block::decompress_into(stored, into);
     }
@@ -251,43 +257,45 @@ impl DiskFile for CompressedFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        let wanted = (buffer.len() as u64).min(self.bytes.saturating_sub(at));
-        if wanted == 0 {
+        let read_len = (buffer.len() as u64).min(self.bytes.saturating_sub(at));
+        if read_len == 0 {
             return Ok(0);
         }
         let first = at / BLOCK_BYTES as u64;
-        let behind = (at + wanted).div_ceil(BLOCK_BYTES as u64).min(first + BLOCKS_AT_ONCE);
-        let places = self.places(first, behind - first)?;
-        let (from, end) = (places.first().copied(), places.last().copied());
+        let end_block =
+            (at + read_len).div_ceil(BLOCK_BYTES as u64).min(first + BLOCKS_PER_READ_MAX);
+        let positions = self.positions(first, end_block - first)?;
+        let (from, end) = (positions.first().copied(), positions.last().copied());
         let (from, end) = (from.unwrap_or_default(), end.unwrap_or_default());
-        let is_plausible = places.is_sorted()
+        let is_plausible = positions.is_sorted()
             && end <= self.blocks_end
-            && end - from <= (behind - first) * (BLOCK_HEAD_BYTES + BLOCK_BYTES) as u64;
+            && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
         let len = if is_plausible { usize::try_from(end - from).unwrap_or(0) } else { 0 };
-        let mut stretch = Buffer::new(from, len);
-        read_exact_at(&*self.file, stretch.as_mut(), from)?;
+        let mut encoded = ReadBuffer::new(from, len);
+        read_exact_at(&*self.file, encoded.as_mut(), from)?;
 
         let (mut filled, mut scratch) = (0, Vec::new());
-        for (nth, block) in (first..behind).enumerate() {
-            let place = places.get(nth).copied().unwrap_or(u64::MAX);
-            let len = self.len_of(block);
+        for (nth, block) in (first..end_block).enumerate() {
+            let position = positions.get(nth).copied().unwrap_or(u64::MAX);
+            let len = self.block_len(block);
             let skip = ((at + filled as u64) % BLOCK_BYTES as u64) as usize;
             let take = (len - skip).min(buffer.len() - filled);
-            let whole = if take == len {
+            let target = if take == len {
                 &mut buffer[filled..filled + take]
             } else {
                 scratch.resize(len, 0);
                 &mut scratch[..]
             };
-            let here = usize::try_from(place.wrapping_sub(from)).unwrap_or(usize::MAX);
-            let head = stretch
+            let start = usize::try_from(position.wrapping_sub(from)).unwrap_or(usize::MAX);
+            let header = encoded
                 .as_ref()
-                .get(here..)
-                .and_then(|rest| rest.split_at_checked(BLOCK_HEAD_BYTES));
-            let stored = head.and_then(|(head, rest)| rest.get(..self.stored_len(head, block)?));
+                .get(start..)
+                .and_then(|rest| rest.split_at_checked(BLOCK_HEADER_BYTES));
+            let stored =
+                header.and_then(|(header, rest)| rest.get(..self.stored_len(header, block)?));
             match stored {
-                Some(stored) => decode(stored, whole),
-                None => self.decode_lost(block, whole)?,
+                Some(stored) => decode(stored, target),
+                None => self.decode_by_scan(block, target)?,
             }
             if take < len {
                 buffer[filled..filled + take].copy_from_slice(&scratch[skip..skip + take]);
@@ -297,12 +305,12 @@ impl DiskFile for CompressedFile {
         Ok(filled)
     }
 
-    fn forget_cached(&self) {
-        self.file.forget_cached();
+    fn evict_cache(&self) {
+        self.file.evict_cache();
     }
 
     fn write_at(&self, _: &[IoSlice<'_>], _: u64) -> io::Result<usize> {
-        Err(unchangeable())
+        Err(read_only_error())
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -310,15 +318,15 @@ impl DiskFile for CompressedFile {
     }
 
     fn set_size(&self, _: u64) -> io::Result<()> {
-        Err(unchangeable())
+        Err(read_only_error())
     }
 
     fn preallocate(&self, _: u64, _: u64) -> io::Result<()> {
-        Err(unchangeable())
+        Err(read_only_error())
     }
 }
 
-fn unchangeable() -> io::Error {
+fn read_only_error() -> io::Error {
     io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "a compressed segment cannot be written to")
 }
 
@@ -328,20 +336,20 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::write::compress_beside;
+    use super::write::stage_compressed;
     use super::*;
     use crate::disk::MemoryDisk;
 
     const PATH: &str = "/d/00000000000000000000.log";
 
-    fn made_at() -> PathBuf {
+    fn staged_path() -> PathBuf {
         Path::new(PATH).with_extension("7.new")
     }
 
     /// Returns the content of a file, and a disk with a compressed copy of it. The content consists
     /// of `runs`, each given as a byte and a length. Most runs repeat their byte, which compresses
     /// well. Runs of a byte below 16 hold random bytes instead, which do not compress.
-    fn made(runs: &[(u8, usize)]) -> (Vec<u8>, MemoryDisk) {
+    fn compressed_copy(runs: &[(u8, usize)]) -> (Vec<u8>, MemoryDisk) {
         let mut content = Vec::new();
         for (byte, len) in runs {
             let mut noise = u32::from(*byte).wrapping_mul(2_654_435_761) + 1;
@@ -355,7 +363,7 @@ mod tests {
         let file = shared.create(Path::new(PATH)).expect("created");
         crate::disk::write_all_at(&*file, &mut [IoSlice::new(&content)], 0).expect("written");
         let len = content.len() as u64;
-        compress_beside(&*shared, Path::new(PATH), 7, &*file, len).expect("made");
+        stage_compressed(&*shared, Path::new(PATH), 7, &*file, len).expect("compressed");
         (content, disk)
     }
 
@@ -367,47 +375,47 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn every_stretch_reads_as_it_was(
+        fn every_range_round_trips(
             runs in runs(),
-            stretches in prop::collection::vec((any::<prop::sample::Index>(), 1_usize..400_000), 1..20),
+            ranges in prop::collection::vec((any::<prop::sample::Index>(), 1_usize..400_000), 1..20),
         ) {
-            let (content, disk) = made(&runs);
-            let Ok(made) = open(&*disk.shared(), &made_at()) else {
+            let (content, disk) = compressed_copy(&runs);
+            let Ok(opened) = open(&*disk.shared(), &staged_path()) else {
                 // No compressed copy is made if it would save too little space. Such an input leaves nothing to check.
                 return Ok(());
             };
-            let on_disk = disk.contents(&made_at()).map(|bytes| bytes.len() as u64);
-            prop_assert_eq!(made.compressed_bytes, on_disk);
-            prop_assert_eq!(made.file.size().expect("known"), content.len() as u64);
-            for (at, len) in stretches {
+            let on_disk = disk.contents(&staged_path()).map(|bytes| bytes.len() as u64);
+            prop_assert_eq!(opened.compressed_bytes, on_disk);
+            prop_assert_eq!(opened.file.size().expect("size"), content.len() as u64);
+            for (at, len) in ranges {
                 let at = at.index(content.len());
                 let len = len.min(content.len() - at);
                 let mut bytes = vec![1; len];
-                read_exact_at(&*made.file, &mut bytes, at as u64).expect("read");
+                read_exact_at(&*opened.file, &mut bytes, at as u64).expect("read");
                 prop_assert!(bytes == content[at..at + len]);
             }
-            prop_assert_eq!(made.file.read_at(&mut [0; 9], content.len() as u64).expect("read"), 0);
+            prop_assert_eq!(opened.file.read_at(&mut [0; 9], content.len() as u64).expect("read"), 0);
         }
 
         #[test]
-        fn a_damaged_file_reads_as_long_as_it_was_and_each_time_alike(
+        fn a_corrupt_file_reads_fully_and_deterministically(
             runs in runs(),
-            damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..60),
+            corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..60),
             cut in prop::option::of(any::<prop::sample::Index>()),
         ) {
-            let (_, disk) = made(&runs);
-            let path = made_at();
+            let (_, disk) = compressed_copy(&runs);
+            let path = staged_path();
             let Some(len) = disk.contents(&path).map(|bytes| bytes.len()) else { return Ok(()) };
-            let file = disk.shared().open(&path).expect("there");
-            for (at, byte) in damage {
+            let file = disk.shared().open(&path).expect("exists");
+            for (at, byte) in corruption {
                 file.write_at(&[IoSlice::new(&[byte])], at.index(len) as u64).expect("written");
             }
             if let Some(cut) = cut {
                 file.set_size(cut.index(len) as u64).expect("cut");
             }
             let found = open(&*disk.shared(), &path).expect("opened");
-            let size = found.file.size().expect("known");
-            let mut whole = vec![0; usize::try_from(size).expect("little")];
+            let size = found.file.size().expect("size");
+            let mut whole = vec![0; usize::try_from(size).expect("fits usize")];
             read_exact_at(&*found.file, &mut whole, 0).expect("read");
             let mut halves = vec![0; whole.len()];
             let (one, other) = halves.split_at_mut(whole.len() / 2);

@@ -1,4 +1,4 @@
-//! The disk as the log sees it: traits for folders and files, which the caller passes in.
+//! The disk as the log sees it: traits for directories and files, which the caller passes in.
 //!
 //! [`RealDisk`] is the only place where this crate uses the file system. [`MemoryDisk`] keeps files in memory and can
 //! be made to fail. It knows which bytes and names were synced, so a simulated crash loses exactly what a real crash
@@ -17,15 +17,15 @@ use std::sync::Arc;
 pub use memory::{DiskOp, MemoryDisk};
 pub use real::{RealDisk, disk_bytes};
 
-/// The operations on folders and files.
+/// The operations on directories and files.
 pub trait Disk: Send + Sync + 'static {
-    /// Creates a folder and its missing parents. An existing folder is not an error.
+    /// Creates a directory and its missing parents. An existing directory is not an error.
     ///
     /// # Errors
     /// Returns the file system's error.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns the names of the files in a folder, in no particular order.
+    /// Returns the names of the files in a directory, in no particular order.
     ///
     /// # Errors
     /// Returns the file system's error.
@@ -63,13 +63,13 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the file system's error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Makes creations, removals and renames in a folder durable.
+    /// Makes creations, removals and renames in a directory durable.
     ///
     /// # Errors
     /// Returns the file system's error.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns how many bytes this process could still write below a folder.
+    /// Returns how many bytes this process could still write below a directory.
     ///
     /// # Errors
     /// Returns the file system's error.
@@ -104,12 +104,12 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// Returns the file system's error.
-    fn data_from(&self, at: u64) -> io::Result<Option<u64>> {
+    fn seek_data(&self, at: u64) -> io::Result<Option<u64>> {
         Ok(Some(at))
     }
 
     /// Drops the file from the system's page cache, so that the next read goes to the disk.
-    fn forget_cached(&self) {}
+    fn evict_cache(&self) {}
 
     /// Writes the parts one after another, and returns how many bytes were written. These may be fewer than given.
     ///
@@ -164,8 +164,8 @@ pub(crate) fn write_all_at(
 ) -> io::Result<()> {
     IoSlice::advance_slices(&mut parts, 0);
     while !parts.is_empty() {
-        let some = &parts[..parts.len().min(PARTS_MAX)];
-        match file.write_at(some, at) {
+        let chunk = &parts[..parts.len().min(PARTS_MAX)];
+        match file.write_at(chunk, at) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {
                 at += written as u64;

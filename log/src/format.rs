@@ -21,17 +21,17 @@
 //! 56  8  last time    microseconds since the Unix epoch
 //! ```
 //!
-//! Recovery uses the field `unsynced` to tell damage from an interrupted write. A valid batch proves that all bytes
-//! before it had reached the disk, except for the last `unsynced` bytes. So invalid data *before* the unsynced bytes
-//! is damage to entries that may have been acknowledged. Invalid data within the unsynced bytes can come from a write
-//! that a power loss interrupted. After the last batch, the file may continue with zeros, because space is
-//! preallocated. So a header of zeros means that the log ends.
+//! Recovery uses the field `unsynced` to distinguish corruption from an interrupted write. A valid batch proves that
+//! all bytes before it had reached the disk, except for the last `unsynced` bytes. So invalid data *before* the
+//! unsynced bytes is corruption to entries that may have been acknowledged. Invalid data within the unsynced bytes can
+//! come from a write that a power loss interrupted. After the last batch, the file may continue with zeros, because
+//! space is preallocated. So a header of zeros means that the log ends.
 //!
 //! The body of a batch of records is described in `aklight_common::record`. Other bodies are not interpreted here, and
-//! damaged batches are not repaired. A sealed segment may be compressed as a whole (see `compressed`); its readers
+//! corrupt batches are not repaired. A sealed segment may be compressed as a whole (see `compressed`); its readers
 //! still see the format above.
 
-use aklight_common::record::{Body, Records, StoredRecords};
+use aklight_common::record::{RawRecords, RecordBatch, Records};
 use aklight_common::{Offset, RaftIndex, Term};
 use bytes::Bytes;
 
@@ -39,7 +39,7 @@ use bytes::Bytes;
 pub const HEADER_BYTES: usize = 64;
 
 /// The maximum length of a batch's body in bytes. This is 32 times the default maximum length of a protocol line. A
-/// reader must allocate memory for the body before it can verify the checksum, so this limit keeps a damaged header
+/// reader must allocate memory for the body before it can verify the checksum, so this limit keeps a corrupt header
 /// from causing a huge allocation.
 pub const BODY_BYTES_MAX: usize = 32 << 20;
 
@@ -51,7 +51,7 @@ const VERSION: u8 = 1;
 /// The position of the first header byte that the checksum covers.
 const CRC_FROM: usize = 8;
 
-/// The kind of a batch, which tells what its body holds.
+/// The kind of a batch, which determines the content of its body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum BatchKind {
@@ -59,7 +59,7 @@ pub enum BatchKind {
     Blank = 0,
     /// The body holds records. This is the only kind of batch that uses up offsets.
     Records = 1,
-    /// The body holds a Raft membership: the brokers that have a copy of the log.
+    /// The body holds a Raft membership: the brokers that have a replica of the log.
     Membership = 2,
     /// A command to the state machine.
     Command = 3,
@@ -130,7 +130,7 @@ impl Batch {
     /// The index must follow the log's last index, and the term must not be below the log's last term. The body has at
     /// most [`BODY_BYTES_MAX`] bytes, and has records only if the kind is [`BatchKind::Records`].
     #[must_use]
-    pub fn new(index: RaftIndex, term: Term, kind: BatchKind, body: Body) -> Self {
+    pub fn new(index: RaftIndex, term: Term, kind: BatchKind, body: RecordBatch) -> Self {
         let header = BatchHeader {
             index,
             term,
@@ -154,15 +154,15 @@ impl Batch {
 
     /// Returns the records as they are stored, for callers that do not need each record's topic as a string.
     #[must_use]
-    pub fn stored_records<T: Copy>(&self) -> StoredRecords<'_, T> {
-        StoredRecords::new(self.stored(), self.header.first_time_us)
+    pub fn stored_records<T: Copy>(&self) -> RawRecords<'_, T> {
+        RawRecords::new(self.stored(), self.header.first_time_us)
     }
 
     /// Returns the body, together with the header fields that describe the body.
     #[must_use]
-    pub fn body(&self) -> Body {
+    pub fn body(&self) -> RecordBatch {
         let BatchHeader { records, first_time_us, last_time_us, .. } = self.header;
-        Body { records, first_time_us, last_time_us, bytes: self.body.clone() }
+        RecordBatch { records, first_time_us, last_time_us, bytes: self.body.clone() }
     }
 
     fn stored(&self) -> &[u8] {
@@ -225,7 +225,7 @@ impl RawHeader {
     }
 
     /// Whether the checksum matches the header and the body.
-    pub(crate) fn vouches_for(&self, bytes: &[u8; HEADER_BYTES], body: &[u8]) -> bool {
+    pub(crate) fn checksum_matches(&self, bytes: &[u8; HEADER_BYTES], body: &[u8]) -> bool {
         body.len() == self.header.body_len as usize && checksum(bytes, body) == self.crc
     }
 }
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_1_stand() {
+    fn the_version_1_encoding_is_stable() {
         let bytes = encode_header(&header(), 9, b"body");
         let expect = "414b4231 dc12b75d 04000000 01 01 0000 0700000000000000 0300000000000000 \
                       2800000000000000 02000000 09000000 e803000000000000 d007000000000000";
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_of_header_or_body_is_seen() {
+    fn any_flipped_bit_of_header_or_body_is_detected() {
         let good = encode_header(&header(), 0, b"body");
         for bit in 0..(HEADER_BYTES + 4) * 8 {
             let (mut bytes, mut body) = (good, *b"body");
@@ -279,16 +279,16 @@ mod tests {
                 at => body[at - HEADER_BYTES] ^= 1 << (bit % 8),
             }
             let accepted =
-                RawHeader::read(&bytes).is_some_and(|raw| raw.vouches_for(&bytes, &body));
+                RawHeader::read(&bytes).is_some_and(|raw| raw.checksum_matches(&bytes, &body));
             assert!(!accepted, "bit {bit}");
         }
         let raw = RawHeader::read(&good).expect("reads");
-        assert!(raw.vouches_for(&good, b"body"));
+        assert!(raw.checksum_matches(&good, b"body"));
         assert_eq!(raw.header, header());
     }
 
     #[test]
-    fn zeros_are_no_header() {
+    fn zeros_are_not_a_header() {
         assert_eq!(RawHeader::read(&[0; HEADER_BYTES]), None);
     }
 }

@@ -31,7 +31,7 @@ pub struct LogOptions {
     /// How many bytes of recent batches are kept in memory for readers. Batches that are not yet written
     /// always stay in memory, even beyond this limit.
     pub tail_cache_bytes: usize,
-    /// The free space in bytes that [`Log::check_room`](crate::Log::check_room) keeps in reserve. The
+    /// The free space in bytes that [`Log::check_space`](crate::Log::check_space) keeps in reserve. The
     /// reserve is for metadata, votes, checkpoints and compression. Compressing a segment needs extra space
     /// before it frees any.
     pub reserve_bytes: u64,

@@ -1,12 +1,12 @@
-//! Reads batches: the newest ones from memory (the tail), all others from the segment files.
+//! Reads batches: the newest ones from the tail cache, all others from the segment files.
 //!
 //! A read looks up the position of its first batch while it holds the lock of the log's state, and then releases the
 //! lock. Then it reads the file from the start of the index block that holds the batch, with positioned reads. The
 //! checksum of every batch that is read from a file is verified. The result may be shorter than requested. It is never
-//! empty if there is something to read, and it never continues past damage: the next read reports the damage.
+//! empty if there is something to read, and it never continues past corruption: the next read reports the corruption.
 //!
 //! A truncation may remove the data that is being read. A reader that finds invalid data therefore checks whether the
-//! log was truncated in the meantime. If so, the read starts again. If not, the data is damaged.
+//! log was truncated in the meantime. If so, the read starts again. If not, the data is corrupt.
 
 use std::io;
 use std::path::Path;
@@ -15,14 +15,14 @@ use std::sync::atomic::Ordering;
 
 use aklight_common::{Offset, RaftIndex};
 
-use crate::damage::Broken;
+use crate::corruption::CorruptRange;
 use crate::disk::DiskFile;
-use crate::errors::ReadError;
+use crate::error::ReadError;
 use crate::format::{Batch, BatchKind};
-use crate::index::{Block, SegmentIndex, Summary};
-use crate::report::Damage;
-use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step};
-use crate::segment::{Inside, Segment, sidecar_path};
+use crate::index::{IndexBlock, SegmentIndex, SegmentSummary};
+use crate::report::Corruption;
+use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::segment::{IndexState, Segment, index_path};
 use crate::state::{LogState, Shared};
 
 /// The minimum number of bytes that are read from a segment at once: about the distance between two positions in the
@@ -38,7 +38,7 @@ pub(crate) enum Seek {
 
 /// The limits of a read: where it stops, and whether it skips entries that hold no records.
 #[derive(Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct ReadLimit {
     pub to_index: RaftIndex,
     pub to_offset: Offset,
     pub bytes_max: usize,
@@ -46,32 +46,32 @@ pub(crate) struct Limit {
 }
 
 /// Where the first batch of a read request is located.
-enum Source {
+enum BatchLocation {
     End,
     Tail,
     Segment(SegmentView),
     /// The segment that should hold the first batch is missing.
-    Missing(Damage),
+    Missing(Corruption),
 }
 
 /// A segment to read, as it was when the log's state was locked.
 struct SegmentView {
     segment: Arc<Segment>,
-    summary: Summary,
+    summary: SegmentSummary,
     is_sealed: bool,
     /// The Raft index and the offset at which the log continues after the segment.
-    behind: Next,
+    next_start: BatchStart,
     truncations: u64,
 }
 
 /// The batches that a read has found so far and will return.
-struct Batches {
+struct ReadResult {
     batches: Vec<Batch>,
     bytes: usize,
-    limit: Limit,
+    limit: ReadLimit,
 }
 
-impl Batches {
+impl ReadResult {
     /// Returns whether the next batch would exceed the size limit of the result. This is checked before the
     /// batch is read, so that no time is spent on reading a batch that is not returned. If the length of the
     /// batch's body is unknown, the function returns true when the result is more than half full.
@@ -83,7 +83,7 @@ impl Batches {
 
     /// Adds a batch to the result of the read. Returns `false`, without adding the batch, if the result is
     /// already complete.
-    fn take(&mut self, batch: &Batch) -> bool {
+    fn try_push(&mut self, batch: &Batch) -> bool {
         let header = &batch.header;
         if header.index >= self.limit.to_index || header.end_offset() > self.limit.to_offset {
             return false;
@@ -102,14 +102,14 @@ impl Batches {
 }
 
 /// How the reading of a segment ended.
-enum Walked {
+enum SegmentReadOutcome {
     /// The read is finished: it has collected enough batches, or there are no more.
-    Enough,
+    Done,
     /// The end of the segment was reached. The value is the index of the next entry.
-    On(RaftIndex),
-    Damaged(Damage),
+    Continue(RaftIndex),
+    Corrupt(Corruption),
     /// The segment was truncated while it was read, so the read must start again.
-    Again,
+    Retry,
 }
 
 impl Shared {
@@ -125,19 +125,19 @@ impl Shared {
         let from = {
             let state = self.state.read();
             let first = state.first_index();
-            let is_gone = state.purged.is_some() || state.start_offset() > Offset(0);
-            if from < first && is_gone {
-                return Err(ReadError::Purged { asked: from.0, first: state.start_offset() });
+            let is_purged = state.purged.is_some() || state.start_offset() > Offset(0);
+            if from < first && is_purged {
+                return Err(ReadError::Purged { requested: from.0, first: state.start_offset() });
             }
             let end = state.last.map_or(first, |last| last.1.next());
             if from > end {
-                return Err(ReadError::BeyondEnd { asked: from.0, end: state.end_offset });
+                return Err(ReadError::BeyondEnd { requested: from.0, end: state.end_offset });
             }
             // The first entry of a log need not be entry 0, even if no entry was ever removed.
             from.max(first)
         };
         let limit =
-            Limit { to_index: to, to_offset: Offset(u64::MAX), bytes_max, records_only: false };
+            ReadLimit { to_index: to, to_offset: Offset(u64::MAX), bytes_max, records_only: false };
         self.read(Seek::Index(from), limit)
     }
 
@@ -153,117 +153,127 @@ impl Shared {
         {
             let state = self.state.read();
             if from < state.first_readable() {
-                return Err(ReadError::Purged { asked: from.0, first: state.first_readable() });
+                return Err(ReadError::Purged { requested: from.0, first: state.first_readable() });
             }
             if from > state.end_offset {
-                return Err(ReadError::BeyondEnd { asked: from.0, end: state.end_offset });
+                return Err(ReadError::BeyondEnd { requested: from.0, end: state.end_offset });
             }
         }
-        let limit =
-            Limit { to_index: RaftIndex(u64::MAX), to_offset: to, bytes_max, records_only: true };
+        let limit = ReadLimit {
+            to_index: RaftIndex(u64::MAX),
+            to_offset: to,
+            bytes_max,
+            records_only: true,
+        };
         self.read(Seek::Offset(from), limit)
     }
 
-    fn read(&self, start: Seek, limit: Limit) -> Result<Vec<Batch>, ReadError> {
-        let new = || Batches { batches: Vec::new(), bytes: 0, limit };
-        let (mut answer, mut seek, mut from_disk) = (new(), start, false);
+    fn read(&self, start: Seek, limit: ReadLimit) -> Result<Vec<Batch>, ReadError> {
+        let new = || ReadResult { batches: Vec::new(), bytes: 0, limit };
+        let (mut result, mut seek, mut from_disk) = (new(), start, false);
         loop {
-            let walked = match self.find(seek, &mut answer) {
-                Source::End | Source::Tail => Walked::Enough,
-                Source::Missing(damage) => Walked::Damaged(damage),
-                Source::Segment(place) => {
+            let outcome = match self.find(seek, &mut result) {
+                BatchLocation::End | BatchLocation::Tail => SegmentReadOutcome::Done,
+                BatchLocation::Missing(corruption) => SegmentReadOutcome::Corrupt(corruption),
+                BatchLocation::Segment(view) => {
                     from_disk = true;
-                    let path = place.segment.path.clone();
-                    Walk { shared: self, place }
-                        .run(seek, &mut answer)
+                    let path = view.segment.path.clone();
+                    SegmentReader { shared: self, view }
+                        .run(seek, &mut result)
                         .map_err(|source| ReadError::Io { path, source })?
                 }
             };
-            match walked {
-                Walked::Enough => {
+            match outcome {
+                SegmentReadOutcome::Done => {
                     if from_disk && matches!(start, Seek::Index(_)) {
-                        self.remember(&answer.batches);
+                        self.cache_offsets(&result.batches);
                     }
-                    return Ok(answer.batches);
+                    return Ok(result.batches);
                 }
-                Walked::On(index) => seek = Seek::Index(index),
-                Walked::Again => (answer, seek) = (new(), start),
-                Walked::Damaged(damage) if answer.batches.is_empty() => {
-                    return Err(ReadError::Damaged {
-                        from: damage.from,
-                        resume: damage.resume,
-                        resume_index: damage.resume_index,
-                        file: damage.file,
+                SegmentReadOutcome::Continue(index) => seek = Seek::Index(index),
+                SegmentReadOutcome::Retry => (result, seek) = (new(), start),
+                SegmentReadOutcome::Corrupt(corruption) if result.batches.is_empty() => {
+                    return Err(ReadError::Corrupt {
+                        from: corruption.from,
+                        resume: corruption.resume,
+                        resume_index: corruption.resume_index,
+                        file: corruption.file,
                     });
                 }
-                Walked::Damaged(_) => return Ok(answer.batches),
+                SegmentReadOutcome::Corrupt(_) => return Ok(result.batches),
             }
         }
     }
 
-    /// Caches the offsets of the entries that were read, because callers usually ask for these offsets right
+    /// Caches the offsets of the entries that were read, because callers usually request these offsets right
     /// after the read.
-    fn remember(&self, batches: &[Batch]) {
+    fn cache_offsets(&self, batches: &[Batch]) {
         let pairs = batches.iter().map(|batch| (batch.header.index, batch.header.base_offset));
         *self.last_read.lock() = pairs.collect();
     }
 
-    /// Finds where the read begins. Batches that are still in memory (the tail) are added to the answer at once.
-    fn find(&self, seek: Seek, answer: &mut Batches) -> Source {
+    /// Finds where the read begins. Batches in the tail cache are added to the result immediately.
+    fn find(&self, seek: Seek, result: &mut ReadResult) -> BatchLocation {
         let state = self.state.read();
         let in_tail = match seek {
-            Seek::Index(index) => state.tail.since_index(index).map(|tail| take_all(tail, answer)),
+            Seek::Index(index) => state.tail.since_index(index).map(|tail| push_all(tail, result)),
             Seek::Offset(offset) => {
-                state.tail.since_offset(offset).map(|tail| take_all(tail, answer))
+                state.tail.since_offset(offset).map(|tail| push_all(tail, result))
             }
         };
         if in_tail.is_some() {
-            return Source::Tail;
+            return BatchLocation::Tail;
         }
         let ended = match seek {
             Seek::Index(index) => state.last.is_none_or(|last| index > last.1),
             Seek::Offset(offset) => offset >= state.end_offset,
         };
         if ended {
-            return Source::End;
+            return BatchLocation::End;
         }
-        let behind = state.segments.partition_point(|segment| match seek {
+        let next_segment = state.segments.partition_point(|segment| match seek {
             Seek::Index(index) => segment.first_index() <= index,
             Seek::Offset(offset) => segment.base_offset <= offset,
         });
-        let after = next_of(&state, behind);
-        let Some(segment) = behind.checked_sub(1).and_then(|place| state.segments.get(place))
+        let after = segment_start(&state, next_segment);
+        let Some(segment) =
+            next_segment.checked_sub(1).and_then(|position| state.segments.get(position))
         else {
-            return Source::Missing(missing(&self.dir, state.first_next(), after));
+            return BatchLocation::Missing(missing(&self.dir, state.log_start(), after));
         };
-        let (summary, is_sealed) = match &*segment.inside.read() {
-            Inside::Open(index) => (*index.summary(), false),
-            Inside::Sealed(summary) => (*summary, true),
+        let (summary, is_sealed) = match &*segment.index_state.read() {
+            IndexState::Open(index) => (*index.summary(), false),
+            IndexState::Sealed(summary) => (*summary, true),
         };
-        Source::Segment(SegmentView {
+        BatchLocation::Segment(SegmentView {
             segment: segment.clone(),
             summary,
             is_sealed,
-            behind: after,
+            next_start: after,
             truncations: state.truncations,
         })
     }
 
-    /// Returns the first batch for which `wanted` returns `true`, searching from the start of a block to the end of its
-    /// segment.
+    /// Returns the first batch for which `predicate` returns `true`, searching from the start of a block to the end of
+    /// its segment.
     pub(crate) fn first_in_block(
         &self,
         segment: &Segment,
-        block: Block,
-        wanted: impl Fn(&Batch) -> bool,
+        block: IndexBlock,
+        predicate: impl Fn(&Batch) -> bool,
     ) -> io::Result<Option<Batch>> {
         let summary = segment.summary();
         let Some(file) = segment.file() else { return Ok(None) };
-        let start = Next { index: block.index, offset: block.base_offset };
-        let mut cursor =
-            Cursor::new(&**file, block.position, summary.size, Some(start), READ_CHUNK_BYTES_MIN);
-        while let Step::Batch(_, batch) = cursor.step()? {
-            if wanted(&batch) {
+        let start = BatchStart { index: block.index, offset: block.base_offset };
+        let mut cursor = BatchCursor::new(
+            &**file,
+            block.position,
+            summary.size,
+            Some(start),
+            READ_CHUNK_BYTES_MIN,
+        );
+        while let ScanStep::Batch(_, batch) = cursor.step()? {
+            if predicate(&batch) {
                 return Ok(Some(batch));
             }
         }
@@ -271,24 +281,24 @@ impl Shared {
     }
 
     /// Returns the index block at which to start reading a segment in order to find an entry or an offset.
-    pub(crate) fn block(&self, segment: &Segment, seek: Seek) -> io::Result<Option<Block>> {
-        let look = |index: &SegmentIndex| match seek {
+    pub(crate) fn block(&self, segment: &Segment, seek: Seek) -> io::Result<Option<IndexBlock>> {
+        let lookup = |index: &SegmentIndex| match seek {
             Seek::Index(at) => index.block_of_index(at),
             Seek::Offset(at) => index.block_of_offset(at),
         };
-        if let Inside::Open(index) = &*segment.inside.read() {
-            return Ok(look(index));
+        if let IndexState::Open(index) = &*segment.index_state.read() {
+            return Ok(lookup(index));
         }
-        if let (Seek::Offset(at), Some(outline)) = (seek, self.indexes.only_outline(segment)) {
-            return Ok(outline.block_of_offset(at));
+        if let (Seek::Offset(at), Some(sparse)) = (seek, self.indexes.sparse_index_only(segment)) {
+            return Ok(sparse.block_of_offset(at));
         }
-        Ok(look(&*self.indexes.get(&*self.disk, segment)?))
+        Ok(lookup(&*self.indexes.get(&*self.disk, segment)?))
     }
 }
 
-fn take_all<'a>(tail: impl Iterator<Item = &'a Batch>, answer: &mut Batches) {
+fn push_all<'a>(tail: impl Iterator<Item = &'a Batch>, result: &mut ReadResult) {
     for batch in tail {
-        if !answer.take(batch) {
+        if !result.try_push(batch) {
             break;
         }
     }
@@ -296,10 +306,10 @@ fn take_all<'a>(tail: impl Iterator<Item = &'a Batch>, answer: &mut Batches) {
 
 /// Returns the first Raft index and the first offset of `state.segments[place]`. If there is no such segment, returns
 /// the index and the offset that follow the end of the log.
-fn next_of(state: &LogState, place: usize) -> Next {
-    match state.segments.get(place) {
-        Some(segment) => Next { index: segment.first_index(), offset: segment.base_offset },
-        None => Next {
+fn segment_start(state: &LogState, position: usize) -> BatchStart {
+    match state.segments.get(position) {
+        Some(segment) => BatchStart { index: segment.first_index(), offset: segment.base_offset },
+        None => BatchStart {
             index: state.last.map_or(state.first_index(), |last| last.1.next()),
             offset: state.end_offset,
         },
@@ -307,8 +317,8 @@ fn next_of(state: &LogState, place: usize) -> Next {
 }
 
 /// If entries are missing between the start of the log and its first segment, returns their range.
-pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Damage> {
-    let (mut start, first) = (state.first_next(), next_of(state, 0));
+pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Corruption> {
+    let (mut start, first) = (state.log_start(), segment_start(state, 0));
     if state.purged.is_none() {
         start.offset = Offset(0);
     }
@@ -316,8 +326,8 @@ pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Damage> {
 }
 
 /// Describes a range of the log whose segment files are missing.
-fn missing(dir: &Path, from: Next, resume: Next) -> Damage {
-    Damage {
+fn missing(dir: &Path, from: BatchStart, resume: BatchStart) -> Corruption {
+    Corruption {
         segment: dir.to_owned(),
         position: 0,
         bytes: 0,
@@ -330,113 +340,117 @@ fn missing(dir: &Path, from: Next, resume: Next) -> Damage {
 }
 
 /// Reads the batches of one segment, one after another.
-struct Walk<'a> {
+struct SegmentReader<'a> {
     shared: &'a Shared,
-    place: SegmentView,
+    view: SegmentView,
 }
 
-impl Walk<'_> {
-    fn run(&self, seek: Seek, answer: &mut Batches) -> io::Result<Walked> {
-        let SegmentView { segment, summary, is_sealed, behind, .. } = &self.place;
+impl SegmentReader<'_> {
+    fn run(&self, seek: Seek, result: &mut ReadResult) -> io::Result<SegmentReadOutcome> {
+        let SegmentView { segment, summary, is_sealed, next_start, .. } = &self.view;
         let Some(file) = segment.file() else {
             // The segment has no file yet, so its batches existed only in memory. The read did not find them in memory,
             // so a truncation must have removed them during this read.
-            return Ok(if self.is_stale() { Walked::Again } else { Walked::Enough });
+            return Ok(if self.is_stale() {
+                SegmentReadOutcome::Retry
+            } else {
+                SegmentReadOutcome::Done
+            });
         };
         let (position, next) = match self.shared.block(segment, seek) {
             Ok(Some(block)) => {
-                (block.position, Next { index: block.index, offset: block.base_offset })
+                (block.position, BatchStart { index: block.index, offset: block.base_offset })
             }
             // The index cannot be read, so the segment is read from its start.
             Ok(None) | Err(_) => {
-                (0, Next { index: summary.first_index, offset: summary.base_offset })
+                (0, BatchStart { index: summary.first_index, offset: summary.base_offset })
             }
         };
-        let chunk = answer.limit.bytes_max.clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
-        let mut cursor = Cursor::new(&**file, position, summary.size, Some(next), chunk);
+        let chunk = result.limit.bytes_max.clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
+        let mut cursor = BatchCursor::new(&**file, position, summary.size, Some(next), chunk);
         loop {
-            if answer.is_full_for(cursor.body_len_ahead()) {
-                return Ok(Walked::Enough);
+            if result.is_full_for(cursor.peek_body_len()) {
+                return Ok(SegmentReadOutcome::Done);
             }
             let (is_end, next) = match cursor.step()? {
-                Step::Batch(_, batch) => {
+                ScanStep::Batch(_, batch) => {
                     let is_before = match seek {
                         Seek::Index(index) => batch.header.index < index,
                         Seek::Offset(offset) => batch.header.end_offset() <= offset,
                     };
-                    if !is_before && !answer.take(&batch) {
-                        return Ok(Walked::Enough);
+                    if !is_before && !result.try_push(&batch) {
+                        return Ok(SegmentReadOutcome::Done);
                     }
                     continue;
                 }
-                Step::End => (true, cursor.next().unwrap_or(next)),
-                Step::Broken => (false, cursor.next().unwrap_or(next)),
+                ScanStep::End => (true, cursor.next().unwrap_or(next)),
+                ScanStep::Invalid => (false, cursor.next().unwrap_or(next)),
             };
             if self.is_stale() {
-                return Ok(Walked::Again);
+                return Ok(SegmentReadOutcome::Retry);
             }
             // If the segment was not sealed, batches may have been added to it since the read began. The caller finds
             // them when it continues at `next.index`.
-            if is_end && (!is_sealed || *behind == next) {
-                return Ok(Walked::On(next.index));
+            if is_end && (!is_sealed || *next_start == next) {
+                return Ok(SegmentReadOutcome::Continue(next.index));
             }
-            let damage = self.damage(&**file, cursor.position(), summary.size, next)?;
-            let sought_behind = match seek {
-                Seek::Index(index) => index >= damage.resume_index,
-                Seek::Offset(offset) => offset >= damage.resume,
+            let corruption = self.corruption_at(&**file, cursor.position(), summary.size, next)?;
+            let is_target_after = match seek {
+                Seek::Index(index) => index >= corruption.resume_index,
+                Seek::Offset(offset) => offset >= corruption.resume,
             };
-            if !sought_behind {
-                return Ok(Walked::Damaged(damage));
+            if !is_target_after {
+                return Ok(SegmentReadOutcome::Corrupt(corruption));
             }
-            let resume = Next { index: damage.resume_index, offset: damage.resume };
-            if resume == *behind || damage.position + damage.bytes >= summary.size {
-                return Ok(Walked::On(resume.index));
+            let resume = BatchStart { index: corruption.resume_index, offset: corruption.resume };
+            if resume == *next_start || corruption.position + corruption.bytes >= summary.size {
+                return Ok(SegmentReadOutcome::Continue(resume.index));
             }
-            cursor.jump(damage.position + damage.bytes, resume);
+            cursor.seek(corruption.position + corruption.bytes, resume);
         }
     }
 
     fn is_stale(&self) -> bool {
-        self.shared.state.read().truncations != self.place.truncations
+        self.shared.state.read().truncations != self.view.truncations
     }
 
-    /// Returns the damage at a position. Damage that is not known yet is examined and remembered.
-    fn damage(
+    /// Returns the corruption at a position. Corruption that is not known yet is examined and remembered.
+    fn corruption_at(
         &self,
         file: &dyn DiskFile,
         position: u64,
         end: u64,
-        from: Next,
-    ) -> io::Result<Damage> {
-        let segment = &self.place.segment;
-        if let Some(known) = segment.damage_at(position) {
+        from: BatchStart,
+    ) -> io::Result<Corruption> {
+        let segment = &self.view.segment;
+        if let Some(known) = segment.corruption_at(position) {
             return Ok(known);
         }
-        let broken = Broken {
+        let range = CorruptRange {
             disk: &*self.shared.disk,
             segment: &segment.path,
             file,
             position,
             end,
             from,
-            behind: self.place.behind,
+            segment_end: self.view.next_start,
         };
-        let damage = broken.examine()?;
-        segment.damages.lock().push(damage.clone());
-        self.shared.found_damage.store(true, Ordering::Relaxed);
-        if self.place.is_sealed {
-            // The index file (the sidecar) does not list this damage, so the damage would be overlooked when the log
-            // is next opened. The file is therefore removed. If the removal fails, the next reader finds the damage
+        let corruption = range.examine()?;
+        segment.corruptions.lock().push(corruption.clone());
+        self.shared.found_corruption.store(true, Ordering::Relaxed);
+        if self.view.is_sealed {
+            // The index file does not list this corruption, so the corruption would be overlooked when the log
+            // is next opened. The file is therefore removed. If the removal fails, the next reader finds the corruption
             // again.
-            let _ = self.shared.disk.remove(&sidecar_path(&segment.path));
+            let _ = self.shared.disk.remove(&index_path(&segment.path));
         }
-        Ok(damage)
+        Ok(corruption)
     }
 }
 
 impl LogState {
     /// Returns the first entry index and the first offset of the log, even if that entry is missing.
-    fn first_next(&self) -> Next {
-        Next { index: self.first_index(), offset: self.start_offset() }
+    fn log_start(&self) -> BatchStart {
+        BatchStart { index: self.first_index(), offset: self.start_offset() }
     }
 }

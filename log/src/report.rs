@@ -7,35 +7,35 @@ use std::path::{Path, PathBuf};
 use aklight_common::record::put_varint;
 use aklight_common::{Offset, RaftIndex, Term};
 
-use crate::varint::Varints;
+use crate::varint::VarintReader;
 
 /// A range of the log that can no longer be read, although it may have been acknowledged.
 ///
 /// Its offsets and indexes are never used again. The log continues after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
-    /// The segment that holds the damage.
+pub struct Corruption {
+    /// The segment that holds the corruption.
     pub segment: PathBuf,
-    /// The position in the segment where the damage begins.
+    /// The position in the segment where the corruption begins.
     pub position: u64,
-    /// The number of damaged bytes, or 0 if the bytes are missing.
+    /// The number of corrupt bytes, or 0 if the bytes are missing.
     pub bytes: u64,
     /// The first offset that cannot be read.
     pub from: Offset,
-    /// The first readable offset after the damage. If there is none, the next offset to be written.
+    /// The first readable offset after the corruption. If there is none, the next offset to be written.
     pub resume: Offset,
     /// The first entry that cannot be read.
     pub from_index: RaftIndex,
-    /// The first readable entry after the damage. If there is none, the next entry to be written.
+    /// The first readable entry after the corruption. If there is none, the next entry to be written.
     pub resume_index: RaftIndex,
-    /// The file that holds a copy of the damaged bytes. If no copy could be made, this is the segment's own
+    /// The file that holds a copy of the corrupt bytes. If no copy could be made, this is the segment's own
     /// file.
     pub file: PathBuf,
 }
 
-impl Damage {
-    /// Encodes the damage for the index file of the segment. Paths are written without their folder, because the folder
-    /// may be moved.
+impl Corruption {
+    /// Encodes the corruption for the index file of the segment. Paths are written without their directory, because the
+    /// directory may be moved.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         for path in [&self.segment, &self.file] {
             let name = path.file_name().unwrap_or_default().as_encoded_bytes();
@@ -54,10 +54,10 @@ impl Damage {
         }
     }
 
-    pub(crate) fn decode(numbers: &mut Varints<'_>) -> Option<Self> {
+    pub(crate) fn decode(numbers: &mut VarintReader<'_>) -> Option<Self> {
         Some(Self {
-            segment: numbers.text()?.into(),
-            file: numbers.text()?.into(),
+            segment: numbers.next_str()?.into(),
+            file: numbers.next_str()?.into(),
             position: numbers.next()?,
             bytes: numbers.next()?,
             from: Offset(numbers.next()?),
@@ -67,8 +67,8 @@ impl Damage {
         })
     }
 
-    /// Turns the file names in this value into full paths in the folder `dir`, and returns the value.
-    pub(crate) fn within(mut self, dir: &Path) -> Self {
+    /// Turns the file names in this value into full paths in the directory `dir`, and returns the value.
+    pub(crate) fn with_dir(mut self, dir: &Path) -> Self {
         self.segment = dir.join(self.segment);
         self.file = dir.join(self.file);
         self
@@ -80,9 +80,9 @@ impl Damage {
 pub struct TornTail {
     /// The segment that ended with the unfinished write.
     pub segment: PathBuf,
-    /// Where the segment was cut.
+    /// Where the segment was truncated.
     pub position: u64,
-    /// The number of bytes that were cut off.
+    /// The number of bytes that were truncated.
     pub bytes: u64,
     /// The file in which the removed bytes were saved. They are saved only if they contain whole batches.
     pub file: Option<PathBuf>,
@@ -90,11 +90,11 @@ pub struct TornTail {
 
 /// Acknowledged entries that are missing at the end of the log.
 ///
-/// Until the entries are restored ([`mend`](crate::mend)), the broker must stay out of elections, because it could
+/// Until the entries are restored ([`repair`](crate::repair)), the broker must stay out of elections, because it could
 /// become leader without them. As a second safeguard, the log still reports `upto_index` as its last entry. So even if
 /// the broker does vote, it rejects a candidate that lacks the lost entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LostEnd {
+pub struct MissingTail {
     /// The first entry that is missing.
     pub from_index: RaftIndex,
     /// The last entry that was acknowledged.
@@ -113,12 +113,12 @@ pub struct OpenReport {
     /// The segments whose index was rebuilt, because the index file was missing or did not match the
     /// segment.
     pub indexes_rebuilt: Vec<PathBuf>,
-    /// The unfinished write that was cut off the end of the log.
+    /// The unfinished write that was truncated from the end of the log.
     pub torn: Option<TornTail>,
     /// The ranges of the log that can no longer be read.
-    pub damaged: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     /// The acknowledged entries that are missing at the end of the log.
-    pub lost_end: Option<LostEnd>,
+    pub missing_tail: Option<MissingTail>,
     /// Whether the file `committed` was missing or unreadable. It stores how far the log was acknowledged. Without
     /// it, a loss at the log's end cannot be distinguished from a write that was never finished.
     pub hint_lost: bool,
@@ -128,6 +128,6 @@ impl OpenReport {
     /// Returns whether the log is known to have lost no data.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.damaged.is_empty() && !self.hint_lost
+        self.corruptions.is_empty() && !self.hint_lost
     }
 }

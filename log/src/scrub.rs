@@ -1,80 +1,80 @@
-//! Checks sealed segments for damage. Each call of `scrub_next` reads one whole segment. The aim is to find damage
-//! while other replicas still have the data.
+//! Checks sealed segments for corruption. Each call of `scrub_next` reads one whole segment. The aim is to find
+//! corruption while other replicas still have the data.
 //!
 //! Each segment is evicted from the page cache before it is read, because cached data does not show whether the disk is
-//! intact. The segment is evicted again afterwards, so that it does not displace data that clients read. Damage is
-//! handled like damage that a reader finds: the damaged bytes are copied to a file, the log remembers the damage
-//! ([`Log::has_found_damage`]), and the next opening of the log reports it. If the disk returns no bytes at all (a lost
-//! sector), the error is only reported, because a person has to replace the disk. The open segment is not checked here,
-//! because it is read every time the log is opened.
+//! intact. The segment is evicted again afterwards, so that it does not displace data that clients read. Corruption is
+//! handled like corruption that a reader finds: the corrupt bytes are copied to a file, the log remembers the
+//! corruption ([`Log::has_found_corruption`]), and the next opening of the log reports it. If the disk returns no bytes
+//! at all (a lost sector), the error is only reported, because an operator has to replace the disk. The open segment is
+//! not checked here, because it is read every time the log is opened.
 
 use std::sync::atomic::Ordering;
 
 use aklight_common::RaftIndex;
 
-use crate::compress::first_broken;
+use crate::compress::first_corrupt_index;
 use crate::log::Log;
 use crate::read::missing_start;
-use crate::report::Damage;
+use crate::report::Corruption;
 
-/// The result of checking one segment for damage.
+/// The result of checking one segment for corruption.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Scrubbed {
+pub struct ScrubReport {
     /// The index of the segment's first entry. Pass it to `scrub_next` to check the next segment.
     pub first: RaftIndex,
     /// The size of the segment in bytes, before compression.
     pub bytes: u64,
-    /// A description of the damage, if there is any.
-    pub damaged: Option<String>,
+    /// A description of the corruption, if there is any.
+    pub corruption: Option<String>,
 }
 
 impl Log {
-    /// Whether a read has found new damage since the log was opened. The damage will be reported when the
+    /// Whether a read has found new corruption since the log was opened. The corruption will be reported when the
     /// log is opened again.
     #[must_use]
-    pub fn has_found_damage(&self) -> bool {
-        self.shared().found_damage.load(Ordering::Relaxed)
+    pub fn has_found_corruption(&self) -> bool {
+        self.shared().found_corruption.load(Ordering::Relaxed)
     }
 
-    /// Returns the last range of the log that is known to be damaged or missing.
+    /// Returns the last range of the log that is known to be corrupt or missing.
     #[must_use]
-    pub fn last_damage(&self) -> Option<Damage> {
+    pub fn last_corruption(&self) -> Option<Corruption> {
         let shared = self.shared();
         let state = shared.state.read();
         let mut segments = state.segments.iter().rev();
-        let within = segments.find_map(|segment| segment.damages.lock().last().cloned());
-        within.or_else(|| missing_start(&shared.dir, &state))
+        let in_segment = segments.find_map(|segment| segment.corruptions.lock().last().cloned());
+        in_segment.or_else(|| missing_start(&shared.dir, &state))
     }
 
-    /// Reads the first sealed segment that begins after the entry `behind`. Returns `None` if there is no such
+    /// Reads the first sealed segment that begins after the entry `after`. Returns `None` if there is no such
     /// segment.
     #[must_use]
-    pub fn scrub_next(&self, behind: Option<RaftIndex>) -> Option<Scrubbed> {
+    pub fn scrub_next(&self, after: Option<RaftIndex>) -> Option<ScrubReport> {
         let shared = self.shared();
         let segment = {
             let state = shared.state.read();
             let mut sealed = state.segments.iter().filter(|segment| segment.is_sealed());
-            sealed.find(|segment| Some(segment.first_index()) > behind)?.clone()
+            sealed.find(|segment| Some(segment.first_index()) > after)?.clone()
         };
         let (summary, first) = (segment.summary(), segment.first_index());
-        let mut scrubbed = Scrubbed { first, bytes: summary.size, damaged: None };
-        // A segment with known damage is not read again, because the damage was reported when it was found.
-        let file = segment.file().filter(|_| segment.damages.lock().is_empty());
+        let mut report = ScrubReport { first, bytes: summary.size, corruption: None };
+        // A segment with known corruption is not read again, because the corruption was reported when it was found.
+        let file = segment.file().filter(|_| segment.corruptions.lock().is_empty());
         if let Some(file) = file {
-            file.forget_cached();
-            let broken = first_broken(&**file, summary);
-            file.forget_cached();
-            scrubbed.damaged = match broken {
+            file.evict_cache();
+            let corrupt_index = first_corrupt_index(&**file, summary);
+            file.evict_cache();
+            report.corruption = match corrupt_index {
                 Ok(None) => None,
-                // A normal read of the broken entry reports the damage and remembers it for all readers. If the segment
-                // was truncated in the meantime, this read finds no damage.
-                Ok(Some(broken)) => {
-                    let read = shared.read_indexes(broken, broken.next(), 0);
+                // A normal read of the corrupt entry reports the corruption and remembers it for all readers. If the
+                // segment was truncated in the meantime, this read finds no corruption.
+                Ok(Some(corrupt_index)) => {
+                    let read = shared.read_indexes(corrupt_index, corrupt_index.next(), 0);
                     read.err().map(|error| error.to_string())
                 }
                 Err(error) => Some(format!("{} cannot be read: {error}", segment.path.display())),
             };
         }
-        Some(scrubbed)
+        Some(report)
     }
 }

@@ -1,19 +1,19 @@
 //! Searches the log's indexes. The searches locate a topic, a time or an entry. They also determine what
 //! a purge would remove, and which entries are too old.
 //!
-//! A search that meets damage does not fail. It returns an offset that may lie before the wanted record. A later read
-//! reports the damage.
+//! A search that meets corruption does not fail. It returns an offset that may lie before the target record. A later
+//! read reports the corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::{Offset, RaftIndex};
 
-use crate::errors::ReadError;
+use crate::error::ReadError;
 use crate::format::{Batch, BatchKind};
-use crate::index::{Block, SegmentIndex, Summary, pause_us};
+use crate::index::{IndexBlock, SegmentIndex, SegmentSummary, time_gap_us};
 use crate::options::Retention;
-use crate::segment::{Inside, Segment, SegmentName};
+use crate::segment::{IndexState, Segment, SegmentName};
 use crate::state::Shared;
 
 /// The number of records of each topic.
@@ -22,7 +22,7 @@ pub type TopicCounts = BTreeMap<String, u64>;
 /// A range of the log within which timestamps never decrease. A log begins with one such range. A new range begins
 /// whenever the timestamps jump back, which happens when a clock that ran ahead is corrected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Times {
+pub struct TimestampRange {
     /// The first offset of the range. The range ends where the next one begins.
     pub from: Offset,
     /// The approximate time at which the range begins, in microseconds since the Unix epoch.
@@ -38,50 +38,57 @@ const COUNT_BYTES: usize = 1 << 20;
 const UNINDEXED_BYTES: u64 = 128 << 10;
 
 /// Like [`Log::next_with_topics`](crate::Log::next_with_topics), but for a long scan. The search caches which blocks of
-/// the current segment contain a wanted topic. For a single topic, the index has this list ready. For several topics,
+/// the current segment contain a matching topic. For a single topic, the index has this list ready. For several topics,
 /// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
-/// first meets a block without a wanted topic.
+/// first meets a block without a matching topic.
 pub struct TopicSearch<'a> {
     shared: &'a Shared,
-    wanted: &'a (dyn Fn(&str) -> bool + Sync),
-    only: Option<&'a str>,
-    is_seldom: bool,
-    known: Option<Known>,
+    filter: &'a (dyn Fn(&str) -> bool + Sync),
+    only_topic: Option<&'a str>,
+    is_sparse: bool,
+    cached: Option<CachedBlocks>,
     /// Before this offset, the search does not use the index and treats every block as a possible match.
     skips_from: Offset,
 }
 
-/// A cached list of one segment's blocks that contain a wanted topic. It covers the offsets before `upto`, and is
-/// rebuilt if a search goes further or if new damage is found.
-struct Known {
+/// A cached list of one segment's blocks that contain a matching topic. It covers the offsets before `upto`, and is
+/// rebuilt if a search goes further or if new corruption is found.
+struct CachedBlocks {
     segment: SegmentName,
-    damages: usize,
+    corruptions: usize,
     upto: Offset,
     blocks: Vec<usize>,
 }
 
-impl Known {
-    fn of(segment: SegmentName, index: &SegmentIndex, blocks: Vec<usize>) -> Self {
-        let (damages, upto) = (index.damages().len(), index.summary().end_offset);
-        Self { segment, damages, upto, blocks }
+impl CachedBlocks {
+    fn new(segment: SegmentName, index: &SegmentIndex, blocks: Vec<usize>) -> Self {
+        let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
+        Self { segment, corruptions, upto, blocks }
     }
 
-    fn is_of(&self, segment: SegmentName, index: &SegmentIndex, to: Offset) -> bool {
+    fn is_valid_for(&self, segment: SegmentName, index: &SegmentIndex, to: Offset) -> bool {
         self.segment == segment
-            && self.damages == index.damages().len()
+            && self.corruptions == index.corruptions().len()
             && self.upto >= to.min(index.summary().end_offset)
     }
 }
 
 impl<'a> TopicSearch<'a> {
-    pub(crate) const fn new(shared: &'a Shared, wanted: &'a (dyn Fn(&str) -> bool + Sync)) -> Self {
-        Self { shared, wanted, only: None, is_seldom: false, known: None, skips_from: Offset(0) }
+    pub(crate) const fn new(shared: &'a Shared, filter: &'a (dyn Fn(&str) -> bool + Sync)) -> Self {
+        Self {
+            shared,
+            filter,
+            only_topic: None,
+            is_sparse: false,
+            cached: None,
+            skips_from: Offset(0),
+        }
     }
 
     /// Limits the search to one topic, which is looked up in the index. No other topic is checked.
     #[must_use]
-    pub fn only(self, topic: &'a str) -> Self {
-        Self { only: Some(topic), ..self }
+    pub fn with_topic(self, topic: &'a str) -> Self {
+        Self { only_topic: Some(topic), ..self }
     }
 
     /// Returns the offset at which to begin a short scan from the time `time_us`. It may be up to one index block
@@ -89,36 +96,37 @@ impl<'a> TopicSearch<'a> {
     /// then treat the first blocks of the scan as matches, whatever their topics.
     pub fn start_short_scan(&mut self, from: Offset, time_us: u64) -> Offset {
         let start = self.shared.search_time(from, time_us, |_, _| None);
-        self.skips_from = self.shared.worth_reading(start).unwrap_or(start);
+        self.skips_from = self.shared.unindexed_scan_end(start).unwrap_or(start);
         start
     }
 
-    /// Returns the first offset in `from..to` that may hold a record with a wanted topic, or `to` if there is none. The
-    /// log before `to` must not change during the scan.
+    /// Returns the first offset in `from..to` that may hold a record with a matching topic, or `to` if there is none.
+    /// The log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
-        let Self { shared, wanted, only, is_seldom, known, skips_from } = self;
+        let Self { shared, filter, only_topic, is_sparse, cached, skips_from } = self;
         if from < *skips_from {
             return from;
         }
         shared.next_by(from, to, &mut |segment, index, at| {
-            if only.is_none() && !*is_seldom {
-                let found = index.next_with_topics(at, *wanted);
-                *is_seldom = found != Some(at);
+            if only_topic.is_none() && !*is_sparse {
+                let found = index.next_with_topics(at, *filter);
+                *is_sparse = found != Some(at);
                 return found;
             }
             let segment = segment.name;
-            let known = match known.as_mut().filter(|known| known.is_of(segment, index, to)) {
-                Some(known) => known,
-                None => known.insert(Known::of(
-                    segment,
-                    index,
-                    match only {
-                        Some(topic) => index.blocks_with_topic(topic),
-                        None => index.blocks_with(*wanted),
-                    },
-                )),
-            };
-            index.next_in(&known.blocks, at)
+            let cached =
+                match cached.as_mut().filter(|cached| cached.is_valid_for(segment, index, to)) {
+                    Some(cached) => cached,
+                    None => cached.insert(CachedBlocks::new(
+                        segment,
+                        index,
+                        match only_topic {
+                            Some(topic) => index.blocks_with_topic(topic),
+                            None => index.blocks_with(*filter),
+                        },
+                    )),
+                };
+            index.next_in(&cached.blocks, at)
         })
     }
 }
@@ -128,17 +136,17 @@ impl Shared {
         &self,
         from: Offset,
         to: Offset,
-        wanted: &dyn Fn(&str) -> bool,
+        filter: &dyn Fn(&str) -> bool,
     ) -> Offset {
-        self.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, wanted))
+        self.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, filter))
     }
 
-    /// Calls `ask` with the index of each segment in order, until a call returns an offset.
+    /// Calls `lookup` with the index of each segment in order, until a call returns an offset.
     fn next_by(
         &self,
         from: Offset,
         to: Offset,
-        ask: &mut dyn FnMut(&Segment, &SegmentIndex, Offset) -> Option<Offset>,
+        lookup: &mut dyn FnMut(&Segment, &SegmentIndex, Offset) -> Option<Offset>,
     ) -> Offset {
         let from = from.max(self.state.read().start_offset());
         for segment in self.segments_from(from) {
@@ -146,24 +154,24 @@ impl Shared {
                 return to.max(from);
             }
             let at = from.max(segment.base_offset);
-            if let Inside::Open(index) = &*segment.inside.read() {
+            if let IndexState::Open(index) = &*segment.index_state.read() {
                 // If nothing is found in the open segment, return the offset at which its index ends. The batches after
                 // that offset are not written or indexed yet. They may match, so the search must not skip them.
-                let found = ask(&segment, index, at).unwrap_or(index.summary().end_offset);
+                let found = lookup(&segment, index, at).unwrap_or(index.summary().end_offset);
                 return found.max(at).min(to.max(from));
             }
             let found = match self.indexes.get(&*self.disk, &segment) {
-                Ok(index) => ask(&segment, &index, at),
+                Ok(index) => lookup(&segment, &index, at),
                 Err(_) => Some(at),
             };
-            let damaged = segment
-                .damages
+            let corrupt_offset = segment
+                .corruptions
                 .lock()
                 .iter()
                 .filter(|d| d.resume > at)
                 .map(|d| d.from.max(at))
                 .min();
-            if let Some(found) = found.into_iter().chain(damaged).min() {
+            if let Some(found) = found.into_iter().chain(corrupt_offset).min() {
                 return found.min(to.max(from));
             }
         }
@@ -173,22 +181,22 @@ impl Shared {
     /// Returns the segment that holds `offset`, and all later segments.
     fn segments_from(&self, offset: Offset) -> Vec<Arc<Segment>> {
         let state = self.state.read();
-        let behind = state.segments.partition_point(|segment| segment.base_offset <= offset);
-        state.segments.range(behind.saturating_sub(1)..).cloned().collect()
+        let next_segment = state.segments.partition_point(|segment| segment.base_offset <= offset);
+        state.segments.range(next_segment.saturating_sub(1)..).cloned().collect()
     }
 
-    pub(crate) fn times(&self) -> Vec<Times> {
-        let mut all: Vec<Times> = Vec::new();
+    pub(crate) fn timestamp_ranges(&self) -> Vec<TimestampRange> {
+        let mut all: Vec<TimestampRange> = Vec::new();
         let mut before_us = 0;
         let state = self.state.read();
         for segment in &state.segments {
             let summary = segment.summary();
-            if summary.begins_us == 0 {
+            if summary.first_time_us == 0 {
                 continue;
             }
-            if all.is_empty() || summary.begins_us < before_us {
-                let (from, begin_us) = (segment.base_offset, summary.begins_us);
-                all.push(Times { from: from.max(state.start_offset()), begin_us });
+            if all.is_empty() || summary.first_time_us < before_us {
+                let (from, begin_us) = (segment.base_offset, summary.first_time_us);
+                all.push(TimestampRange { from: from.max(state.start_offset()), begin_us });
             }
             before_us = summary.time_us_max;
         }
@@ -208,7 +216,7 @@ impl Shared {
         &self,
         from: Offset,
         time_us: u64,
-        within: impl Fn(&Segment, Block) -> Option<Offset>,
+        within: impl Fn(&Segment, IndexBlock) -> Option<Offset>,
     ) -> Offset {
         let start = from.max(self.state.read().start_offset());
         for segment in self.segments_from(start) {
@@ -221,33 +229,37 @@ impl Shared {
             return within(&segment, block).unwrap_or(block.base_offset).max(start);
         }
         let state = self.state.read();
-        let behind = state.tail.all().filter(|batch| batch.header.end_offset() > start);
-        let in_tail = behind.into_iter().find(|batch| reaches(batch, time_us));
+        let candidates = state.tail.all().filter(|batch| batch.header.end_offset() > start);
+        let in_tail = candidates.into_iter().find(|batch| reaches(batch, time_us));
         in_tail.map_or(state.end_offset, |batch| first_record_at(batch, time_us)).max(start)
     }
 
-    fn block_of_time(&self, segment: &Segment, time_us: u64) -> Option<Block> {
-        if let Inside::Open(index) = &*segment.inside.read() {
+    fn block_of_time(&self, segment: &Segment, time_us: u64) -> Option<IndexBlock> {
+        if let IndexState::Open(index) = &*segment.index_state.read() {
             return index.block_of_time(time_us);
         }
-        self.indexes.outline(&*self.disk, segment).ok()?.block_of_time(time_us)
+        self.indexes.sparse_index(&*self.disk, segment).ok()?.block_of_time(time_us)
     }
 
     /// Returns how far a scan that begins at `at` should read without the segment's index, because loading the index
-    /// would take longer. Returns `None` if the index is already cached, or if the segment's outline (a small version
-    /// of the index) is not cached.
-    fn worth_reading(&self, at: Offset) -> Option<Offset> {
-        let outline = self.indexes.only_outline(self.segments_from(at).first()?)?;
-        let end = outline.block_of_offset(at)?.position + UNINDEXED_BYTES;
-        Some(outline.block_of_position(end)?.base_offset)
+    /// would take longer. Returns `None` if the index is already cached, or if the segment's sparse index is not
+    /// cached.
+    fn unindexed_scan_end(&self, at: Offset) -> Option<Offset> {
+        let sparse = self.indexes.sparse_index_only(self.segments_from(at).first()?)?;
+        let end = sparse.block_of_offset(at)?.position + UNINDEXED_BYTES;
+        Some(sparse.block_of_position(end)?.base_offset)
     }
 
-    /// Calls `ask` with a segment's index. Returns `None` if the index cannot be read.
-    pub(crate) fn look<T>(&self, segment: &Segment, ask: impl Fn(&SegmentIndex) -> T) -> Option<T> {
-        if let Inside::Open(index) = &*segment.inside.read() {
-            return Some(ask(index));
+    /// Calls `lookup` with a segment's index. Returns `None` if the index cannot be read.
+    pub(crate) fn with_index<T>(
+        &self,
+        segment: &Segment,
+        lookup: impl Fn(&SegmentIndex) -> T,
+    ) -> Option<T> {
+        if let IndexState::Open(index) = &*segment.index_state.read() {
+            return Some(lookup(index));
         }
-        self.indexes.get(&*self.disk, segment).ok().map(|index| ask(&index))
+        self.indexes.get(&*self.disk, segment).ok().map(|index| lookup(&index))
     }
 
     pub(crate) fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
@@ -262,8 +274,8 @@ impl Shared {
         }
         {
             let read = self.last_read.lock();
-            if let Ok(place) = read.binary_search_by_key(&index, |(index, _)| *index) {
-                return Some(read[place].1);
+            if let Ok(position) = read.binary_search_by_key(&index, |(index, _)| *index) {
+                return Some(read[position].1);
             }
         }
         self.batch_at(index).ok()?.map(|batch| batch.header.base_offset)
@@ -277,9 +289,9 @@ impl Shared {
             let segments: Vec<_> = state.segments.iter().cloned().collect();
             (segments, state.first_index(), end.min(upto.next()))
         };
-        for (place, segment) in segments.iter().enumerate() {
+        for (position, segment) in segments.iter().enumerate() {
             let from = segment.first_index().max(first);
-            let next = segments.get(place + 1).map_or(end, |next| next.first_index()).min(end);
+            let next = segments.get(position + 1).map_or(end, |next| next.first_index()).min(end);
             if from >= next {
                 continue;
             }
@@ -297,7 +309,7 @@ impl Shared {
         Ok(counts)
     }
 
-    /// Counts records by reading the batches. Damaged ranges are skipped.
+    /// Counts records by reading the batches. Corrupt ranges are skipped.
     fn count_between(
         &self,
         mut from: RaftIndex,
@@ -307,7 +319,7 @@ impl Shared {
         while from < to {
             let batches = match self.read_indexes(from, to, COUNT_BYTES) {
                 Ok(batches) => batches,
-                Err(ReadError::Damaged { resume_index, .. }) if resume_index > from => {
+                Err(ReadError::Corrupt { resume_index, .. }) if resume_index > from => {
                     from = resume_index;
                     continue;
                 }
@@ -326,16 +338,17 @@ impl Shared {
         let state = self.state.read();
         let summaries: Vec<_> = state.segments.iter().map(|segment| segment.summary()).collect();
         let ages = ages_us(&summaries);
-        let mut kept_bytes: u64 = state.segments.iter().map(|segment| segment.stored_bytes()).sum();
+        let mut retained_bytes: u64 =
+            state.segments.iter().map(|segment| segment.stored_bytes()).sum();
         let segments = state.segments.iter().zip(summaries).zip(ages);
         let mut expired = None;
         for ((segment, summary), age_us) in segments.filter(|((s, _), _)| s.is_sealed()) {
-            let too_much = retention.bytes.is_some_and(|bytes_max| kept_bytes > bytes_max);
+            let too_large = retention.bytes.is_some_and(|bytes_max| retained_bytes > bytes_max);
             let too_old = retention.age_us.is_some_and(|age_us_max| age_us > age_us_max);
-            if !too_much && !too_old {
+            if !too_large && !too_old {
                 break;
             }
-            kept_bytes -= segment.stored_bytes();
+            retained_bytes -= segment.stored_bytes();
             expired = summary.next_index.0.checked_sub(1).map(RaftIndex);
         }
         expired.filter(|index| *index >= state.first_index())
@@ -348,18 +361,18 @@ impl Shared {
 }
 
 /// Returns the age of each segment in microseconds. This is the time from the segment's last record to the log's last
-/// record. A gap between two records counts as at most `PAUSE_US_MAX`.
-fn ages_us(summaries: &[Summary]) -> Vec<u64> {
+/// record. A gap between two records counts as at most `TIME_GAP_US_MAX`.
+fn ages_us(summaries: &[SegmentSummary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
     // The loop goes from the newest segment to the oldest. `age_us` is the total time span of the segments already
     // visited. `next_us` is the time of their oldest record, if they have any.
     let (mut age_us, mut next_us) = (0, None);
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
-        if summary.begins_us > 0 {
-            age_us += next_us.map_or(0, |next_us| pause_us(summary.time_us_max, next_us));
+        if summary.first_time_us > 0 {
+            age_us += next_us.map_or(0, |next_us| time_gap_us(summary.time_us_max, next_us));
             *age = age_us;
-            age_us += summary.lasted_us;
-            next_us = Some(summary.begins_us);
+            age_us += summary.duration_us;
+            next_us = Some(summary.first_time_us);
         } else {
             *age = age_us;
         }

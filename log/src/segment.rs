@@ -8,7 +8,7 @@
 //! still sort in the order of the log.
 //!
 //! The last segment is *open*: the writer thread appends to it, and its index is in memory. All others are *sealed*:
-//! their content never changes, and only a [`Summary`] of each is kept in memory. Their files may be compressed.
+//! their content never changes, and only a [`SegmentSummary`] of each is kept in memory. Their files may be compressed.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -21,8 +21,8 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::compressed::SegmentFile;
 use crate::disk::DiskFile;
-use crate::index::{SegmentIndex, Summary};
-use crate::report::Damage;
+use crate::index::{SegmentIndex, SegmentSummary};
+use crate::report::Corruption;
 
 const DIGITS: usize = 20;
 
@@ -36,7 +36,7 @@ pub(crate) struct SegmentName {
 
 impl SegmentName {
     /// The name of the first segment of a log.
-    pub(crate) const BEGIN: Self = Self { offset: Offset(0), index: None };
+    pub(crate) const FIRST: Self = Self { offset: Offset(0), index: None };
 
     /// Returns the name for a segment whose first entry has `offset` and `index`. `before` is the name of the previous
     /// segment.
@@ -45,7 +45,7 @@ impl SegmentName {
         Self { offset, index: taken.then_some(index) }
     }
 
-    pub(crate) fn file(self) -> String {
+    pub(crate) fn file_name(self) -> String {
         format!("{self}.log")
     }
 }
@@ -77,15 +77,15 @@ fn digits(text: &str) -> Result<u64, ()> {
 }
 
 /// Returns the path of the file that holds a segment's index.
-pub(crate) fn sidecar_path(segment: &Path) -> PathBuf {
+pub(crate) fn index_path(segment: &Path) -> PathBuf {
     segment.with_extension("index")
 }
 
 /// What is kept in memory about a segment's batches: the whole index while the segment is open for appends, and only a
 /// summary once it is sealed.
-pub(crate) enum Inside {
+pub(crate) enum IndexState {
     Open(SegmentIndex),
-    Sealed(Summary),
+    Sealed(SegmentSummary),
 }
 
 /// A segment. It is shared by `LogState`, the writer thread and the readers.
@@ -101,48 +101,48 @@ pub(crate) struct Segment {
     /// The number of bytes that the file takes on disk, if it is compressed.
     compressed_bytes: Option<u64>,
     /// Set when an attempt to compress the segment was given up, so that no further attempt is made.
-    pub stays_as_it_is: AtomicBool,
-    pub inside: RwLock<Inside>,
-    /// The known damage, including damage that readers found and that the index does not list.
-    pub damages: Mutex<Vec<Damage>>,
+    pub skip_compression: AtomicBool,
+    pub index_state: RwLock<IndexState>,
+    /// The known corruption, including corruption that readers found and that the index does not list.
+    pub corruptions: Mutex<Vec<Corruption>>,
 }
 
 impl Segment {
     /// Creates a segment that has no file yet.
     pub(crate) fn planned(dir: &Path, name: SegmentName, index: RaftIndex, offset: Offset) -> Self {
-        Self::new(dir, name, Inside::Open(SegmentIndex::new(index, offset)))
+        Self::new(dir, name, IndexState::Open(SegmentIndex::new(index, offset)))
     }
 
     /// Creates a segment whose file is on disk.
     pub(crate) fn existing(
         dir: &Path,
         name: SegmentName,
-        inside: Inside,
+        index_state: IndexState,
         file: SegmentFile,
-        damages: Vec<Damage>,
+        corruptions: Vec<Corruption>,
     ) -> Self {
-        let mut segment = Self::new(dir, name, inside);
+        let mut segment = Self::new(dir, name, index_state);
         segment.compressed_bytes = file.compressed_bytes;
         segment.set_file(file.file);
-        *segment.damages.lock() = damages;
+        *segment.corruptions.lock() = corruptions;
         segment
     }
 
-    fn new(dir: &Path, name: SegmentName, inside: Inside) -> Self {
-        let summary = match &inside {
-            Inside::Open(index) => *index.summary(),
-            Inside::Sealed(summary) => *summary,
+    fn new(dir: &Path, name: SegmentName, index_state: IndexState) -> Self {
+        let summary = match &index_state {
+            IndexState::Open(index) => *index.summary(),
+            IndexState::Sealed(summary) => *summary,
         };
         Self {
             name,
-            path: dir.join(name.file()),
+            path: dir.join(name.file_name()),
             base_offset: summary.base_offset,
             first_index: AtomicU64::new(summary.first_index.0),
             file: OnceLock::new(),
             compressed_bytes: None,
-            stays_as_it_is: AtomicBool::new(false),
-            inside: RwLock::new(inside),
-            damages: Mutex::new(Vec::new()),
+            skip_compression: AtomicBool::new(false),
+            index_state: RwLock::new(index_state),
+            corruptions: Mutex::new(Vec::new()),
         }
     }
 
@@ -152,7 +152,7 @@ impl Segment {
     }
 
     /// Sets the index at which the entries of an empty segment will begin.
-    pub(crate) fn begin_at(&self, index: RaftIndex) {
+    pub(crate) fn set_first_index(&self, index: RaftIndex) {
         self.first_index.store(index.0, Ordering::Relaxed);
     }
 
@@ -166,10 +166,10 @@ impl Segment {
     }
 
     /// Returns a summary of the written batches.
-    pub(crate) fn summary(&self) -> Summary {
-        match &*self.inside.read() {
-            Inside::Open(index) => *index.summary(),
-            Inside::Sealed(summary) => *summary,
+    pub(crate) fn summary(&self) -> SegmentSummary {
+        match &*self.index_state.read() {
+            IndexState::Open(index) => *index.summary(),
+            IndexState::Sealed(summary) => *summary,
         }
     }
 
@@ -182,13 +182,13 @@ impl Segment {
         self.compressed_bytes.unwrap_or_else(|| self.summary().size)
     }
 
-    /// Returns the known damage that begins at a position.
-    pub(crate) fn damage_at(&self, position: u64) -> Option<Damage> {
-        self.damages.lock().iter().find(|damage| damage.position == position).cloned()
+    /// Returns the known corruption that begins at a position.
+    pub(crate) fn corruption_at(&self, position: u64) -> Option<Corruption> {
+        self.corruptions.lock().iter().find(|corruption| corruption.position == position).cloned()
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
-        matches!(&*self.inside.read(), Inside::Sealed(_))
+        matches!(&*self.index_state.read(), IndexState::Sealed(_))
     }
 }
 
@@ -197,11 +197,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_and_sort_as_the_log_runs() {
+    fn names_round_trip_and_sort_in_log_order() {
         let mut names = Vec::new();
         for (offset, index) in [(0, 0), (0, 5), (0, 9), (7, 12), (7, 20), (1000, 21)] {
             let name = SegmentName::after(names.last().copied(), Offset(offset), RaftIndex(index));
-            assert_eq!(name.file().parse(), Ok(name));
+            assert_eq!(name.file_name().parse(), Ok(name));
             names.push(name);
         }
         assert!(names.is_sorted() && names.windows(2).all(|pair| pair[0] != pair[1]));
@@ -209,12 +209,12 @@ mod tests {
         files.sort();
         let expect: Vec<_> = names.iter().map(|name| name.to_string()).collect();
         assert_eq!(files, expect);
-        assert_eq!(names[0].file(), "00000000000000000000.log");
-        assert_eq!(names[1].file(), "00000000000000000000-00000000000000000005.log");
+        assert_eq!(names[0].file_name(), "00000000000000000000.log");
+        assert_eq!(names[1].file_name(), "00000000000000000000-00000000000000000005.log");
     }
 
     #[test]
-    fn other_files_are_no_segments() {
+    fn other_files_are_not_segments() {
         for name in ["vote", "0.log", "00000000000000000000.index", "+0000000000000000000.log"] {
             assert_eq!(name.parse::<SegmentName>(), Err(()), "{name}");
         }

@@ -1,12 +1,12 @@
 //! The data that callers, readers and the writer thread share, and the locks that guard it.
 //!
-//! The bounds of the log (see [`Bounds`]) are always in this order:
+//! The bounds of the log (see [`LogBounds`]) are always in this order:
 //!
 //! ```text
 //! purged ≤ flushed ≤ written ≤ last        start offset ≤ end offset
 //! ```
 //!
-//! * `state`, a read-write lock: the list of segments, the newest batches in memory (the tail) and the bounds. It is
+//! * `state`, a read-write lock: the list of segments, the tail cache and the bounds. It is
 //!   held for a few look-ups or pushes, and never during a read, a write or a sync of the disk.
 //! * `marks`, a mutex with a condition variable: the last acknowledged entry and, if the log has failed,
 //!   the reason for the failure.
@@ -26,17 +26,17 @@ use aklight_common::{Offset, RaftIndex, Term};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::disk::Disk;
-use crate::errors::{LogError, NoRoom};
+use crate::error::{DiskSpaceError, LogError};
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::index_cache::IndexCache;
-use crate::marks::Point;
 use crate::options::LogOptions;
 use crate::segment::{Segment, SegmentName};
-use crate::tail::Tail;
+use crate::tail_cache::TailCache;
+use crate::watermarks::LogPosition;
 
 /// Where a log begins and ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Bounds {
+pub struct LogBounds {
     /// The last entry that was purged.
     pub purged: Option<(Term, RaftIndex)>,
     /// The first entry in the log, or the one that is expected next if the log is empty.
@@ -60,7 +60,7 @@ pub struct Bounds {
 
 /// Whether the log accepts writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Health {
+pub enum LogHealth {
     /// The log accepts writes.
     Writable,
     /// The log refuses writes until it is opened again. The string gives the reason.
@@ -70,7 +70,7 @@ pub enum Health {
 /// What the writer reports to other threads: the last acknowledged entry, the reason if the log has failed, and the
 /// Raft vote that was saved last.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct WriterStatus {
     pub flushed: Option<RaftIndex>,
     pub failed: Option<String>,
     pub vote: Option<Vec<u8>>,
@@ -78,7 +78,7 @@ pub(crate) struct Marks {
 
 /// The commit position, as bytes that only the log's caller interprets. The writer saves it in the file `committed`.
 #[derive(Debug, Default)]
-pub(crate) struct CommittedHint {
+pub(crate) struct CommitPosition {
     pub bytes: Option<Vec<u8>>,
     /// Whether `bytes` has changed since it was last saved in the file `committed`.
     pub is_new: bool,
@@ -91,29 +91,29 @@ pub(crate) struct Shared {
     pub options: LogOptions,
     pub clock: SharedClock,
     pub state: RwLock<LogState>,
-    pub marks: Mutex<Marks>,
-    pub marks_changed: Condvar,
-    pub committed: Mutex<CommittedHint>,
-    /// Whether a read found damage that was not found when the log was opened.
-    pub found_damage: AtomicBool,
+    pub status: Mutex<WriterStatus>,
+    pub status_changed: Condvar,
+    pub committed: Mutex<CommitPosition>,
+    /// Whether a read found corruption that was not found when the log was opened.
+    pub found_corruption: AtomicBool,
     /// Bytes of batches that wait for the writer thread.
     pub queued_bytes: AtomicU64,
     /// The number of preallocated bytes after the batches in the file of the open segment.
-    pub spare_bytes: AtomicU64,
+    pub preallocated_bytes: AtomicU64,
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
     /// The indexes and base offsets of the entries that `read_indexes` last read from the disk. They are
-    /// cached because a caller that has read entries asks for their offsets next.
+    /// cached because a caller that has read entries requests their offsets next.
     pub last_read: Mutex<Vec<(RaftIndex, Offset)>>,
 }
 
 impl Shared {
-    pub(crate) fn bounds(&self) -> Bounds {
-        let flushed = self.marks.lock().flushed;
+    pub(crate) fn bounds(&self) -> LogBounds {
+        let flushed = self.status.lock().flushed;
         let state = self.state.read();
-        Bounds {
-            purged: state.purged.map(|point| (point.term, point.index)),
+        LogBounds {
+            purged: state.purged.map(|pos| (pos.term, pos.index)),
             first: state.first_index(),
             last: state.last,
             start_offset: state.first_readable(),
@@ -127,48 +127,48 @@ impl Shared {
         }
     }
 
-    pub(crate) fn health(&self) -> Health {
-        self.marks.lock().failed.clone().map_or(Health::Writable, Health::Failed)
+    pub(crate) fn health(&self) -> LogHealth {
+        self.status.lock().failed.clone().map_or(LogHealth::Writable, LogHealth::Failed)
     }
 
     /// Makes the log refuse all writes from now on.
     pub(crate) fn fail(&self, reason: String) {
         tracing::error!(dir = %self.dir.display(), reason, "the log refuses writes from now on");
-        self.marks.lock().failed.get_or_insert(reason);
-        self.marks_changed.notify_all();
+        self.status.lock().failed.get_or_insert(reason);
+        self.status_changed.notify_all();
     }
 
-    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), NoRoom> {
-        let wanted = bytes + self.queued_bytes.load(Ordering::Relaxed);
-        let spare = self.spare_bytes.load(Ordering::Relaxed);
-        if wanted <= spare {
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), DiskSpaceError> {
+        let total = bytes + self.queued_bytes.load(Ordering::Relaxed);
+        let preallocated = self.preallocated_bytes.load(Ordering::Relaxed);
+        if total <= preallocated {
             return Ok(());
         }
         let dir = &self.dir;
-        let needed = wanted - spare + self.options.reserve_bytes;
+        let needed = total - preallocated + self.options.reserve_bytes;
         match self.disk.free_bytes(dir) {
             Ok(free) if free >= needed => Ok(()),
-            Ok(free) => Err(NoRoom::Full { dir: dir.clone(), free, needed }),
-            Err(source) => Err(NoRoom::Unknown { dir: dir.clone(), source }),
+            Ok(free) => Err(DiskSpaceError::Full { dir: dir.clone(), free, needed }),
+            Err(source) => Err(DiskSpaceError::Unknown { dir: dir.clone(), source }),
         }
     }
 }
 
 /// A batch, with the segment and the position where it is to be written.
-pub(crate) struct Planned {
+pub(crate) struct PendingWrite {
     pub segment: Arc<Segment>,
     pub position: u64,
     pub batch: Batch,
 }
 
-/// The segments of the log, its newest batches in memory (the tail), and where it begins and ends.
+/// The segments of the log, its tail cache, and where it begins and ends.
 pub(crate) struct LogState {
     /// The segments in order. The list is never empty. New batches are assigned to the last segment.
     pub segments: VecDeque<Arc<Segment>>,
     /// The number of bytes in the last segment, including batches that are queued for it.
     pub planned_bytes: u64,
-    pub tail: Tail,
-    pub purged: Option<Point>,
+    pub tail: TailCache,
+    pub purged: Option<LogPosition>,
     /// Readers get no record before this offset (`Log::hide_before`).
     pub hidden: Offset,
     pub last: Option<(Term, RaftIndex)>,
@@ -179,15 +179,15 @@ pub(crate) struct LogState {
     /// The number of bytes that the written batches of all segments take on disk.
     pub stored_bytes: u64,
     /// The number of truncations so far. A reader that finds invalid data checks whether this number has
-    /// changed, to tell a concurrent truncation from damage.
+    /// changed, to distinguish a concurrent truncation from corruption.
     pub truncations: u64,
 }
 
 impl LogState {
     /// Creates the state of a log from what was found on disk.
-    pub(crate) fn opened(
+    pub(crate) fn new(
         segments: Vec<Arc<Segment>>,
-        purged: Option<Point>,
+        purged: Option<LogPosition>,
         last: Option<(Term, RaftIndex)>,
         end_offset: Offset,
     ) -> Self {
@@ -196,7 +196,7 @@ impl LogState {
         let mut state = Self {
             planned_bytes: segments.last().map_or(0, |open| open.summary().size),
             segments: segments.into(),
-            tail: Tail::default(),
+            tail: TailCache::default(),
             purged,
             hidden: Offset(0),
             last,
@@ -217,10 +217,10 @@ impl LogState {
 
     pub(crate) fn start_offset(&self) -> Offset {
         let first = self.segments.front().map_or(self.end_offset, |segment| segment.base_offset);
-        self.purged.map_or(first.min(self.end_offset), |point| point.end_offset)
+        self.purged.map_or(first.min(self.end_offset), |pos| pos.end_offset)
     }
 
-    /// Returns the first offset that a reader may ask for.
+    /// Returns the first offset that a reader may request.
     pub(crate) fn first_readable(&self) -> Offset {
         self.start_offset().max(self.hidden)
     }
@@ -237,22 +237,22 @@ impl LogState {
     pub(crate) fn check(&self, batches: &[Batch]) -> Result<(), LogError> {
         let mut last = self.last;
         for Batch { header, body } in batches {
-            let got = header.index;
+            let actual = header.index;
             if let Some((term, index)) = last {
-                if got != index.next() {
-                    return Err(LogError::IndexGap { expected: index.next(), got });
+                if actual != index.next() {
+                    return Err(LogError::IndexGap { expected: index.next(), got: actual });
                 }
                 if header.term < term {
-                    return Err(LogError::TermFalls { last: term, got: header.term });
+                    return Err(LogError::TermRegression { last: term, got: header.term });
                 }
             }
             if header.kind != BatchKind::Records && header.records > 0 {
-                return Err(LogError::NoRecordsInKind(got));
+                return Err(LogError::NoRecordsInKind(actual));
             }
             if body.len() > crate::format::BODY_BYTES_MAX {
-                return Err(LogError::TooLarge { index: got, bytes: body.len() });
+                return Err(LogError::TooLarge { index: actual, bytes: body.len() });
             }
-            last = Some((header.term, got));
+            last = Some((header.term, actual));
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ impl LogState {
         batches: Vec<Batch>,
         dir: &Path,
         segment_bytes: u64,
-    ) -> Vec<Planned> {
+    ) -> Vec<PendingWrite> {
         let mut planned = Vec::with_capacity(batches.len());
         for mut batch in batches {
             batch.header.base_offset = self.end_offset;
@@ -279,7 +279,7 @@ impl LogState {
                 self.last_time_us = batch.header.last_time_us;
             }
             self.tail.push(batch.clone());
-            planned.push(Planned { segment, position, batch });
+            planned.push(PendingWrite { segment, position, batch });
         }
         planned
     }
@@ -289,13 +289,13 @@ impl LogState {
         let too_long =
             self.planned_bytes + HEADER_BYTES as u64 + batch.body.len() as u64 > segment_bytes;
         // Timestamps must not decrease within a segment, because searches by time rely on their order.
-        let falls = batch.header.kind == BatchKind::Records
+        let time_regresses = batch.header.kind == BatchKind::Records
             && batch.header.first_time_us < self.last_time_us;
-        let full = self.planned_bytes > 0 && (too_long || falls);
+        let full = self.planned_bytes > 0 && (too_long || time_regresses);
         match self.segments.back() {
             Some(open) if !full => {
                 if self.planned_bytes == 0 {
-                    open.begin_at(index);
+                    open.set_first_index(index);
                 }
                 open.clone()
             }

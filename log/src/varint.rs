@@ -1,14 +1,14 @@
-//! Reads the variable-length integers in the index file of a segment (the sidecar). They were written by
+//! Reads the variable-length integers in the index file of a segment. They were written by
 //! `aklight_common::record::put_varint`.
 //!
 //! Every function returns `None` if the bytes end too early or are invalid. The caller then discards the whole file.
 
 /// A reader for a sequence of variable-length integers and length-prefixed strings.
-pub(crate) struct Varints<'a> {
+pub(crate) struct VarintReader<'a> {
     bytes: &'a [u8],
 }
 
-impl<'a> Varints<'a> {
+impl<'a> VarintReader<'a> {
     pub(crate) const fn new(bytes: &'a [u8]) -> Self {
         Self { bytes }
     }
@@ -28,20 +28,20 @@ impl<'a> Varints<'a> {
     }
 
     /// Reads a length, and then returns that many bytes.
-    pub(crate) fn sized(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn next_bytes(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.next()?).ok()?;
-        let (sized, rest) = self.bytes.split_at_checked(len)?;
+        let (value, rest) = self.bytes.split_at_checked(len)?;
         self.bytes = rest;
-        Some(sized)
+        Some(value)
     }
 
     /// Returns the next text, which is preceded by its length.
-    pub(crate) fn text(&mut self) -> Option<&'a str> {
-        std::str::from_utf8(self.sized()?).ok()
+    pub(crate) fn next_str(&mut self) -> Option<&'a str> {
+        std::str::from_utf8(self.next_bytes()?).ok()
     }
 
     /// Returns the number of bytes that are left.
-    pub(crate) const fn left(&self) -> usize {
+    pub(crate) const fn remaining(&self) -> usize {
         self.bytes.len()
     }
 
@@ -57,13 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back() {
+    fn numbers_round_trip() {
         let numbers = [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX];
         let mut bytes = Vec::new();
         for number in numbers {
             put_varint(&mut bytes, number);
         }
-        let mut read = Varints::new(&bytes);
+        let mut read = VarintReader::new(&bytes);
         for number in numbers {
             assert_eq!(read.next(), Some(number));
         }

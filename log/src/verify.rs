@@ -1,20 +1,20 @@
-//! Checks the files in a log's folder without changing them. This works even while a broker uses the
+//! Checks the files in a log's directory without changing them. This works even while a broker uses the
 //! log.
 //!
-//! [`Entries`] reads every batch of every segment and does not use the index files (the sidecars). It returns an
-//! `Entry` for each readable entry, and a [`Problem`] for each range that cannot be read. [`verify`] reads to the end
-//! and also checks the small files, such as `vote`. To compare several replicas, read each one and compare entry by
-//! entry: an [`Entry`] is small and is identical on every broker. (The checksum on disk differs between brokers,
-//! because it also covers how much was synced when the batch was written.)
+//! [`EntryScanner`] reads every batch of every segment and does not use the index files. It returns an
+//! `EntryDigest` for each readable entry, and a [`Problem`] for each range that cannot be read. [`verify`] reads to the
+//! end and also checks the metadata files, such as `vote`. To compare several replicas, read each one and compare entry
+//! by entry: an [`EntryDigest`] is small and is identical on every broker. (The checksum on disk differs between
+//! brokers, because it also covers how much was synced when the batch was written.)
 //!
-//! A running broker may append, truncate and purge during the check. So the file `committed`, which says how far the
-//! log was acknowledged, is read before the folder is listed. Entries that were acknowledged by then must be intact. A
-//! half-written batch after these entries, at the end of the last segment, is not damage. Before a problem is reported,
-//! the files `purged` and `committed` are read again, because data that was truncated or purged in the meantime is not
-//! a problem. Concurrent changes can still look like damage, so [`verify`] repeats the check. Code that uses
-//! [`Entries`] directly must repeat it too.
+//! A running broker may append, truncate and purge during the check. So the file `committed`, which records how far the
+//! log was acknowledged, is read before the directory is listed. Entries that were acknowledged by then must be intact.
+//! A half-written batch after these entries, at the end of the last segment, is not corruption. Before a problem is
+//! reported, the files `purged` and `committed` are read again, because data that was truncated or purged in the
+//! meantime is not a problem. Concurrent changes can still look like corruption, so [`verify`] repeats the check. Code
+//! that uses [`EntryScanner`] directly must repeat it too.
 //!
-//! Invariant: nothing is opened for writing, created, removed or locked. The sidecars are not checked,
+//! Invariant: nothing is opened for writing, created, removed or locked. The index files are not checked,
 //! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
 
 use std::collections::VecDeque;
@@ -27,26 +27,29 @@ use aklight_common::{Offset, RaftIndex, Term};
 use crate::checkpoint;
 use crate::compressed;
 use crate::disk::{Disk, DiskFile};
-use crate::errors::OpenError;
+use crate::double_write::{DoubleWriteFile, OpenOutcome};
+use crate::error::OpenError;
 use crate::format::{Batch, BatchKind};
-use crate::marks::{Hint, Point, decode_point};
-use crate::scan::{Cursor, Next, READ_CHUNK_BYTES, Step, is_vouched_for, next_good, read_rest};
+use crate::scan::{
+    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, next_valid_batch,
+    read_rest,
+};
 use crate::segment::SegmentName;
-use crate::slots::{Opened, Slots};
-use crate::state::Bounds;
+use crate::state::LogBounds;
+use crate::watermarks::{CommitHint, LogPosition, decode_position};
 
-/// The maximum number of times that a small file (such as `vote`) is read before it is reported as damaged. An intact
-/// file can look damaged for a moment while a running broker writes to it.
+/// The maximum number of times that a metadata file (such as `vote`) is read before it is reported as corrupt. An
+/// intact file can look corrupt briefly while a running broker writes to it.
 const SLOT_READS_MAX: usize = 3;
 
-/// The maximum number of attempts to check a folder. The check is repeated if it finds problems while a
-/// broker writes to the log. Data that is truncated and rewritten during a check looks like damage, but
-/// only real damage is found in every attempt.
-const TRIES_MAX: usize = 3;
+/// The maximum number of attempts to check a directory. The check is repeated if it finds problems while a
+/// broker writes to the log. Data that is truncated and rewritten during a check looks like corruption, but
+/// only real corruption is found in every attempt.
+const ATTEMPTS_MAX: usize = 3;
 
 /// The data that identifies an entry. It is the same on every replica that holds the entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct EntryDigest {
     /// The position in the Raft log.
     pub index: RaftIndex,
     /// The Raft term in which the entry was created.
@@ -63,8 +66,8 @@ pub struct Entry {
     pub body_crc: u32,
 }
 
-impl Entry {
-    fn of(batch: &Batch) -> Self {
+impl EntryDigest {
+    fn from_batch(batch: &Batch) -> Self {
         let header = &batch.header;
         Self {
             index: header.index,
@@ -88,17 +91,17 @@ impl Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProblemKind {
     /// Bytes that differ from what was written.
-    Damaged,
+    Corrupt,
     /// Entries or offsets that are missing.
     Missing,
     /// Entries that occur twice or are out of order.
     OutOfOrder,
     /// A term that is lower than that of the previous entry.
-    TermFalls,
+    TermRegression,
     /// Acknowledged entries that are missing at the end of the log.
-    LostEnd,
-    /// A small file (`vote`, `purged`, `committed` or `checkpoint`) that cannot be decoded, or is missing.
-    SmallFile,
+    MissingTail,
+    /// A metadata file (`vote`, `purged`, `committed` or `checkpoint`) that cannot be decoded, or is missing.
+    MetadataFile,
     /// A file that cannot be read, with the error message of the system.
     Unreadable(String),
 }
@@ -108,7 +111,7 @@ pub enum ProblemKind {
 pub struct Problem {
     /// The kind of the problem.
     pub kind: ProblemKind,
-    /// The file, or the folder if a whole segment is missing.
+    /// The file, or the directory if a whole segment is missing.
     pub file: PathBuf,
     /// The position in the file.
     pub position: u64,
@@ -125,15 +128,17 @@ impl fmt::Display for Problem {
         let Self { kind, file, position, bytes, from, resume } = self;
         let file = file.display();
         match kind {
-            ProblemKind::SmallFile => return write!(f, "{file} is missing or damaged"),
-            ProblemKind::Unreadable(why) => return write!(f, "{file} cannot be read: {why}"),
-            ProblemKind::Damaged => {
-                write!(f, "{file} is damaged at byte {position} for {bytes} bytes")?
+            ProblemKind::MetadataFile => return write!(f, "{file} is missing or corrupt"),
+            ProblemKind::Unreadable(reason) => return write!(f, "{file} cannot be read: {reason}"),
+            ProblemKind::Corrupt => {
+                write!(f, "{file} is corrupt at byte {position} for {bytes} bytes")?
             }
             ProblemKind::Missing => write!(f, "entries are missing in {file} at byte {position}")?,
             ProblemKind::OutOfOrder => write!(f, "{file} is out of order at byte {position}")?,
-            ProblemKind::TermFalls => write!(f, "the term decreases in {file} at byte {position}")?,
-            ProblemKind::LostEnd => {
+            ProblemKind::TermRegression => {
+                write!(f, "the term decreases in {file} at byte {position}")?
+            }
+            ProblemKind::MissingTail => {
                 write!(f, "acknowledged entries are missing in {file} at byte {position}")?
             }
         }
@@ -147,154 +152,158 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The result of checking a log's folder.
+/// The result of checking a log's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Where the log begins and ends; `bounds.flushed` is the last acknowledged entry, as recorded in the log's file
     /// named `committed`.
-    pub bounds: Bounds,
+    pub bounds: LogBounds,
     /// The committed position that was last passed to `Log::save_committed`. The log does not interpret these bytes.
     pub committed: Option<Vec<u8>>,
     /// How many segments there are.
     pub segments: usize,
-    /// The number of undamaged entries in the log.
+    /// The number of intact entries in the log.
     pub entries: u64,
-    /// The number of records in the undamaged entries.
+    /// The number of records in the intact entries.
     pub records: u64,
     /// The problems, in the order of the log.
     pub problems: Vec<Problem>,
 }
 
-/// Checks a log's folder. Reads every batch, and the small files such as `vote`.
+/// Checks a log's directory. Reads every batch, and the metadata files such as `vote`.
 ///
 /// # Errors
-/// When there is no log, or its folder cannot be listed. Everything else that is wrong is returned as a [`Problem`].
-pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verified, OpenError> {
-    let mut tries = 0;
+/// When there is no log, or its directory cannot be listed. Everything else that is wrong is returned as a [`Problem`].
+pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<VerifyReport, OpenError> {
+    let mut attempts = 0;
     loop {
-        let (verified, marks) = look_through(disk, dir)?;
-        tries += 1;
-        let is_still = marks == Marks::read(disk, dir);
-        if verified.problems.is_empty() || is_still || tries == TRIES_MAX {
-            return Ok(verified);
+        let (report, watermarks) = verify_once(disk, dir)?;
+        attempts += 1;
+        let is_unchanged = watermarks == Watermarks::read(disk, dir);
+        if report.problems.is_empty() || is_unchanged || attempts == ATTEMPTS_MAX {
+            return Ok(report);
         }
     }
 }
 
-fn look_through(disk: &dyn Disk, dir: &Path) -> Result<(Verified, Marks), OpenError> {
-    let mut walk = Entries::open(disk, dir)?;
-    let mut verified = Verified { segments: walk.segments.len(), ..Verified::default() };
+fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks), OpenError> {
+    let mut scanner = EntryScanner::open(disk, dir)?;
+    let mut report = VerifyReport { segments: scanner.segments.len(), ..VerifyReport::default() };
     let mut first = None;
-    for found in &mut walk {
+    for found in &mut scanner {
         match found {
             Ok(entry) => {
-                verified.entries += 1;
-                verified.records += u64::from(entry.records);
+                report.entries += 1;
+                report.records += u64::from(entry.records);
                 first.get_or_insert(entry);
             }
-            Err(problem) => verified.problems.push(problem),
+            Err(problem) => report.problems.push(problem),
         }
     }
-    verified.problems.extend(small_files(disk, dir));
-    verified.committed = walk.marks.hint.committed.clone();
-    let (purged, end) = (walk.marks.purged, walk.end());
-    let start = purged.map_or(Offset(0), |point| point.end_offset);
-    verified.bounds = Bounds {
-        purged: purged.map(|point| (point.term, point.index)),
+    report.problems.extend(check_metadata_files(disk, dir));
+    report.committed = scanner.watermarks.hint.committed.clone();
+    let (purged, end) = (scanner.watermarks.purged, scanner.end());
+    let start = purged.map_or(Offset(0), |pos| pos.end_offset);
+    report.bounds = LogBounds {
+        purged: purged.map(|pos| (pos.term, pos.index)),
         first: purged.map_or(first.map_or(RaftIndex(0), |entry| entry.index), |p| p.index.next()),
-        last: walk.last,
+        last: scanner.last,
         start_offset: start,
         end_offset: end.offset.max(start),
-        flushed: walk.marks.hint.acknowledged.map(|point| point.index),
-        written: walk.last.map(|last| last.1),
-        bytes: walk.bytes,
-        stored_bytes: walk.bytes,
+        flushed: scanner.watermarks.hint.acknowledged.map(|pos| pos.index),
+        written: scanner.last.map(|last| last.1),
+        bytes: scanner.bytes,
+        stored_bytes: scanner.bytes,
     };
-    Ok((verified, walk.marks))
+    Ok((report, scanner.watermarks))
 }
 
 /// The last purged entry, and how far the log was acknowledged, according to the files `purged` and `committed`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Marks {
-    purged: Option<Point>,
-    hint: Hint,
+struct Watermarks {
+    purged: Option<LogPosition>,
+    hint: CommitHint,
 }
 
-impl Marks {
+impl Watermarks {
     fn read(disk: &dyn Disk, dir: &Path) -> Self {
-        let value = |name| match read_slots(disk, &dir.join(name)) {
-            Ok(Opened::Value(slots)) => slots.value().to_vec(),
+        let value = |name| match read_metadata_file(disk, &dir.join(name)) {
+            Ok(OpenOutcome::Value(file)) => file.value().to_vec(),
             // An unreadable file gives an empty value, which means "unknown". The file is reported elsewhere, by the
-            // function `small_files`.
+            // function `check_metadata_files`.
             _ => Vec::new(),
         };
-        Self { purged: decode_point(&value("purged")), hint: Hint::decode(&value("committed")) }
+        Self {
+            purged: decode_position(&value("purged")),
+            hint: CommitHint::decode(&value("committed")),
+        }
     }
 }
 
-/// An iterator over the entries in a log's folder, in order. Where entries cannot be read, it returns the problem.
-pub struct Entries<'a> {
+/// An iterator over the entries in a log's directory, in order. Where entries cannot be read, it returns the problem.
+pub struct EntryScanner<'a> {
     disk: &'a dyn Disk,
     dir: PathBuf,
     /// The last purged and the last acknowledged entry. Both were read before the segment files were listed.
-    marks: Marks,
+    watermarks: Watermarks,
     segments: VecDeque<SegmentName>,
     /// The entries and problems of the segment that was read last. Segments are read one at a time.
-    found: VecDeque<Result<Entry, Problem>>,
+    pending: VecDeque<Result<EntryDigest, Problem>>,
     /// The entry and the offset that must come next, or `None` if they are not known.
-    next: Option<Next>,
+    next: Option<BatchStart>,
     last: Option<(Term, RaftIndex)>,
     bytes: u64,
     /// The file and the position at which the last segment ended. They are needed to report a problem at the
     /// end of the log.
-    ended: (PathBuf, u64),
-    is_over: bool,
+    end_position: (PathBuf, u64),
+    is_done: bool,
 }
 
-impl fmt::Debug for Entries<'_> {
+impl fmt::Debug for EntryScanner<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entries").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("EntryScanner").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 
-impl<'a> Entries<'a> {
-    /// Opens a log's folder to read its entries one after another.
+impl<'a> EntryScanner<'a> {
+    /// Opens a log's directory to read its entries one after another.
     ///
     /// # Errors
-    /// When there is no log, or its folder cannot be listed.
+    /// When there is no log, or its directory cannot be listed.
     pub fn open(disk: &'a dyn Disk, dir: &Path) -> Result<Self, OpenError> {
-        let marks = Marks::read(disk, dir);
-        let refused =
-            |source| OpenError::Io { what: "find a log in", path: dir.to_owned(), source };
-        let names = disk.list(dir).map_err(refused)?;
+        let watermarks = Watermarks::read(disk, dir);
+        let open_error =
+            |source| OpenError::Io { operation: "find a log in", path: dir.to_owned(), source };
+        let names = disk.list(dir).map_err(open_error)?;
         let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
         segments.sort_unstable();
         if segments.is_empty() && !names.iter().any(|name| name == "vote") {
-            return Err(refused(io::ErrorKind::NotFound.into()));
+            return Err(open_error(io::ErrorKind::NotFound.into()));
         }
-        let purged = marks.purged.map(|p| Next { index: p.index.next(), offset: p.end_offset });
+        let purged =
+            watermarks.purged.map(|p| BatchStart { index: p.index.next(), offset: p.end_offset });
         Ok(Self {
             disk,
             dir: dir.to_owned(),
             segments: segments.into(),
-            found: VecDeque::new(),
+            pending: VecDeque::new(),
             next: purged,
-            last: marks.purged.map(|point| (point.term, point.index)),
-            marks,
+            last: watermarks.purged.map(|pos| (pos.term, pos.index)),
+            watermarks,
             bytes: 0,
-            ended: (dir.to_owned(), 0),
-            is_over: false,
+            end_position: (dir.to_owned(), 0),
+            is_done: false,
         })
     }
 
     /// Returns the index and the offset that the next entry of the log would have.
-    fn end(&self) -> Next {
-        self.next.unwrap_or(Next { index: RaftIndex(0), offset: Offset(0) })
+    fn end(&self) -> BatchStart {
+        self.next.unwrap_or(BatchStart { index: RaftIndex(0), offset: Offset(0) })
     }
 
     /// Reads the next segment from start to end.
     fn read_segment(&mut self, name: SegmentName) {
-        let path = self.dir.join(name.file());
+        let path = self.dir.join(name.file_name());
         let is_last = self.segments.is_empty();
         let scanned = compressed::open_read(self.disk, &path)
             .and_then(|segment| self.scan(name, &path, &*segment.file, is_last));
@@ -319,17 +328,17 @@ impl<'a> Entries<'a> {
     ) -> io::Result<()> {
         let size = file.size()?;
         let start = self.next.filter(|next| next.offset >= name.offset);
-        let start = start.unwrap_or(Next { index: self.end().index, offset: name.offset });
-        let mut cursor = Cursor::new(file, 0, size, None, READ_CHUNK_BYTES);
+        let start = start.unwrap_or(BatchStart { index: self.end().index, offset: name.offset });
+        let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
         loop {
             match cursor.step()? {
-                Step::Batch(position, batch) => {
-                    self.take(path, position, &batch);
+                ScanStep::Batch(position, batch) => {
+                    self.check_batch(path, position, &batch);
                     self.bytes += batch.header.stored_len();
                     continue;
                 }
-                Step::End => break,
-                Step::Broken => {}
+                ScanStep::End => break,
+                ScanStep::Invalid => {}
             }
             let position = cursor.position();
             let rest = read_rest(file, position, size)?;
@@ -339,44 +348,44 @@ impl<'a> Entries<'a> {
             if content == 0 || (is_last && self.may_be_unfinished(rest, next)) {
                 break;
             }
-            let Some(found) = next_good(rest, 0, next) else {
-                self.report(ProblemKind::Damaged, path, (position, content as u64), next, None);
-                // No good batch follows in this segment, so it is not known yet where the damage ends. The end is
+            let Some(found) = next_valid_batch(rest, 0, next) else {
+                self.report(ProblemKind::Corrupt, path, (position, content as u64), next, None);
+                // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
-            let stretch = (position, found.at as u64);
-            self.report(ProblemKind::Damaged, path, stretch, next, Some(found.next));
+            let range = (position, found.at as u64);
+            self.report(ProblemKind::Corrupt, path, range, next, Some(found.next));
             self.next = Some(found.next);
-            cursor.jump(position + found.at as u64, found.next);
+            cursor.seek(position + found.at as u64, found.next);
         }
-        self.ended = (path.to_owned(), cursor.position());
+        self.end_position = (path.to_owned(), cursor.position());
         Ok(())
     }
 
     /// Returns whether the bytes at the end of the last segment may be a write that was not acknowledged.
-    fn may_be_unfinished(&self, rest: &[u8], next: Next) -> bool {
-        let acknowledged = self.marks.hint.acknowledged;
-        acknowledged.is_none_or(|point| point.index < next.index) && !is_vouched_for(rest, next)
+    fn may_be_unfinished(&self, rest: &[u8], next: BatchStart) -> bool {
+        let acknowledged = self.watermarks.hint.acknowledged;
+        acknowledged.is_none_or(|pos| pos.index < next.index) && !is_known_synced(rest, next)
     }
 
-    /// Records an undamaged batch, and checks that it has the expected index and offset.
-    fn take(&mut self, path: &Path, position: u64, batch: &Batch) {
-        let entry = Entry::of(batch);
-        let begins = Next { index: entry.index, offset: entry.base_offset };
+    /// Records an intact batch, and checks that it has the expected index and offset.
+    fn check_batch(&mut self, path: &Path, position: u64, batch: &Batch) {
+        let entry = EntryDigest::from_batch(batch);
+        let begins = BatchStart { index: entry.index, offset: entry.base_offset };
         // Purged entries are not checked, because any of them may already have been deleted.
-        let is_purged = self.marks.purged.is_some_and(|point| entry.index <= point.index);
+        let is_purged = self.watermarks.purged.is_some_and(|pos| entry.index <= pos.index);
         if is_purged {
             return;
         }
         let expected = match (self.next, self.last) {
-            // A log that was never purged must begin at offset 0. The file name `SegmentName::BEGIN` does not state a
+            // A log that was never purged must begin at offset 0. The file name `SegmentName::FIRST` does not state a
             // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
-            (None, None) if self.found.is_empty() => {
+            (None, None) if self.pending.is_empty() => {
                 let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-                let is_begin = name == Some(SegmentName::BEGIN);
+                let is_begin = name == Some(SegmentName::FIRST);
                 let index = if is_begin { begins.index } else { RaftIndex(0) };
-                Some(Next { index, offset: Offset(0) })
+                Some(BatchStart { index, offset: Offset(0) })
             }
             (next, _) => next,
         };
@@ -386,11 +395,11 @@ impl<'a> Entries<'a> {
             self.report(kind, path, (position, 0), next, Some(begins));
         }
         if self.last.is_some_and(|(term, _)| entry.term < term) {
-            self.report(ProblemKind::TermFalls, path, (position, 0), begins, None);
+            self.report(ProblemKind::TermRegression, path, (position, 0), begins, None);
         }
-        self.next = Some(Next { index: entry.index.next(), offset: entry.end_offset() });
+        self.next = Some(BatchStart { index: entry.index.next(), offset: entry.end_offset() });
         self.last = Some((entry.term, entry.index));
-        self.found.push_back(Ok(entry));
+        self.pending.push_back(Ok(entry));
     }
 
     /// Adds a problem, unless the affected entries were truncated or purged in the meantime.
@@ -399,19 +408,19 @@ impl<'a> Entries<'a> {
         kind: ProblemKind,
         path: &Path,
         (position, bytes): (u64, u64),
-        from: Next,
-        resume: Option<Next>,
+        from: BatchStart,
+        resume: Option<BatchStart>,
     ) {
-        let now = Marks::read(self.disk, &self.dir);
+        let now = Watermarks::read(self.disk, &self.dir);
         let upto = resume.map_or(from.index, |resume| RaftIndex(resume.index.0.max(1) - 1));
-        let is_purged = now.purged.is_some_and(|point| upto <= point.index);
-        let (then, since) = (self.marks.hint.acknowledged, now.hint.acknowledged);
-        let is_truncated = since < then && since.is_none_or(|point| point.index < from.index);
+        let is_purged = now.purged.is_some_and(|pos| upto <= pos.index);
+        let (then, since) = (self.watermarks.hint.acknowledged, now.hint.acknowledged);
+        let is_truncated = since < then && since.is_none_or(|pos| pos.index < from.index);
         if is_purged || is_truncated {
-            self.is_over |= is_truncated;
+            self.is_done |= is_truncated;
             return;
         }
-        self.found.push_back(Err(Problem {
+        self.pending.push_back(Err(Problem {
             kind,
             file: path.to_owned(),
             position,
@@ -423,32 +432,32 @@ impl<'a> Entries<'a> {
 
     /// Compares the end of the log with the last acknowledged entry.
     fn check_end(&mut self) {
-        let Some(point) = self.marks.hint.acknowledged else { return };
-        if self.last.is_some_and(|last| last >= (point.term, point.index)) {
+        let Some(pos) = self.watermarks.hint.acknowledged else { return };
+        if self.last.is_some_and(|last| last >= (pos.term, pos.index)) {
             return;
         }
-        let (path, position) = self.ended.clone();
-        let resume = Next { index: point.index.next(), offset: point.end_offset };
+        let (path, position) = self.end_position.clone();
+        let resume = BatchStart { index: pos.index.next(), offset: pos.end_offset };
         let from = self.end();
-        self.report(ProblemKind::LostEnd, &path, (position, 0), from, Some(resume));
+        self.report(ProblemKind::MissingTail, &path, (position, 0), from, Some(resume));
     }
 }
 
-impl Iterator for Entries<'_> {
-    type Item = Result<Entry, Problem>;
+impl Iterator for EntryScanner<'_> {
+    type Item = Result<EntryDigest, Problem>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(found) = self.found.pop_front() {
+            if let Some(found) = self.pending.pop_front() {
                 return Some(found);
             }
-            if self.is_over {
+            if self.is_done {
                 return None;
             }
             match self.segments.pop_front() {
                 Some(name) => self.read_segment(name),
                 None => {
-                    self.is_over = true;
+                    self.is_done = true;
                     self.check_end();
                 }
             }
@@ -456,11 +465,11 @@ impl Iterator for Entries<'_> {
     }
 }
 
-fn read_slots(disk: &dyn Disk, path: &Path) -> io::Result<Opened> {
-    let mut opened = Opened::Damaged;
+fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
+    let mut opened = OpenOutcome::Corrupt;
     for _ in 0..SLOT_READS_MAX {
-        opened = Slots::read(disk, path)?;
-        if !matches!(opened, Opened::Damaged) {
+        opened = DoubleWriteFile::open_read(disk, path)?;
+        if !matches!(opened, OpenOutcome::Corrupt) {
             break;
         }
     }
@@ -468,10 +477,11 @@ fn read_slots(disk: &dyn Disk, path: &Path) -> io::Result<Opened> {
 }
 
 /// Checks the files `vote`, `purged`, `committed` and `checkpoint`. Returns the problems.
-fn small_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
-    let slots = ["vote", "purged", "committed"].into_iter().map(|name| {
+fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
+    let files = ["vote", "purged", "committed"].into_iter().map(|name| {
         let path = dir.join(name);
-        let read = read_slots(disk, &path).map(|opened| matches!(opened, Opened::Value(_)));
+        let read =
+            read_metadata_file(disk, &path).map(|opened| matches!(opened, OpenOutcome::Value(_)));
         (path, read)
     });
     let path = checkpoint::path(dir);
@@ -483,11 +493,11 @@ fn small_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
     let problem = |(file, read): (PathBuf, io::Result<bool>)| {
         let kind = match read {
             Ok(true) => return None,
-            Ok(false) => ProblemKind::SmallFile,
+            Ok(false) => ProblemKind::MetadataFile,
             Err(error) => ProblemKind::Unreadable(error.to_string()),
         };
         let from = (RaftIndex(0), Offset(0));
         Some(Problem { kind, file, position: 0, bytes: 0, from, resume: None })
     };
-    slots.chain([(path, checkpoint)]).filter_map(problem).collect()
+    files.chain([(path, checkpoint)]).filter_map(problem).collect()
 }

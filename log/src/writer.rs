@@ -1,21 +1,22 @@
-//! The writer: takes the queued operations, writes them together, syncs once, and answers in order.
+//! The writer: takes the queued operations, writes them together, syncs once, and completes them in order.
 //!
 //! ```text
-//! callers ──bounded queue──▶ wave ──one gathered write per segment──▶ one sync ──▶ hint ──▶ answers
+//! callers ──bounded queue──▶ group ──one gathered write per segment──▶ one sync ──▶ hint ──▶ callbacks
 //! ```
 //!
-//! The writer is run by its own thread, or by the log's owner (see `runner`). A wave consists of the operations that
-//! were queued while the writer was busy with the previous wave, up to a limit. So under load many appends share a sync
-//! (group commit), and a single append does not wait for others. Operations keep their order. Consecutive appends share
-//! a wave. Before a vote, a truncation, a purge or a requested sync, the writer finishes all earlier operations.
+//! The writer is run by its own thread, or by the log's owner (see `writer_thread`). A group consists of the operations
+//! that were queued while the writer was busy with the previous group, up to a limit. So under load many appends share
+//! a sync (group commit), and a single append does not wait for others. Operations keep their order. Consecutive
+//! appends share a group. Before a vote, a truncation, a purge or a requested sync, the writer finishes all earlier
+//! operations.
 //!
 //! Space is preallocated in steps, so that a sync need not record a new file length. If the file system
 //! does not support preallocation, or has too little space left, the log does not fail: the write itself
 //! then makes the file longer.
 //!
-//! The *hint* is a small file that says how far the log has acknowledged entries, and how far its caller
+//! The *hint* is a small file that records how far the log has acknowledged entries, and how far its caller
 //! has committed them. When the log is opened again, the hint is compared with the segments to detect
-//! lost entries (see `marks`).
+//! lost entries (see `watermarks`).
 //!
 //! After a failed write or sync nothing more is written, because the kernel may have dropped pages that it could not
 //! write, and a later sync would not report this. Every waiting caller gets the error. Reads continue.
@@ -23,12 +24,12 @@
 //! A failed write is not retried, because it is not known which part of the data the kernel kept. The
 //! writer does not use io_uring.
 
-mod cut;
+mod inline;
 mod op;
-mod put;
-mod shortcut;
+mod swap_segment;
 mod sync;
 mod syncer;
+mod truncate;
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -37,31 +38,31 @@ use std::sync::atomic::Ordering;
 use crossbeam_channel::{Receiver, TryRecvError};
 
 use crate::disk::write_all_at;
+use crate::double_write::DoubleWriteFile;
 use crate::format::{HEADER_BYTES, encode_header};
-use crate::marks::{Hint, Point};
+use crate::index_file;
 use crate::options::Fsync;
-use crate::segment::{Inside, Segment};
-use crate::sidecar;
-use crate::slots::Slots;
-use crate::state::{Planned, Shared};
-pub use op::Done;
-pub(crate) use op::{Finished, Op};
-pub(crate) use sync::Syncing;
-pub(crate) use syncer::{Syncer, Told};
+use crate::segment::{IndexState, Segment};
+use crate::state::{PendingWrite, Shared};
+use crate::watermarks::{CommitHint, LogPosition};
+pub use op::DoneCallback;
+pub(crate) use op::{Completion, WriterOp};
+pub(crate) use sync::InFlightSync;
+pub(crate) use syncer::{SyncResultReceiver, Syncer};
 
-/// The size limit, in bytes, for a group of operations that the writer writes together (a wave). Once the limit
+/// The size limit, in bytes, for a group of operations that the writer writes together. Once the limit
 /// is reached, no more operations are added. The limit is large enough to keep a disk busy between two syncs, and
 /// small enough that the first caller of the group does not wait for much more than its own write.
-const WAVE_BYTES_MAX: u64 = 8 << 20;
+const GROUP_BYTES_MAX: u64 = 8 << 20;
 
 /// A log's writer, which takes operations from the queue and performs them on the log's files.
-pub(crate) struct Writer {
+pub(crate) struct LogWriter {
     pub shared: Arc<Shared>,
-    pub queue: Receiver<Op>,
-    pub vote: Slots,
-    pub purge: Slots,
-    pub hint_slots: Slots,
-    pub hint: Hint,
+    pub queue: Receiver<WriterOp>,
+    pub vote: DoubleWriteFile,
+    pub purge: DoubleWriteFile,
+    pub hint_file: DoubleWriteFile,
+    pub hint: CommitHint,
     /// The segment that is written to.
     pub open: Arc<Segment>,
     /// The length of the open segment's file.
@@ -71,150 +72,150 @@ pub(crate) struct Writer {
     /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
     /// are written again before the first sync. It does no harm if this number is out of date by then, because the
     /// bytes are read from the file and written back unchanged.
-    pub found: u64,
+    pub recovered_bytes: u64,
     /// Whether the file system has refused to preallocate space.
     pub cannot_preallocate: bool,
     /// Whether something is written and not yet synced.
     pub is_dirty: bool,
     pub last_sync_us: u64,
     /// The moving average of the duration of a sync, in microseconds. `None` before the first sync.
-    pub sync_takes_us: Option<u64>,
+    pub avg_sync_us: Option<u64>,
     /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
     /// in a caller's thread.
     pub slow_until_us: u64,
     /// Whether the file `committed` is out of date: the field `hint` holds a newer acknowledged entry than the file
     /// does.
-    pub hint_is_old: bool,
+    pub is_hint_stale: bool,
     /// The appends that will be written together, and the callbacks of the callers that wait for them.
-    pub writes: Vec<Planned>,
-    pub waiting: Vec<Done>,
+    pub writes: Vec<PendingWrite>,
+    pub append_waiters: Vec<DoneCallback>,
     /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log was
     /// opened without threads of its own (`Log::open_driven`).
     pub syncer: Option<Syncer>,
-    /// `syncing` is the sync that is running in the background. `wanting` holds the callbacks that wait for
+    /// `sync_in_flight` is the sync that is running in the background. `sync_waiters` holds the callbacks that wait for
     /// the next sync.
-    pub syncing: Option<Syncing>,
-    pub wanting: Vec<Done>,
+    pub sync_in_flight: Option<InFlightSync>,
+    pub sync_waiters: Vec<DoneCallback>,
     /// The callbacks of finished operations. They are collected here so that the code that runs the writer can call
     /// them later. `None` if the writer calls them itself.
-    pub held: Option<Vec<Finished>>,
+    pub deferred: Option<Vec<Completion>>,
 }
 
-impl Writer {
+impl LogWriter {
     /// Does the operations that are queued now, up to a limit in bytes. Returns `false` when the log was closed.
-    pub(crate) fn turn(&mut self) -> bool {
-        let goes_on = match self.queue.try_recv() {
-            Ok(first) => self.wave(first),
-            Err(TryRecvError::Empty) => self.wave(Op::Wake),
+    pub(crate) fn run_once(&mut self) -> bool {
+        let is_running = match self.queue.try_recv() {
+            Ok(first) => self.run_group(first),
+            Err(TryRecvError::Empty) => self.run_group(WriterOp::Wake),
             Err(TryRecvError::Disconnected) => false,
         };
-        if !goes_on {
-            self.end();
+        if !is_running {
+            self.close();
         }
-        goes_on
+        is_running
     }
 
-    /// Does the queued operations together (as one wave), beginning with `first`. Returns `false` if one of them closed
+    /// Does the queued operations as one group, beginning with `first`. Returns `false` if one of them closed
     /// the log.
-    fn wave(&mut self, first: Op) -> bool {
-        let _on_panic = OnPanic(self.shared.clone());
+    fn run_group(&mut self, first: WriterOp) -> bool {
+        let _on_panic = FailOnPanic(self.shared.clone());
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(op) = next {
             bytes += op.bytes();
-            if self.take(op) {
+            if self.handle_op(op) {
                 return false;
             }
-            next = if bytes < WAVE_BYTES_MAX { self.queue.try_recv().ok() } else { None };
+            next = if bytes < GROUP_BYTES_MAX { self.queue.try_recv().ok() } else { None };
         }
         self.flush();
-        self.note();
+        self.flush_hint();
         self.sync_when_due();
         true
     }
 
-    /// Makes the writer collect callbacks instead of calling them. [`Self::take_answers`] returns them.
-    pub(crate) fn hold_answers(&mut self) {
-        self.held = Some(Vec::new());
+    /// Makes the writer collect callbacks instead of calling them. [`Self::take_callbacks`] returns them.
+    pub(crate) fn defer_callbacks(&mut self) {
+        self.deferred = Some(Vec::new());
     }
 
-    /// Removes and returns the postponed callbacks, oldest first. The writer postpones callbacks once `hold_answers`
+    /// Removes and returns the postponed callbacks, oldest first. The writer postpones callbacks once `defer_callbacks`
     /// has been called.
-    pub(crate) fn take_answers(&mut self) -> Vec<Finished> {
-        self.held.as_mut().map(std::mem::take).unwrap_or_default()
+    pub(crate) fn take_callbacks(&mut self) -> Vec<Completion> {
+        self.deferred.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    fn answer(&mut self, done: Done, result: io::Result<()>) {
-        match &mut self.held {
-            Some(held) => held.push((done, result)),
+    fn complete(&mut self, done: DoneCallback, result: io::Result<()>) {
+        match &mut self.deferred {
+            Some(deferred) => deferred.push((done, result)),
             None => done(result),
         }
     }
 
     /// Handles an operation. Returns `true` if it closes the log.
-    fn take(&mut self, op: Op) -> bool {
+    fn handle_op(&mut self, op: WriterOp) -> bool {
         match op {
-            Op::Append { writes, done } => {
+            WriterOp::Append { writes, done } => {
                 self.writes.extend(writes);
-                self.waiting.push(done);
+                self.append_waiters.push(done);
             }
-            Op::Wake => {}
-            Op::Close => {
+            WriterOp::Wake => {}
+            WriterOp::Close => {
                 self.flush();
                 return true;
             }
-            Op::Vote { vote, done } => {
+            WriterOp::Vote { vote, done } => {
                 self.flush();
-                let saved = self.attempt("save the vote", |writer| writer.save_vote(&vote));
+                let saved = self.try_or_fail("save the vote", |writer| writer.save_vote(&vote));
                 if saved.is_ok() {
-                    self.shared.marks.lock().vote = Some(vote);
+                    self.shared.status.lock().vote = Some(vote);
                 }
-                self.answer(done, saved);
+                self.complete(done, saved);
             }
-            Op::Truncate { last, done, finished } => {
+            WriterOp::Truncate { last, done, applied_tx } => {
                 self.flush();
-                let cut = self.truncate(last);
-                drop(finished);
-                self.answer(done, cut);
+                let truncated = self.truncate(last);
+                drop(applied_tx);
+                self.complete(done, truncated);
             }
-            Op::Purge { upto, term, end_offset, done, finished } => {
+            WriterOp::Purge { upto, term, end_offset, done, applied_tx } => {
                 self.flush();
                 let purged = self.purge(upto, term, end_offset);
-                drop(finished);
-                self.answer(done, purged);
+                drop(applied_tx);
+                self.complete(done, purged);
             }
-            Op::Sync { done } if self.syncer.is_some() => {
+            WriterOp::Sync { done } if self.syncer.is_some() => {
                 self.flush();
-                self.wanting.push(done);
+                self.sync_waiters.push(done);
             }
-            Op::Sync { done } => {
+            WriterOp::Sync { done } => {
                 self.flush();
-                let synced = self.attempt("sync", Self::sync);
-                self.answer(done, synced);
+                let synced = self.try_or_fail("sync", Self::sync);
+                self.complete(done, synced);
             }
-            Op::PutCompressed { segment, made, done } => {
-                let put = self.put_compressed(&segment, made);
-                self.answer(done, put);
+            WriterOp::SwapCompressed { segment, staged, done } => {
+                let swapped = self.swap_compressed(&segment, staged);
+                self.complete(done, swapped);
             }
         }
         false
     }
 
     /// Runs a step whose failure is fatal: after an error, the log refuses all writes.
-    fn attempt<T>(
+    fn try_or_fail<T>(
         &mut self,
-        what: &str,
+        operation: &str,
         work: impl FnOnce(&mut Self) -> io::Result<T>,
     ) -> io::Result<T> {
-        if let Some(reason) = self.shared.marks.lock().failed.clone() {
+        if let Some(reason) = self.shared.status.lock().failed.clone() {
             return Err(io::Error::other(reason));
         }
-        let worked = work(self);
-        if let Err(error) = &worked {
-            let reason = format!("cannot {what} in {}: {error}", self.shared.dir.display());
+        let result = work(self);
+        if let Err(error) = &result {
+            let reason = format!("cannot {operation} in {}: {error}", self.shared.dir.display());
             self.shared.fail(reason);
         }
-        worked
+        result
     }
 
     fn save_vote(&mut self, vote: &[u8]) -> io::Result<()> {
@@ -223,21 +224,21 @@ impl Writer {
         self.vote.sync()
     }
 
-    /// Writes the appends that [`Self::take`] has collected, syncs if the options require it, and answers the callers.
+    /// Writes the appends that [`Self::take`] has collected, syncs if the options require it, and calls the callbacks.
     fn flush(&mut self) {
-        if self.waiting.is_empty() {
+        if self.append_waiters.is_empty() {
             return;
         }
-        if self.is_sync_late() {
-            let _ = self.settle_sync(true);
+        if self.is_sync_stalled() {
+            let _ = self.finish_sync(true);
         }
         let writes = std::mem::take(&mut self.writes);
         let bytes: u64 = writes.iter().map(|write| write.batch.header.stored_len()).sum();
         let last = writes.last().map(|write| {
             let header = &write.batch.header;
-            Point { term: header.term, index: header.index, end_offset: header.end_offset() }
+            LogPosition { term: header.term, index: header.index, end_offset: header.end_offset() }
         });
-        let flushed = self.attempt("append", |writer| {
+        let flushed = self.try_or_fail("append", |writer| {
             writer.write(&writes)?;
             if writer.shared.options.fsync == Fsync::Always { writer.sync() } else { Ok(()) }
         });
@@ -246,27 +247,27 @@ impl Writer {
         if let (Ok(()), Some(last)) = (&flushed, last) {
             self.acknowledge(last);
         }
-        for done in std::mem::take(&mut self.waiting) {
-            self.answer(done, flushed.as_ref().copied().map_err(copy_of));
+        for done in std::mem::take(&mut self.append_waiters) {
+            self.complete(done, flushed.as_ref().copied().map_err(clone_error));
         }
     }
 
     /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], `last` is written to the file
-    /// `committed` before the callers get their answers. In the other modes, it is written afterwards: when the queued
+    /// `committed` before the callbacks are called. In the other modes, it is written afterwards: when the queued
     /// operations are done, or with the next operation.
-    fn acknowledge(&mut self, last: Point) {
+    fn acknowledge(&mut self, last: LogPosition) {
         self.hint.acknowledged = Some(last);
-        self.hint_is_old = true;
+        self.is_hint_stale = true;
         if self.shared.options.fsync == Fsync::Always {
-            self.note();
+            self.flush_hint();
         }
-        self.shared.marks.lock().flushed = Some(last.index);
-        self.shared.marks_changed.notify_all();
+        self.shared.status.lock().flushed = Some(last.index);
+        self.shared.status_changed.notify_all();
     }
 
     /// Saves the log's acknowledged and committed positions in the file `committed`, if either has changed.
-    fn note(&mut self) {
-        if self.take_committed() || self.hint_is_old {
+    fn flush_hint(&mut self) {
+        if self.take_committed() || self.is_hint_stale {
             self.write_hint();
         }
     }
@@ -284,15 +285,15 @@ impl Writer {
     /// Saves the log's acknowledged and committed positions in the file `committed`. If this fails, no data
     /// is lost, but a loss of acknowledged entries may go undetected when the log is opened again.
     fn write_hint(&mut self) {
-        self.hint_is_old = false;
-        if let Err(error) = self.hint_slots.write(&self.hint.encode()) {
+        self.is_hint_stale = false;
+        if let Err(error) = self.hint_file.write(&self.hint.encode()) {
             tracing::warn!(dir = %self.shared.dir.display(), %error,
                 "cannot record how far the log is committed");
         }
     }
 
     /// Writes batches to their segments, with one vectored write (`pwritev`) per segment.
-    fn write(&mut self, writes: &[Planned]) -> io::Result<()> {
+    fn write(&mut self, writes: &[PendingWrite]) -> io::Result<()> {
         for run in writes.chunk_by(|a, b| Arc::ptr_eq(&a.segment, &b.segment)) {
             let Some(first) = run.first() else { continue };
             if !Arc::ptr_eq(&first.segment, &self.open) {
@@ -304,7 +305,7 @@ impl Writer {
         Ok(())
     }
 
-    fn write_run(&mut self, position: u64, run: &[Planned]) -> io::Result<()> {
+    fn write_run(&mut self, position: u64, run: &[PendingWrite]) -> io::Result<()> {
         let mut end = position;
         let headers: Vec<_> = run
             .iter()
@@ -330,7 +331,7 @@ impl Writer {
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
         write_all_at(&**file, &mut parts, position)?;
         self.allocated = self.allocated.max(end);
-        self.shared.spare_bytes.store(self.allocated - end, Ordering::Relaxed);
+        self.shared.preallocated_bytes.store(self.allocated - end, Ordering::Relaxed);
         Ok(())
     }
 
@@ -342,16 +343,16 @@ impl Writer {
             return;
         }
         let steps = (end - self.allocated).div_ceil(step);
-        let wanted =
+        let target =
             (self.allocated + steps * step).min(self.shared.options.segment_bytes.max(end));
-        let more = wanted - self.allocated;
+        let more = target - self.allocated;
         let needed = more + self.shared.options.reserve_bytes;
         if self.shared.disk.free_bytes(&self.shared.dir).is_ok_and(|free| free < needed) {
             return;
         }
         let Some(file) = self.open.file() else { return };
         match file.preallocate(self.allocated, more) {
-            Ok(()) => self.allocated = wanted,
+            Ok(()) => self.allocated = target,
             // The disk is too full to reserve space in advance. The error is ignored, because the batches themselves
             // may still fit.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
@@ -365,8 +366,8 @@ impl Writer {
 
     /// Adds written batches to the index of the segment, so that they can be read from the file and need not stay in
     /// memory.
-    fn publish(&self, run: &[Planned]) {
-        if let Inside::Open(index) = &mut *self.open.inside.write() {
+    fn publish(&self, run: &[PendingWrite]) {
+        if let IndexState::Open(index) = &mut *self.open.index_state.write() {
             for write in run {
                 index.add(write.position, &write.batch);
             }
@@ -382,23 +383,22 @@ impl Writer {
     /// Seals the open segment and begins the next one.
     fn roll(&mut self, next: &Arc<Segment>) -> io::Result<()> {
         self.seal()?;
-        self.begin(next)
+        self.create_segment(next)
     }
 
     /// Creates the file of the next segment. From then on, the log is written to this segment.
-    fn begin(&mut self, next: &Arc<Segment>) -> io::Result<()> {
+    fn create_segment(&mut self, next: &Arc<Segment>) -> io::Result<()> {
         let file = self.shared.disk.create(&next.path)?;
         self.shared.disk.sync_dir(&self.shared.dir)?;
         next.set_file(file);
         self.open = next.clone();
         self.allocated = 0;
         self.synced = 0;
-        self.found = 0;
+        self.recovered_bytes = 0;
         Ok(())
     }
 
-    /// Seals the open segment: cuts its file to the length of its batches, syncs it, and writes its index to a file
-    /// (the sidecar).
+    /// Seals the open segment: truncates its file to the length of its batches, syncs it, and writes its index file.
     fn seal(&mut self) -> io::Result<()> {
         let size = self.open.summary().size;
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
@@ -407,38 +407,37 @@ impl Writer {
         }
         self.is_dirty = true;
         self.sync()?;
-        let mut inside = self.open.inside.write();
-        let Inside::Open(index) = &*inside else { return Ok(()) };
+        let mut index_state = self.open.index_state.write();
+        let IndexState::Open(index) = &*index_state else { return Ok(()) };
         let summary = *index.summary();
-        let sealed = std::mem::replace(&mut *inside, Inside::Sealed(summary));
-        // The index is put into the cache (`indexes`) first, so that readers need not wait until the index file
-        // (`sidecar`) is written.
-        if let Inside::Open(index) = sealed {
+        let sealed = std::mem::replace(&mut *index_state, IndexState::Sealed(summary));
+        // The index is cached first, so that readers need not wait until the index file is written.
+        if let IndexState::Open(index) = sealed {
             let index = Arc::new(index);
             self.shared.indexes.put(&self.open, index.clone());
-            drop(inside);
-            sidecar::write(&*self.shared.disk, &self.open.path, &index);
+            drop(index_state);
+            index_file::write(&*self.shared.disk, &self.open.path, &index);
         }
         Ok(())
     }
 
     /// Makes all data and the file `committed` durable when the log is closed.
-    fn end(&mut self) {
+    fn close(&mut self) {
         self.take_committed();
         self.write_hint();
-        self.sync_last();
+        self.final_sync();
     }
 }
 
 /// Copies an error. Every waiting caller needs its own copy, and `io::Error` is not `Clone`.
-fn copy_of(error: &io::Error) -> io::Error {
+fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
 /// Makes the log fail when the writer panics, so that a panic does not look like a slow disk.
-struct OnPanic(Arc<Shared>);
+struct FailOnPanic(Arc<Shared>);
 
-impl Drop for OnPanic {
+impl Drop for FailOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.fail("the log's writer panicked".to_owned());

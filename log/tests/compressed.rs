@@ -1,15 +1,15 @@
 //! Tests compressed segments. Readers get the same data as before the compression, the segments
-//! take less space, and damage destroys no more data than in uncompressed segments.
+//! take less space, and corruption destroys no more data than in uncompressed segments.
 
 mod support;
 
 use std::io;
 
 use aklight_common::clock::ManualClock;
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, RaftIndex};
 use aklight_log::disk::DiskOp;
-use aklight_log::{Batch, Log, LogOptions, MemoryDisk, Retention, mend, verify};
+use aklight_log::{Batch, Log, LogOptions, MemoryDisk, Retention, repair, verify};
 use support::*;
 
 /// Returns options with a segment size at which the test data fills three segments and part of a fourth,
@@ -35,7 +35,7 @@ fn compressed() -> (MemoryDisk, Vec<Batch>) {
     for batches in samples(900).chunks(30) {
         append(&log, batches.to_vec()).expect("appended");
     }
-    let stored = read_good(&log);
+    let stored = read_intact(&log);
     let before = log.bounds().bytes;
     assert!(compress(&log).expect("compressed") >= 3);
     assert!(log.bounds().bytes * 2 < before, "{} of {before}", log.bounds().bytes);
@@ -44,12 +44,12 @@ fn compressed() -> (MemoryDisk, Vec<Batch>) {
 }
 
 #[test]
-fn what_is_compressed_reads_as_it_did_by_entries_offsets_topics_and_times() {
+fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
     let (disk, stored) = compressed();
     for round in 0..2 {
         let (log, report) = open(&disk, several_blocks());
         assert!(report.is_clean() && report.indexes_rebuilt.is_empty(), "{round}: {report:?}");
-        assert_eq!(read_good(&log), stored);
+        assert_eq!(read_intact(&log), stored);
         let end = log.bounds().end_offset;
         for batch in &stored {
             let (index, offset) = (batch.header.index, batch.header.base_offset);
@@ -90,7 +90,7 @@ fn what_is_compressed_reads_as_it_did_by_entries_offsets_topics_and_times() {
 }
 
 #[test]
-fn what_saves_too_little_stays_as_it_is_and_is_not_tried_again() {
+fn an_incompressible_segment_is_skipped_and_not_retried() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, several_blocks());
     let mut state = 1_u64;
@@ -102,7 +102,7 @@ fn what_saves_too_little_stays_as_it_is_and_is_not_tried_again() {
         (0..len).map(|_| next()).collect()
     };
     for index in 0..100 {
-        let (kind, body) = (aklight_log::BatchKind::Command, Body::other(noise(2000)));
+        let (kind, body) = (aklight_log::BatchKind::Command, RecordBatch::opaque(noise(2000)));
         let batch = Batch::new(RaftIndex(index), aklight_common::Term(1), kind, body);
         append(&log, vec![batch]).expect("appended");
     }
@@ -118,7 +118,7 @@ fn only_what_is_safe_from_truncation_is_compressed() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, several_blocks());
     append(&log, samples(900)).expect("appended");
-    assert_eq!(log.compress_next(RaftIndex(10)).expect("looked"), None);
+    assert_eq!(log.compress_next(RaftIndex(10)).expect("checked"), None);
     let first = log.compress_next(RaftIndex(600)).expect("compressed");
     assert!(first.is_some());
 }
@@ -131,13 +131,13 @@ fn a_compressed_segment_can_be_truncated_and_appended_to_again() {
             let (log, _) = open(&disk, several_blocks());
             truncate(&log, Some(last)).expect("truncated");
             stored.truncate(last as usize + 1);
-            assert_eq!(read_good(&log), stored, "{last}");
+            assert_eq!(read_intact(&log), stored, "{last}");
             append(&log, vec![records(last + 1, 9, 3, 40)]).expect("appended");
             log.close();
             let disk = crash.map_or(disk.kill(), |seed| disk.crash(seed));
             let (log, report) = open(&disk, several_blocks());
             assert!(report.is_clean(), "{last}: {report:?}");
-            let read = read_good(&log);
+            let read = read_intact(&log);
             assert_eq!(read[..stored.len()], stored, "{last}");
             assert_eq!(read.len(), stored.len() + 1, "{last}");
         }
@@ -145,7 +145,7 @@ fn a_compressed_segment_can_be_truncated_and_appended_to_again() {
 }
 
 #[test]
-fn retention_counts_what_the_disk_has() {
+fn retention_counts_compressed_sizes() {
     let (disk, _) = compressed();
     let (log, _) = open(&disk, several_blocks());
     let bytes = log.bounds().bytes;
@@ -155,13 +155,13 @@ fn retention_counts_what_the_disk_has() {
     assert_eq!(keep(bytes), None);
     // Retention selects the smallest number of segments whose deletion brings the log within the size limit.
     let paths = segment_paths(&disk);
-    let mut kept_bytes = bytes;
-    for (gone, path) in (1..).zip(&paths[..paths.len() - 1]) {
-        let last = keep(kept_bytes - 1).expect("one is too much");
-        let behind = log.offset_of(last.next()).expect("there are others");
-        let next = paths[gone].file_stem().expect("a name").to_string_lossy();
-        assert_eq!(next.parse(), Ok(behind.0), "{gone}");
-        kept_bytes -= size(&disk, path);
+    let mut retained_bytes = bytes;
+    for (removed, path) in (1..).zip(&paths[..paths.len() - 1]) {
+        let last = keep(retained_bytes - 1).expect("one is too much");
+        let next_offset = log.offset_of(last.next()).expect("there are others");
+        let next = paths[removed].file_stem().expect("a name").to_string_lossy();
+        assert_eq!(next.parse(), Ok(next_offset.0), "{removed}");
+        retained_bytes -= size(&disk, path);
     }
     let first = keep(bytes - 1).expect("one is too much");
     purge(&log, first.0).expect("purged");
@@ -176,7 +176,7 @@ fn size(disk: &MemoryDisk, path: &std::path::Path) -> u64 {
 
 /// A flipped bit destroys at most the batches in one compressed block. A read never returns a changed batch.
 #[test]
-fn damage_costs_its_block_at_most_and_is_told() {
+fn corruption_loses_at_most_its_block_and_is_reported() {
     let (healthy, stored) = compressed();
     let path = segment_paths(&healthy).remove(0);
     let bits = size(&healthy, &path) as usize * 8;
@@ -186,38 +186,38 @@ fn damage_costs_its_block_at_most_and_is_told() {
         let disk = healthy.kill();
         disk.flip_bit(&path, bit);
         let (log, _) = open(&disk, several_blocks());
-        let (read, damages) = read_all(&log);
+        let (read, corruptions) = read_all(&log);
         assert!(read.iter().all(|batch| stored[batch.header.index.0 as usize] == *batch), "{bit}");
         let lost = stored.len() - read.len();
-        let told: u64 = damages.iter().map(|(from, resume)| resume.0 - from.0).sum();
-        assert_eq!(told, lost as u64 * 4, "{bit}");
+        let reported: u64 = corruptions.iter().map(|(from, resume)| resume.0 - from.0).sum();
+        assert_eq!(reported, lost as u64 * 4, "{bit}");
         let is_outside_blocks = bit < 24 * 8 || bit >= bits - 24 * 8 - 4 * 8 * 8;
         assert!(!is_outside_blocks || lost == 0, "{bit}: header and table are redundant");
         lost_most = lost_most.max(lost);
         log.close();
     }
-    // If a block of 16 KiB is damaged, only the batches that overlap the block may be lost. A batch takes about 250
+    // If a block of 16 KiB is corrupt, only the batches that overlap the block may be lost. A batch takes about 250
     // bytes, and the block's first batch may begin in the previous block.
     assert!(lost_most > 0 && lost_most <= 16_384 / 250 + 2, "{lost_most}");
 }
 
 #[test]
-fn a_damaged_segment_is_left_as_it_is_and_what_was_not_known_is_told() {
+fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, several_blocks());
     append(&log, samples(900)).expect("appended");
     let path = segment_paths(&disk).remove(0);
     disk.flip_bit(&path, 300_000);
     let before = disk.contents(&path);
-    assert!(!log.has_found_damage());
+    assert!(!log.has_found_corruption());
     assert_eq!(compress(&log).expect("the others"), segment_paths(&disk).len() - 2);
     assert_eq!(disk.contents(&path), before, "it is kept as evidence");
-    assert!(log.has_found_damage());
+    assert!(log.has_found_corruption());
     assert_eq!(read_all(&log).1.len(), 1);
 }
 
 #[test]
-fn what_stands_before_missing_segments_is_left_as_it_is() {
+fn the_segment_before_a_gap_is_not_compressed() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, several_blocks());
     append(&log, samples(900)).expect("appended");
@@ -234,31 +234,31 @@ fn what_stands_before_missing_segments_is_left_as_it_is() {
 }
 
 #[test]
-fn a_damaged_compressed_segment_is_mended_from_a_copy() {
+fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
     let (disk, stored) = compressed();
     let path = segment_paths(&disk).remove(1);
     disk.flip_bit(&path, size(&disk, &path) as usize * 4);
-    let lacking = mend(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("read through");
-    assert!(!lacking.left.is_empty());
-    let run = |hole: &aklight_log::Damage| -> Vec<Batch> {
-        let range = hole.from_index.0 - 1..=hole.resume_index.0;
+    let gaps_report = repair(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("read through");
+    assert!(!gaps_report.remaining.is_empty());
+    let run = |gap: &aklight_log::Corruption| -> Vec<Batch> {
+        let range = gap.from_index.0 - 1..=gap.resume_index.0;
         stored.iter().filter(|batch| range.contains(&batch.header.index.0)).cloned().collect()
     };
-    let runs: Vec<_> = lacking.left.iter().map(run).collect();
-    mend(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("mended");
+    let runs: Vec<_> = gaps_report.remaining.iter().map(run).collect();
+    repair(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("repaired");
     let (log, report) = open(&disk, several_blocks());
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(read_good(&log), stored);
+    assert_eq!(read_intact(&log), stored);
     assert_eq!(compress(&log).expect("compressed"), 1, "the segment that was written again");
-    assert_eq!(read_good(&log), stored);
+    assert_eq!(read_intact(&log), stored);
 }
 
 #[test]
-fn a_log_goes_on_behind_a_compressed_segment_whose_followers_are_gone() {
+fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
     let (disk, stored) = compressed();
     let mut paths = segment_paths(&disk);
-    let gone = paths.split_off(1);
-    gone.iter().for_each(|path| remove_file(&disk, path));
+    let removed = paths.split_off(1);
+    removed.iter().for_each(|path| remove_file(&disk, path));
     let (log, report) = open(&disk, several_blocks());
     assert!(!report.is_clean(), "acknowledged entries are missing");
     let (read, _) = read_all(&log);
@@ -271,12 +271,12 @@ fn a_log_goes_on_behind_a_compressed_segment_whose_followers_are_gone() {
 }
 
 #[test]
-fn a_disk_that_fails_meanwhile_leaves_the_log_as_it_was() {
+fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
     let (disk, stored) = {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, several_blocks());
         append(&log, samples(900)).expect("appended");
-        let stored = read_good(&log);
+        let stored = read_intact(&log);
         log.close();
         (disk, stored)
     };
@@ -286,27 +286,27 @@ fn a_disk_that_fails_meanwhile_leaves_the_log_as_it_was() {
             let (log, _) = open(&disk, several_blocks());
             disk.fail(kind, "", 0, io::ErrorKind::Other);
             compress(&log).expect_err(kind);
-            let is_left = |disk: &MemoryDisk| {
+            let has_temp_file = |disk: &MemoryDisk| {
                 disk.files().iter().any(|(path, _)| path.extension().is_some_and(|e| e == "new"))
             };
-            assert!(!is_left(&disk), "{kind}");
+            assert!(!has_temp_file(&disk), "{kind}");
             // A segment whose compression failed is left as it is, and the others are compressed.
             assert!(compress(&log).expect("the others") >= 1, "{kind}");
-            assert_eq!(read_good(&log), stored, "{kind}");
+            assert_eq!(read_intact(&log), stored, "{kind}");
             append(&log, vec![records(900, 9, 3, 40)]).expect("the log still accepts records");
             let disk = if crash { disk.crash(7) } else { disk.clone() };
             log.close();
             let (log, report) = open(&disk, several_blocks());
             assert!(report.is_clean(), "{kind}: {report:?}");
-            assert_eq!(read_good(&log)[..900], stored, "{kind}");
+            assert_eq!(read_intact(&log)[..900], stored, "{kind}");
             let again = compress(&log).expect("nothing fails now");
             assert_eq!(again, usize::from(kind != "sync names"), "{kind}");
-            assert!(!is_left(&disk), "{kind}");
+            assert!(!has_temp_file(&disk), "{kind}");
         }
     }
 }
 
-/// A closed log must not create files, because another process may have opened its folder.
+/// A closed log must not create files, because another process may have opened its directory.
 #[test]
 fn a_closed_log_compresses_nothing() {
     let disk = MemoryDisk::new();
@@ -321,7 +321,7 @@ fn a_closed_log_compresses_nothing() {
 /// If a broker restarts without ending its process, the old `Log` may still be compressing a segment when the new one
 /// is opened. So the two must use different temporary files.
 #[test]
-fn two_logs_of_one_folder_do_not_write_to_one_file() {
+fn two_logs_of_one_directory_use_different_temporary_files() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, several_blocks());
     append(&log, samples(900)).expect("appended");
@@ -343,30 +343,30 @@ fn two_logs_of_one_folder_do_not_write_to_one_file() {
 }
 
 #[test]
-fn a_full_disk_is_left_to_records() {
+fn compression_is_skipped_on_a_full_disk() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { reserve_bytes: 1000, ..several_blocks() });
     append(&log, samples(900)).expect("appended");
-    disk.limit(20_000);
+    disk.set_capacity(20_000);
     assert_eq!(compress(&log).expect("no failure"), 0);
-    disk.lift_limit();
-    assert!(compress(&log).expect("now there is room") >= 3);
+    disk.clear_capacity();
+    assert!(compress(&log).expect("now there is space") >= 3);
 }
 
 /// Compression frees space, so it must also work when there is little space left.
 #[test]
-fn a_disk_that_is_full_of_segments_gets_room_again_without_losing_any() {
+fn compression_frees_space_on_a_nearly_full_disk() {
     let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 26_000, ..several_blocks() };
     let (log, _) = open(&disk, options.clone());
     let used = |disk: &MemoryDisk| disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>();
     append(&log, samples(900)).expect("appended");
     // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.
-    disk.limit(used(&disk) + 50_000);
-    assert!(log.can_compress(RaftIndex(900)) && log.is_short_of_room());
-    let stored = read_good(&log);
+    disk.set_capacity(used(&disk) + 50_000);
+    assert!(log.can_compress(RaftIndex(900)) && log.is_low_on_space());
+    let stored = read_intact(&log);
     assert!(compress(&log).expect("no failure") >= 3);
-    assert_eq!(read_good(&log), stored);
-    log.check_room(options.segment_bytes).expect("there is room again");
-    assert!(!log.can_compress(RaftIndex(900)) && !log.is_short_of_room());
+    assert_eq!(read_intact(&log), stored);
+    log.check_space(options.segment_bytes).expect("there is space again");
+    assert!(!log.can_compress(RaftIndex(900)) && !log.is_low_on_space());
 }

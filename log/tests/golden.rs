@@ -22,7 +22,7 @@ mod support;
 use std::fmt::Write;
 use std::path::Path;
 
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_common::{RaftIndex, Term};
 use aklight_log::{Batch, BatchKind, Fsync, Log, LogOptions, MemoryDisk};
 use support::*;
@@ -46,7 +46,12 @@ impl Script {
             RaftIndex(last.map_or(0, |last| last.1.0 + 1) + ahead),
             Term(1),
             BatchKind::Records,
-            Body { records: 1, first_time_us: 1, last_time_us: 1, bytes: vec![b'x'; bytes].into() },
+            RecordBatch {
+                records: 1,
+                first_time_us: 1,
+                last_time_us: 1,
+                bytes: vec![b'x'; bytes].into(),
+            },
         )
     }
 
@@ -62,25 +67,25 @@ impl Script {
     }
 
     fn group(&self, sizes: &[usize]) {
-        self.disk.hold_syncs();
-        for (place, bytes) in sizes.iter().enumerate() {
+        self.disk.block_syncs();
+        for (position, bytes) in sizes.iter().enumerate() {
             let batch = self.batch(0, *bytes);
             self.log()
                 .append(vec![batch], Box::new(|result| result.expect("appended")))
-                .expect("taken");
-            if place == 0 {
-                self.disk.wait_for_held_sync();
+                .expect("accepted");
+            if position == 0 {
+                self.disk.wait_for_blocked_sync();
             }
         }
-        self.disk.release_syncs();
+        self.disk.unblock_syncs();
         let last = self.log().bounds().last.expect("appended").1;
-        assert!(self.log().wait_flushed(last, PATIENCE).expect("no failure"));
+        assert!(self.log().wait_flushed(last, TIMEOUT).expect("no failure"));
     }
 
     fn run(&mut self, command: &str) {
         let words: Vec<_> = command.split_whitespace().collect();
         let sizes = || words[1..].iter().map(|word| number(word) as usize).collect::<Vec<_>>();
-        let answer = match words[0] {
+        let result = match words[0] {
             "options" => {
                 words[1..].iter().for_each(|option| self.set(option));
                 Ok(())
@@ -107,7 +112,7 @@ impl Script {
             "append" => {
                 let batches = (0..).zip(sizes()).map(|(ahead, bytes)| self.batch(ahead, bytes));
                 let batches = batches.collect();
-                wait(|done| self.log().append_here(batches, done).expect("the log takes them"))
+                wait(|done| self.log().append_inline(batches, done).expect("the log takes them"))
             }
             "blank" => {
                 let blank = blank(self.batch(0, 0).header.index.0, 1);
@@ -125,10 +130,10 @@ impl Script {
                 // `save_committed` does not wait until the log's thread has written the text to the file, so the test
                 // waits here.
                 let path = dir().join("committed");
-                let is_there = |bytes: Vec<u8>| {
+                let is_written = |bytes: Vec<u8>| {
                     bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
                 };
-                while !self.disk.contents(&path).is_some_and(is_there) {
+                while !self.disk.contents(&path).is_some_and(is_written) {
                     std::thread::yield_now();
                 }
                 Ok(())
@@ -142,13 +147,13 @@ impl Script {
             }
             other => panic!("no command {other}"),
         };
-        if answer.is_err() {
+        if result.is_err() {
             self.failed();
         }
     }
 
     fn failed(&self) {
-        assert_ne!(self.log().health(), aklight_log::Health::Writable, "refused for good");
+        assert_ne!(self.log().health(), aklight_log::LogHealth::Writable, "refused for good");
     }
 }
 
@@ -159,30 +164,34 @@ fn number(text: &str) -> u64 {
 /// Runs the commands of a script. Returns the script with the disk operations that they caused.
 fn run(script: &str) -> String {
     let mut state = Script { disk: MemoryDisk::new(), options: LogOptions::default(), log: None };
-    let mut said = String::new();
+    let mut output = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            writeln!(said, "{line}").expect("a string");
+            writeln!(output, "{line}").expect("a string");
             let disk = state.disk.clone();
             state.run(command);
             for op in disk.take_trace() {
-                writeln!(said, "  {op}").expect("a string");
+                writeln!(output, "  {op}").expect("a string");
             }
-            if state.log.as_ref().is_some_and(|log| log.health() != aklight_log::Health::Writable) {
-                writeln!(said, "  (refuses writes)").expect("a string");
+            if state
+                .log
+                .as_ref()
+                .is_some_and(|log| log.health() != aklight_log::LogHealth::Writable)
+            {
+                writeln!(output, "  (refuses writes)").expect("a string");
             }
         } else if line.starts_with('#') || line.is_empty() {
-            writeln!(said, "{line}").expect("a string");
+            writeln!(output, "{line}").expect("a string");
         }
     }
-    said
+    output
 }
 
 #[test]
-fn every_script_does_to_the_disk_what_it_says() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let mut scripts: Vec<_> = std::fs::read_dir(folder)
-        .expect("there")
+fn every_script_causes_its_expected_disk_operations() {
+    let golden_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let mut scripts: Vec<_> = std::fs::read_dir(golden_dir)
+        .expect("exists")
         .map(|entry| entry.expect("readable").path())
         .collect();
     scripts.sort();
@@ -192,14 +201,14 @@ fn every_script_does_to_the_disk_what_it_says() {
         let script = std::fs::read_to_string(&path).expect("readable");
         // With `fsync=never`, the output depends on a harmless race: either the log's thread or the next operation
         // writes the file `committed`. The script expects the usual outcome, so a run that differs is retried.
-        let mut said = run(&script);
+        let mut output = run(&script);
         for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
-            if said != script {
-                said = run(&script);
+            if output != script {
+                output = run(&script);
             }
         }
-        if said != script {
-            write!(changed, "\n=== {}\n{said}", path.display()).expect("a string");
+        if output != script {
+            write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
         }
     }
     assert!(changed.is_empty(), "these scripts have other results now:{changed}");

@@ -10,8 +10,8 @@ use std::time::Duration;
 use aklight_common::clock::{Clock, ManualClock};
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Disk, DiskFile, Fsync, Health, Log, LogError, LogOptions, MemoryDisk, NoRoom, OpenError,
-    ReadError, Retention,
+    Disk, DiskFile, DiskSpaceError, Fsync, Log, LogError, LogHealth, LogOptions, MemoryDisk,
+    OpenError, ReadError, Retention,
 };
 use support::*;
 
@@ -35,16 +35,19 @@ fn filled(log: &Log) -> Vec<aklight_log::Batch> {
 
 #[test]
 fn what_was_appended_is_read_back_before_and_after_opening_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("partition_0.log");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("partition_0.log");
     for tail_cache_bytes in [0, 1 << 20] {
         let options = LogOptions { tail_cache_bytes, ..small() };
         let _ = std::fs::remove_dir_all(&path);
         let (log, report) = open_real(&path, options.clone());
         assert!(report.is_clean());
         let batches = filled(&log);
-        log.check_room(1 << 20).expect("a disk has a mebibyte");
-        assert!(matches!(log.check_room(1 << 60), Err(NoRoom::Full { .. })), "but no exbibyte");
+        log.check_space(1 << 20).expect("a disk has a mebibyte");
+        assert!(
+            matches!(log.check_space(1 << 60), Err(DiskSpaceError::Full { .. })),
+            "but no exbibyte"
+        );
         for round in 0..3 {
             let (log, report) = match round {
                 0 => (log.clone(), None),
@@ -54,7 +57,7 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
                     (log, Some(report))
                 }
             };
-            let read = read_good(&log);
+            let read = read_intact(&log);
             assert_eq!(read.len(), batches.len());
             assert!(read.iter().zip(&batches).all(|(read, new)| is_same(read, new)));
             let mut next = Offset(0);
@@ -102,12 +105,12 @@ fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_wat
     assert_eq!(log.read_offsets(Offset(120), Offset(120), 1).expect("read"), []);
     assert!(matches!(
         log.read_offsets(Offset(121), Offset(130), 1),
-        Err(ReadError::BeyondEnd { asked: 121, end: Offset(120) })
+        Err(ReadError::BeyondEnd { requested: 121, end: Offset(120) })
     ));
 }
 
 #[test]
-fn appends_must_follow_on() {
+fn appends_must_be_contiguous() {
     let (log, _) = open(&MemoryDisk::new(), small());
     append(&log, vec![blank(5, 2), blank(6, 2)]).expect("an empty log takes any first entry");
     let refused = |batch| log.append(vec![batch], Box::new(|_| panic!("not called")));
@@ -117,7 +120,7 @@ fn appends_must_follow_on() {
     ));
     assert!(matches!(
         refused(blank(7, 1)),
-        Err(LogError::TermFalls { last: Term(2), got: Term(1) })
+        Err(LogError::TermRegression { last: Term(2), got: Term(1) })
     ));
     let mut odd = blank(7, 2);
     odd.header.records = 1;
@@ -133,53 +136,53 @@ fn appends_must_follow_on() {
 }
 
 #[test]
-fn many_appends_share_a_sync_and_are_answered_in_order() {
+fn many_appends_share_a_sync_and_complete_in_order() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions::default());
-    disk.hold_syncs();
-    let (sender, answers) = crossbeam_channel::unbounded();
+    disk.block_syncs();
+    let (sender, results) = crossbeam_channel::unbounded();
     for index in 0..100 {
         let sender = sender.clone();
         let done = Box::new(move |result: std::io::Result<()>| {
             sender.send((index, result.is_ok())).expect("the test waits");
         });
-        log.append(vec![records(index, 1, 1, 10)], done).expect("taken");
+        log.append(vec![records(index, 1, 1, 10)], done).expect("accepted");
         if index == 0 {
-            disk.wait_for_held_sync();
+            disk.wait_for_blocked_sync();
             disk.take_trace();
         }
     }
-    assert!(answers.try_recv().is_err(), "nothing is answered before the sync");
+    assert!(results.try_recv().is_err(), "nothing completes before the sync");
     assert_eq!(log.read_offsets(Offset(0), Offset(100), 1 << 20).expect("read").len(), 100);
-    disk.release_syncs();
+    disk.unblock_syncs();
     for index in 0..100 {
-        assert_eq!(answers.recv_timeout(PATIENCE), Ok((index, true)));
+        assert_eq!(results.recv_timeout(TIMEOUT), Ok((index, true)));
     }
     let syncs = |op: &aklight_log::disk::DiskOp| op.to_string().starts_with("sync");
     assert_eq!(disk.take_trace().iter().filter(|op| syncs(op)).count(), 2);
 }
 
 #[test]
-fn a_truncation_gives_offsets_back_and_survives() {
+fn a_truncation_reuses_offsets_and_is_durable() {
     for last in [None, Some(0), Some(7), Some(12), Some(20), Some(42), Some(43), Some(99)] {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         let batches = filled(&log);
         truncate(&log, last).expect("truncated");
-        let kept = last.map_or(0, |last| (last as usize + 1).min(batches.len()));
-        let check = |log: &Log, kept: usize| {
-            let read = read_good(log);
-            assert_eq!(read.len(), kept, "behind {last:?}");
+        let retained = last.map_or(0, |last| (last as usize + 1).min(batches.len()));
+        let check = |log: &Log, retained: usize| {
+            let read = read_intact(log);
+            assert_eq!(read.len(), retained, "after {last:?}");
             assert!(read.iter().zip(&batches).all(|(read, new)| is_same(read, new)));
             let end = read.last().map_or(Offset(0), |batch| batch.header.end_offset());
             assert_eq!(log.bounds().end_offset, end);
         };
-        check(&log, kept);
+        check(&log, retained);
         log.close();
         let (log, report) = open(&disk, small());
         assert!(report.is_clean(), "{report:?}");
-        check(&log, kept);
-        append(&log, batches[kept..].to_vec()).expect("appended");
+        check(&log, retained);
+        append(&log, batches[retained..].to_vec()).expect("appended");
         check(&log, batches.len());
         log.close();
         let (log, report) = open(&disk, small());
@@ -189,23 +192,23 @@ fn a_truncation_gives_offsets_back_and_survives() {
 }
 
 #[test]
-fn an_append_may_be_queued_right_behind_a_truncation() {
+fn an_append_may_be_queued_right_after_a_truncation() {
     let (log, _) = open(&MemoryDisk::new(), small());
     filled(&log);
     log.truncate_after(Some(RaftIndex(4)), Box::new(|result| result.expect("truncated")));
     append(&log, vec![records(5, 9, 2, 10)]).expect("appended");
-    let read = read_good(&log);
+    let read = read_intact(&log);
     assert_eq!((read.len(), read[5].header.base_offset), (6, Offset(12)));
 }
 
 #[test]
-fn a_purge_forgets_entries_and_removes_whole_segments() {
+fn a_purge_drops_entries_and_removes_whole_segments() {
     for upto in [0, 1, 12, 13, 30, 43] {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, small());
         let batches = filled(&log);
         let before = log.bounds();
-        let start = read_good(&log)[upto as usize].header.end_offset();
+        let start = read_intact(&log)[upto as usize].header.end_offset();
         purge(&log, upto).expect("purged");
         let check = |log: &Log| {
             let bounds = log.bounds();
@@ -216,7 +219,7 @@ fn a_purge_forgets_entries_and_removes_whole_segments() {
             );
             assert_eq!((bounds.start_offset, bounds.end_offset), (start, before.end_offset));
             assert_eq!(bounds.last, before.last);
-            assert_eq!(read_good(log).len(), batches.len() - upto as usize - 1);
+            assert_eq!(read_intact(log).len(), batches.len() - upto as usize - 1);
             assert!(matches!(
                 log.read_indexes(RaftIndex(upto), RaftIndex(44), 1),
                 Err(ReadError::Purged { .. })
@@ -239,7 +242,7 @@ fn a_purge_forgets_entries_and_removes_whole_segments() {
 }
 
 #[test]
-fn a_purge_past_the_end_leaves_an_empty_log_that_goes_on_behind_it_where_it_was_told_to() {
+fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
     // After the purge, the log continues at its previous end offset, at a higher offset, or at a lower
     // offset. A lower offset is possible, because entries that were never committed may have held more
     // records than the entries that replaced them.
@@ -268,7 +271,7 @@ fn a_purge_past_the_end_leaves_an_empty_log_that_goes_on_behind_it_where_it_was_
             open(&disk, small())
         };
         append(&log, vec![records(61, 8, 2, 10)]).expect("appended");
-        assert_eq!(read_good(&log)[0].header.base_offset, end);
+        assert_eq!(read_intact(&log)[0].header.base_offset, end);
         log.close();
         let (log, report) = open(&disk, small());
         assert!(report.is_clean(), "{end_offset}: {report:?}");
@@ -295,7 +298,7 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
     purge_to(60, Some(14)).expect_err("before what is purged already");
     purge_to(43, Some(120)).expect("agreed");
     assert_eq!(log.bounds().start_offset, Offset(120));
-    assert_eq!(log.health(), Health::Writable);
+    assert_eq!(log.health(), LogHealth::Writable);
 }
 
 #[test]
@@ -311,11 +314,11 @@ fn segments_without_records_get_names_of_their_own() {
     assert_eq!(names.len(), 5, "{names:?}");
     let (log, report) = open(&disk, LogOptions { segment_bytes: 256, ..small() });
     assert!(report.is_clean());
-    assert_eq!(read_good(&log).len(), 20);
+    assert_eq!(read_intact(&log).len(), 20);
 }
 
 #[test]
-fn a_vote_is_kept_and_a_checkpoint_makes_what_came_before_it_durable() {
+fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
     let disk = MemoryDisk::new();
     let options = LogOptions { fsync: Fsync::Never, ..small() };
     let (log, _) = open(&disk, options.clone());
@@ -329,11 +332,11 @@ fn a_vote_is_kept_and_a_checkpoint_makes_what_came_before_it_durable() {
     assert_eq!(log.read_vote().expect("readable"), Some(b"broker 2, term 7".to_vec()));
     let (log, _) = open(&disk.crash(11), options);
     assert_eq!(log.read_vote().expect("readable"), Some(b"broker 2, term 7".to_vec()));
-    assert_eq!(read_good(&log).len(), 1);
+    assert_eq!(read_intact(&log).len(), 1);
 }
 
 #[test]
-fn the_committed_hint_and_the_checkpoint_come_back() {
+fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
     assert_eq!((log.read_committed(), log.read_checkpoint().expect("readable")), (None, None));
@@ -349,21 +352,21 @@ fn the_committed_hint_and_the_checkpoint_come_back() {
 }
 
 #[test]
-fn who_searches_while_the_log_grows_finds_what_came_since() {
+fn a_reused_search_finds_newly_appended_records() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
-    // A search caches what it knows about one segment. The test reuses two searches while the log grows: `afar` always
-    // begins at the start of the log, and `near` begins close to the end. Both must give the same results as a search
-    // without a cache.
-    let (mut afar, mut near) = (log.topic_search(&rare), log.topic_search(&rare));
+    // A search caches what it knows about one segment. The test reuses two searches while the log grows: `from_start`
+    // always begins at the start of the log, and `from_end` begins close to the end. Both must give the same results as
+    // a search without a cache.
+    let (mut from_start, mut from_end) = (log.topic_search(&rare), log.topic_search(&rare));
     for index in 0..300 {
         let topic = if index % 70 == 40 { "rare/a" } else { "usual/b" };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
         let end = Offset(2 * (index + 1));
-        for (search, from) in [(&mut afar, 0), (&mut near, 2 * index.saturating_sub(3))] {
-            let (from, known) = (Offset(from), log.next_with_topics(Offset(from), end, &rare));
-            assert_eq!(search.next(from, end), known, "from {from} to {end}");
+        for (search, from) in [(&mut from_start, 0), (&mut from_end, 2 * index.saturating_sub(3))] {
+            let (from, expected) = (Offset(from), log.next_with_topics(Offset(from), end, &rare));
+            assert_eq!(search.next(from, end), expected, "from {from} to {end}");
         }
     }
     let sealed =
@@ -421,7 +424,7 @@ fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_inde
             let size = sizes[index as usize % 2];
             append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
         }
-        // The first pass loads the indexes. In the second pass, the cache holds only the outline of most segments.
+        // The first pass loads the indexes. In the second pass, the cache holds only the sparse index of most segments.
         let mut unsearched = 0;
         for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
             let (first, end) = (Offset(2 * index), Offset(800));
@@ -460,8 +463,8 @@ fn retention_names_the_last_entry_of_a_sealed_segment() {
     let counts = log.topic_counts_before(upto).expect("counted");
     let before = log.bounds().start_offset.0;
     purge(&log, upto.0).expect("purged");
-    let gone = log.bounds().start_offset.0 - before;
-    assert_eq!(counts.values().sum::<u64>(), gone);
+    let purged_records = log.bounds().start_offset.0 - before;
+    assert_eq!(counts.values().sum::<u64>(), purged_records);
     assert!(log.bounds().bytes <= half.bytes.expect("set"));
     assert_eq!(log.expired(&half), None);
     let last = log.bounds().last.expect("there are some").1;
@@ -473,7 +476,7 @@ fn retention_names_the_last_entry_of_a_sealed_segment() {
 }
 
 /// Appends records that fill more than one segment, with timestamps from `at_us` on.
-fn wave(log: &Log, at_us: u64) {
+fn append_burst(log: &Log, at_us: u64) {
     let from = log.bounds().last.map_or(0, |last| last.1.0 + 1);
     let batches = (from..from + 60).map(|index| {
         let mut batch = records(index, 1, 1, 100);
@@ -485,7 +488,7 @@ fn wave(log: &Log, at_us: u64) {
 }
 
 #[test]
-fn a_clock_that_is_set_wrong_ages_nothing() {
+fn clock_jumps_do_not_expire_records() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     const NOW_US: u64 = 20_000 * DAY_US;
     let disk = MemoryDisk::new();
@@ -495,7 +498,7 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
     // years ahead, in 1970, and finally correct again.
     for at_us in [NOW_US, NOW_US + 8 * DAY_US, NOW_US, 2 * NOW_US, 1, NOW_US] {
-        wave(&log, at_us);
+        append_burst(&log, at_us);
         assert_eq!(log.expired(&week), None, "{at_us}");
         assert_eq!(log.expired(&hour), None, "{at_us}");
     }
@@ -505,19 +508,19 @@ fn a_clock_that_is_set_wrong_ages_nothing() {
     // The clock has jumped back and forth above. Records must still expire when time really passes. The log measures
     // time by the timestamps of new records, so 70 minutes of appends make the first records more than an hour old.
     for minute in 0..70 {
-        wave(&log, NOW_US + minute * 60 * 1_000_000);
+        append_burst(&log, NOW_US + minute * 60 * 1_000_000);
     }
     assert!(log.expired(&hour).is_some());
     assert_eq!(log.expired(&week), None);
 }
 
 #[test]
-fn times_rise_within_a_stretch_and_each_is_searched_by_itself() {
+fn timestamps_rise_within_a_range_and_each_range_is_searched_separately() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
     for at_us in [10 * DAY_US, 20 * DAY_US, 11 * DAY_US] {
-        wave(&log, at_us);
+        append_burst(&log, at_us);
     }
     for reopened in [false, true] {
         let log = if reopened {
@@ -526,7 +529,7 @@ fn times_rise_within_a_stretch_and_each_is_searched_by_itself() {
         } else {
             log.clone()
         };
-        let times = log.times();
+        let times = log.timestamp_ranges();
         let begins: Vec<_> = times.iter().map(|t| (t.from.0, t.begin_us / DAY_US)).collect();
         assert_eq!(begins, [(0, 10), (120, 11)]);
         assert_eq!(log.offset_at_time(Offset(0), 11 * DAY_US), Offset(60), "it is ahead");
@@ -536,7 +539,7 @@ fn times_rise_within_a_stretch_and_each_is_searched_by_itself() {
 }
 
 #[test]
-fn intervals_sync_when_they_are_over_and_answer_before() {
+fn interval_mode_acknowledges_first_and_syncs_after_the_interval() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
     let options = LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small() };
@@ -546,7 +549,7 @@ fn intervals_sync_when_they_are_over_and_answer_before() {
     let synced = |disk: &MemoryDisk| {
         disk.take_trace().iter().any(|op| op.to_string() == "sync 00000000000000000000.log")
     };
-    assert!(!synced(&disk), "answered once written");
+    assert!(!synced(&disk), "acknowledged once written");
     clock.advance_us(5_000);
     let started = aklight_common::clock::SystemClock::new();
     while !synced(&disk) {
@@ -556,7 +559,7 @@ fn intervals_sync_when_they_are_over_and_answer_before() {
 }
 
 #[test]
-fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_what_it_found() {
+fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     const SEGMENT: &str = "00000000000000000000.log";
     let interval = Duration::from_millis(5);
     let options = LogOptions { fsync: Fsync::Interval(interval), ..small() };
@@ -590,44 +593,44 @@ fn where_no_append_waits_for_a_sync_a_start_does_not_and_the_first_sync_saves_wh
     for seed in 0..20 {
         let (log, report) = open(&disk.crash(seed), options.clone());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
-        assert_eq!(read_good(&log).len(), 3, "seed {seed}");
+        assert_eq!(read_intact(&log).len(), 3, "seed {seed}");
     }
 }
 
 #[test]
-fn room_is_what_is_reserved_in_the_file_or_free_on_the_disk() {
+fn available_space_is_preallocated_or_free_space() {
     let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 1000, preallocate_bytes: 4096, ..small() };
     let (log, _) = open(&disk, options);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
-    disk.limit(0);
-    log.check_room(3000).expect("the file has it already");
-    let refused = log.check_room(4096).expect_err("the disk has no more");
-    let NoRoom::Full { free: 0, needed, .. } = refused else { panic!("{refused}") };
+    disk.set_capacity(0);
+    log.check_space(3000).expect("the file has it already");
+    let refused = log.check_space(4096).expect_err("the disk has no more");
+    let DiskSpaceError::Full { free: 0, needed, .. } = refused else { panic!("{refused}") };
     assert!(needed >= 1000, "the reserve is not for records: {needed}");
     assert!(refused.to_string().contains("free some space"), "{refused}");
-    disk.limit(1 << 20);
-    log.check_room(4096).expect("free again");
+    disk.set_capacity(1 << 20);
+    log.check_space(4096).expect("free again");
 }
 
 #[test]
-fn the_reserve_is_not_taken_in_advance() {
+fn the_reserve_is_not_preallocated() {
     let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 5000, preallocate_bytes: 4096, ..small() };
     let (log, _) = open(&disk, options);
     let used: u64 = disk.files().iter().map(|(_, bytes)| bytes).sum();
-    disk.limit(used + 8000);
+    disk.set_capacity(used + 8000);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
-    log.check_room(1000).expect("the reserve is still there");
+    log.check_space(1000).expect("the reserve is still there");
 }
 
 #[test]
-fn one_process_at_a_time_has_the_folder() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (log, _) = open_real(folder.path(), small());
+fn only_one_process_can_open_the_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (log, _) = open_real(dir.path(), small());
     let again = || {
         let clock = ManualClock::at(1);
-        Log::open(aklight_log::RealDisk::shared(), folder.path(), small(), clock)
+        Log::open(aklight_log::RealDisk::shared(), dir.path(), small(), clock)
     };
     let refused = again().expect_err("in use");
     assert!(matches!(refused, OpenError::InUse { .. }));
@@ -645,25 +648,25 @@ fn a_closed_log_refuses_writes_and_can_still_be_read() {
     assert!(wait(|done| log.save_vote(Vec::new(), done)).is_err());
     assert!(truncate(&log, None).is_err());
     assert!(log.save_checkpoint(RaftIndex(0), Vec::new()).is_err());
-    assert_eq!(log.health(), Health::Writable);
-    assert_eq!(read_good(&log).len(), 1);
+    assert_eq!(log.health(), LogHealth::Writable);
+    assert_eq!(read_intact(&log).len(), 1);
 }
 
 #[test]
-fn an_answer_may_drop_the_last_handle() {
+fn a_callback_may_drop_the_last_handle() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
-    let held = Arc::new(std::sync::Mutex::new(Some(log.clone())));
+    let handle = Arc::new(std::sync::Mutex::new(Some(log.clone())));
     let dropped = Arc::new(AtomicBool::new(false));
-    let (holder, flag) = (held.clone(), dropped.clone());
-    disk.hold_syncs();
+    let (holder, flag) = (handle.clone(), dropped.clone());
+    disk.block_syncs();
     let done = Box::new(move |_| {
         drop(holder.lock().expect("unpoisoned").take());
         flag.store(true, Ordering::SeqCst);
     });
-    log.append(vec![blank(0, 1)], done).expect("taken");
+    log.append(vec![blank(0, 1)], done).expect("accepted");
     drop(log);
-    disk.release_syncs();
+    disk.unblock_syncs();
     let started = aklight_common::clock::SystemClock::new();
     while !dropped.load(Ordering::SeqCst) {
         assert!(started.monotonic_ms() < 60_000, "the writer thread must not wait for itself");
@@ -672,25 +675,25 @@ fn an_answer_may_drop_the_last_handle() {
 }
 
 #[test]
-fn nobody_waits_for_a_writer_that_panicked_and_the_folder_is_free() {
+fn a_writer_panic_releases_waiters_and_the_directory_lock() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
-    log.append(vec![blank(0, 1)], Box::new(|_| panic!("planted"))).expect("taken");
-    let (sender, answer) = crossbeam_channel::bounded(1);
+    log.append(vec![blank(0, 1)], Box::new(|_| panic!("injected"))).expect("accepted");
+    let (sender, receiver) = crossbeam_channel::bounded(1);
     log.save_vote(vec![1], Box::new(move |result| sender.send(result).expect("the test waits")));
-    match answer.recv_timeout(PATIENCE) {
+    match receiver.recv_timeout(TIMEOUT) {
         Ok(result) => assert!(result.is_err(), "the vote is not saved"),
         Err(error) => assert!(error.is_disconnected(), "the callback is dropped"),
     }
     log.close();
     let (log, _) = open(&disk, small());
-    assert_eq!(read_good(&log).len(), 1);
+    assert_eq!(read_intact(&log).len(), 1);
 }
 
 #[test]
 fn readers_see_a_dense_log_while_it_is_written() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (log, _) = open_real(folder.path(), LogOptions { tail_cache_bytes: 2000, ..small() });
+    let dir = tempfile::tempdir().expect("a directory");
+    let (log, _) = open_real(dir.path(), LogOptions { tail_cache_bytes: 2000, ..small() });
     let is_over = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
@@ -715,9 +718,9 @@ fn readers_see_a_dense_log_while_it_is_written() {
         .collect();
     for index in 0..1000 {
         log.append(vec![records(index, 1, 2, 50)], Box::new(|result| result.expect("appended")))
-            .expect("taken");
+            .expect("accepted");
     }
-    assert!(log.wait_flushed(RaftIndex(999), PATIENCE).expect("no failure"));
+    assert!(log.wait_flushed(RaftIndex(999), TIMEOUT).expect("no failure"));
     is_over.store(true, Ordering::SeqCst);
     for reader in readers {
         assert_eq!(reader.join().expect("no panic"), Offset(2000));
@@ -725,9 +728,9 @@ fn readers_see_a_dense_log_while_it_is_written() {
 }
 
 #[test]
-fn readers_of_a_log_that_is_truncated_see_one_version_or_the_other_and_no_damage() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (log, _) = open_real(folder.path(), small());
+fn readers_see_either_version_and_no_corruption_during_a_truncation() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (log, _) = open_real(dir.path(), small());
     append(&log, (0..20).map(|index| records(index, 1, 2, 100)).collect()).expect("appended");
     let is_over = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
@@ -764,7 +767,7 @@ fn readers_of_a_log_that_is_truncated_see_one_version_or_the_other_and_no_damage
         assert!(reader.join().expect("no panic") > 0);
     }
     assert!(
-        !std::fs::read_dir(folder.path()).expect("listed").any(|file| {
+        !std::fs::read_dir(dir.path()).expect("listed").any(|file| {
             file.expect("readable").file_name().to_string_lossy().contains("damaged")
         })
     );
@@ -775,48 +778,48 @@ fn what_is_not_written_yet_is_not_skipped_by_topic() {
     let disk = MemoryDisk::new();
     let (log, _) = open(&disk, small());
     append(&log, vec![records_on("usual/b", 0, 1, 2, 10)]).expect("appended");
-    disk.hold_syncs();
+    disk.block_syncs();
     for index in 1..4 {
         let batch = records_on("rare/a", index, 1, 2, 10);
-        log.append(vec![batch], Box::new(|_| {})).expect("taken");
-        disk.wait_for_held_sync();
+        log.append(vec![batch], Box::new(|_| {})).expect("accepted");
+        disk.wait_for_blocked_sync();
     }
-    let next = |wanted: &str| log.next_with_topics(Offset(0), Offset(8), &|topic| topic == wanted);
+    let next =
+        |topic_name: &str| log.next_with_topics(Offset(0), Offset(8), &|topic| topic == topic_name);
     let (rare, other) = (next("rare/a"), next("other"));
-    disk.release_syncs();
+    disk.unblock_syncs();
     assert!(rare <= Offset(2), "{rare}");
     assert!(other < Offset(8), "records without an index may match: {other}");
 }
 
-/// A disk that blocks the reads of the test's `reader` thread while `gate` is closed.
-struct Gated {
+/// A disk that can pause the reads of the test's `reader` thread.
+struct PausableDisk {
     disk: Arc<dyn Disk>,
-    gate: Arc<Gate>,
+    pause: Arc<ReadPause>,
 }
 
 #[derive(Default)]
-struct Gate {
-    /// A test closes the gate to pause a read from the disk. The state is 0 if the gate is open, 1 if it is closed, 2
-    /// if it is closed and a reader waits.
+struct ReadPause {
+    /// The state is 0 if reads proceed, 1 if they are paused, and 2 if they are paused and a reader waits.
     state: std::sync::Mutex<u8>,
-    moved: std::sync::Condvar,
+    changed: std::sync::Condvar,
 }
 
-impl Gate {
+impl ReadPause {
     fn set(&self, state: u8) {
         *self.state.lock().expect("unpoisoned") = state;
-        self.moved.notify_all();
+        self.changed.notify_all();
     }
 
     fn wait_for(&self, state: u8) {
-        let held = self.state.lock().expect("unpoisoned");
-        drop(self.moved.wait_while(held, |now| *now != state).expect("unpoisoned"));
+        let guard = self.state.lock().expect("unpoisoned");
+        drop(self.changed.wait_while(guard, |now| *now != state).expect("unpoisoned"));
     }
 }
 
-struct GatedFile(Arc<dyn DiskFile>, Arc<Gate>);
+struct PausableFile(Arc<dyn DiskFile>, Arc<ReadPause>);
 
-impl Disk for Gated {
+impl Disk for PausableDisk {
     fn create_dir_all(&self, dir: &std::path::Path) -> std::io::Result<()> {
         self.disk.create_dir_all(dir)
     }
@@ -824,10 +827,10 @@ impl Disk for Gated {
         self.disk.list(dir)
     }
     fn open(&self, path: &std::path::Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(GatedFile(self.disk.open(path)?, self.gate.clone())))
+        Ok(Arc::new(PausableFile(self.disk.open(path)?, self.pause.clone())))
     }
     fn create(&self, path: &std::path::Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(GatedFile(self.disk.create(path)?, self.gate.clone())))
+        Ok(Arc::new(PausableFile(self.disk.create(path)?, self.pause.clone())))
     }
     fn remove(&self, path: &std::path::Path) -> std::io::Result<()> {
         self.disk.remove(path)
@@ -849,7 +852,7 @@ impl Disk for Gated {
     }
 }
 
-impl DiskFile for GatedFile {
+impl DiskFile for PausableFile {
     fn size(&self) -> std::io::Result<u64> {
         self.0.size()
     }
@@ -876,22 +879,22 @@ impl DiskFile for GatedFile {
 }
 
 #[test]
-fn a_read_that_a_truncation_overtakes_begins_again() {
-    let gate = Arc::new(Gate::default());
+fn a_read_that_races_with_a_truncation_is_retried() {
+    let pause = Arc::new(ReadPause::default());
     let disk = MemoryDisk::new();
-    let gated = Arc::new(Gated { disk: disk.shared(), gate: gate.clone() });
-    let (log, _) = open_on(gated, dir(), small());
+    let pausable = Arc::new(PausableDisk { disk: disk.shared(), pause: pause.clone() });
+    let (log, _) = open_on(pausable, dir(), small());
     append(&log, (0..5).map(|index| records(index, 1, 1, 100)).collect()).expect("appended");
-    gate.set(1);
+    pause.set(1);
     let reader = log.clone();
     let reading = std::thread::Builder::new()
         .name("reader".to_owned())
         .spawn(move || reader.read_indexes(RaftIndex(3), RaftIndex(5), 1 << 20))
         .expect("started");
-    gate.wait_for(2);
+    pause.wait_for(2);
     truncate(&log, Some(2)).expect("truncated");
     append(&log, vec![records(3, 2, 1, 77)]).expect("appended");
-    gate.set(0);
+    pause.set(0);
     let read = reading.join().expect("no panic").expect("read");
     assert!(read.len() == 1 && is_same(&read[0], &records(3, 2, 1, 77)));
     assert!(!disk.shared().list(dir()).expect("listed").iter().any(|n| n.contains("damaged")));

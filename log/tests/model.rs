@@ -3,7 +3,7 @@
 //!
 //! The model knows which entries were acknowledged, and which were only requested. After every
 //! crash, the log must hold all acknowledged entries and a prefix of the others. Its offsets must
-//! have no gaps, and it must not report damage.
+//! have no gaps, and it must not report corruption.
 //!
 //! If entries are acknowledged before they are synced, a power loss may destroy any part of what was
 //! written after the last sync. Then the log must hold everything up to that sync, and report the
@@ -15,15 +15,15 @@ mod support;
 use std::io;
 use std::time::Duration;
 
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Batch, BatchKind, Damage, Fsync, Log, LogOptions, MemoryDisk, mend};
+use aklight_log::{Batch, BatchKind, Corruption, Fsync, Log, LogOptions, MemoryDisk, repair};
 use proptest::prelude::*;
 use support::*;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Appends batches, and waits for the answer. Each batch is given as (records, payload bytes).
+    /// Appends batches, and waits for the result. Each batch is given as (records, payload bytes).
     Append(Vec<(u32, usize)>),
     /// Truncates the log. The value is the fraction of the entries that remains, in units of 1/256.
     Truncate(u8),
@@ -37,11 +37,11 @@ enum Step {
     Kill,
     Crash(u64),
     /// Simulates a power loss without first making all entries durable, so the newest entries may be lost.
-    Lose(u64),
+    PowerLoss(u64),
     /// Appends batches, and simulates a power loss before anything is acknowledged.
     AppendAndCrash(Vec<(u32, usize)>, u64),
     /// Makes the n-th disk operation of the given kind fail. Then simulates either a power loss or a crash
-    /// of the process alone.
+    /// of only the process.
     Fault {
         kind: &'static str,
         after: usize,
@@ -54,7 +54,7 @@ fn appended() -> impl Strategy<Value = Vec<(u32, usize)>> {
     prop::collection::vec((0_u32..4, 0_usize..300), 1..6)
 }
 
-fn changing() -> impl Strategy<Value = Step> {
+fn mutating_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => appended().prop_map(Step::Append),
         1 => any::<u8>().prop_map(Step::Truncate),
@@ -76,15 +76,15 @@ fn step() -> impl Strategy<Value = Step> {
         "reserve",
         "sync names",
     ]);
-    let fault = (kind, 0_usize..4, changing(), prop::option::of(any::<u64>())).prop_map(
+    let fault = (kind, 0_usize..4, mutating_step(), prop::option::of(any::<u64>())).prop_map(
         |(kind, after, work, crash)| Step::Fault { kind, after, work: Box::new(work), crash },
     );
     prop_oneof![
-        8 => changing(),
+        8 => mutating_step(),
         1 => Just(Step::Reopen),
         1 => Just(Step::Kill),
         2 => any::<u64>().prop_map(Step::Crash),
-        3 => any::<u64>().prop_map(Step::Lose),
+        3 => any::<u64>().prop_map(Step::PowerLoss),
         3 => (appended(), any::<u64>()).prop_map(|(batches, seed)| Step::AppendAndCrash(batches, seed)),
         3 => fault,
     ]
@@ -127,13 +127,13 @@ impl Model {
 
     /// Returns a position between the first kept entry and the end, for a step that removes
     /// entries.
-    fn place(&self, part: u8) -> usize {
-        self.purged + (self.entries.len() - self.purged) * usize::from(part) / 256
+    fn position_at(&self, fraction: u8) -> usize {
+        self.purged + (self.entries.len() - self.purged) * usize::from(fraction) / 256
     }
 }
 
 /// The log and the disk it is on.
-struct World {
+struct Harness {
     disk: MemoryDisk,
     log: Log,
     options: LogOptions,
@@ -141,10 +141,10 @@ struct World {
     durable: usize,
 }
 
-impl World {
-    fn on(disk: MemoryDisk, options: LogOptions, durable: usize) -> Self {
+impl Harness {
+    fn open(disk: MemoryDisk, options: LogOptions, durable: usize) -> Self {
         let (log, report) = open(&disk, options.clone());
-        assert!(report.damaged.is_empty(), "{:?}", report.damaged);
+        assert!(report.corruptions.is_empty(), "{:?}", report.corruptions);
         assert!(!report.hint_lost);
         Self { disk, log, options, durable }
     }
@@ -155,11 +155,11 @@ impl World {
         assert_eq!(bounds.last.map_or(0, |last| last.1.0 + 1), model.entries.len() as u64);
         assert_eq!(bounds.start_offset, model.offset_before(model.purged));
         assert_eq!(bounds.end_offset, model.offset_before(model.entries.len()));
-        let read = read_good(&self.log);
+        let read = read_intact(&self.log);
         assert_eq!(read.len(), model.entries.len() - model.purged);
-        for (place, batch) in (model.purged..).zip(&read) {
-            assert!(is_same(batch, &model.entries[place]), "entry {place}");
-            assert_eq!(batch.header.base_offset, model.offset_before(place));
+        for (position, batch) in (model.purged..).zip(&read) {
+            assert!(is_same(batch, &model.entries[position]), "entry {position}");
+            assert_eq!(batch.header.base_offset, model.offset_before(position));
         }
         let by_offset = self
             .log
@@ -171,9 +171,9 @@ impl World {
     }
 
     /// Opens the log after a crash. Returns the model in `possible` that matches the log.
-    fn settle(&mut self, disk: MemoryDisk, possible: &[Model]) -> Model {
+    fn reopen(&mut self, disk: MemoryDisk, possible: &[Model]) -> Model {
         self.log.close();
-        *self = Self::on(disk, self.options.clone(), self.durable);
+        *self = Self::open(disk, self.options.clone(), self.durable);
         let bounds = self.log.bounds();
         let end = bounds.last.map_or(0, |last| last.1.0 + 1);
         let vote = self.log.read_vote().expect("readable");
@@ -183,16 +183,16 @@ impl World {
                 && model.vote == vote
         });
         let Some(found) = found else {
-            let known: Vec<_> =
+            let candidates: Vec<_> =
                 possible.iter().map(|m| (m.purged, m.entries.len(), m.vote.clone())).collect();
-            panic!("{bounds:?}, vote {vote:?} is none of {known:?}");
+            panic!("{bounds:?}, vote {vote:?} is none of {candidates:?}");
         };
         self.check(found);
         found.clone()
     }
 
     /// Does a step. Returns the model after it, and whether the step was acknowledged.
-    fn work(&self, step: &Step, model: &Model) -> (Model, io::Result<()>) {
+    fn apply(&self, step: &Step, model: &Model) -> (Model, io::Result<()>) {
         let mut after = model.clone();
         let done = match step {
             Step::Append(shapes) => {
@@ -200,22 +200,23 @@ impl World {
                 after.entries.extend(batches.iter().cloned());
                 append(&self.log, batches)
             }
-            Step::Truncate(part) => {
-                let kept = model.place(*part);
-                after.entries.truncate(kept);
+            Step::Truncate(fraction) => {
+                let retained = model.position_at(*fraction);
+                after.entries.truncate(retained);
                 after.term += 1;
-                truncate(&self.log, (kept as u64).checked_sub(1))
+                truncate(&self.log, (retained as u64).checked_sub(1))
             }
-            Step::Purge(part) if model.place(*part) > model.purged => {
-                after.purged = model.place(*part);
+            Step::Purge(fraction) if model.position_at(*fraction) > model.purged => {
+                after.purged = model.position_at(*fraction);
                 purge(&self.log, after.purged as u64 - 1)
             }
             Step::PurgePast(more) => {
                 let upto = model.entries.len() + usize::from(*more % 8);
                 // The entries that a snapshot replaces are never appended to the log, but their records still use up
                 // offsets. So the model gets a placeholder batch for each of these entries.
-                let stood_for = |n: usize| {
-                    let body = Body { records: u32::from(*more / 8), ..Body::default() };
+                let placeholder = |n: usize| {
+                    let body =
+                        RecordBatch { records: u32::from(*more / 8), ..RecordBatch::default() };
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *more % 2 == 0 {
@@ -224,7 +225,7 @@ impl World {
                     // (`after`).
                     after.entries.truncate(model.purged);
                 }
-                after.entries.extend((after.entries.len()..=upto).map(stood_for));
+                after.entries.extend((after.entries.len()..=upto).map(placeholder));
                 after.purged = upto + 1;
                 let end_offset = Some(after.offset_before(upto + 1));
                 let (term, upto) = (Term(model.term), RaftIndex(upto as u64));
@@ -242,7 +243,7 @@ impl World {
 
     /// Simulates a power loss and opens the log again. The log must hold a prefix of the entries in `model`. If the log
     /// reports gaps within that prefix, they are filled from `model`, which stands in for another broker.
-    fn lose(&mut self, seed: u64, mut model: Model) -> Model {
+    fn power_loss(&mut self, seed: u64, mut model: Model) -> Model {
         let disk = self.disk.crash(seed);
         self.log.close();
         let (log, report) = open(&disk, self.options.clone());
@@ -251,47 +252,53 @@ impl World {
         log.close();
         assert!((self.durable..=model.entries.len()).contains(&end), "{end} of {}", self.durable);
         model.entries.truncate(end);
-        if !report.damaged.is_empty() {
+        if !report.corruptions.is_empty() {
             let batches = model.batches();
-            let run = |hole: &Damage| -> Vec<Batch> {
-                let range = hole.from_index.0.saturating_sub(1)..=hole.resume_index.0;
+            let run = |gap: &Corruption| -> Vec<Batch> {
+                let range = gap.from_index.0.saturating_sub(1)..=gap.resume_index.0;
                 batches.iter().filter(|b| range.contains(&b.header.index.0)).cloned().collect()
             };
-            let lacking = mend(&disk, dir(), &[], RaftIndex(0)).expect("read through");
-            let runs: Vec<_> = lacking.left.iter().map(run).collect();
-            let mended = mend(&disk, dir(), &runs, RaftIndex(0)).expect("mended");
-            assert_eq!((mended.left, mended.lost_end), (Vec::new(), None), "{:?}", report.damaged);
+            let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("read through");
+            let runs: Vec<_> = gaps_report.remaining.iter().map(run).collect();
+            let repaired = repair(&disk, dir(), &runs, RaftIndex(0)).expect("repaired");
+            assert_eq!(
+                (repaired.remaining, repaired.missing_tail),
+                (Vec::new(), None),
+                "{:?}",
+                report.corruptions
+            );
         }
         // The next entries get a new term, because a broker must win a new election after a power loss.
         model.term += 1;
-        self.settle(disk, &[model])
+        self.reopen(disk, &[model])
     }
 
-    fn syncs_later(&self) -> bool {
+    fn defers_sync(&self) -> bool {
         self.options.fsync != Fsync::Always
     }
 
     /// Saves a checkpoint, which syncs all entries, including those that were found when the log was opened. Does
     /// nothing if the log syncs every entry before it acknowledges it.
     fn make_durable(&self) {
-        if self.syncs_later() {
+        if self.defers_sync() {
             self.log.save_checkpoint(RaftIndex(0), Vec::new()).expect("no fault was set");
         }
     }
 
-    /// Runs a step, and notes how many entries are durable afterwards.
+    /// Runs a step, and records how many entries are durable afterwards.
     fn run(&mut self, step: &Step, model: Model) -> Model {
         let before = model.clone();
         let after = self.step(step, model);
-        let goes_on = after.purged == before.purged && after.entries.starts_with(&before.entries);
+        let only_appended =
+            after.purged == before.purged && after.entries.starts_with(&before.entries);
         // All entries count as durable after a step that removes entries (`!goes_on`) or reopens the log (`syncs`).
         // Removing entries syncs the log, and so does closing it. After a power loss, all remaining entries are on the
         // disk.
         let syncs = matches!(
             step,
-            Step::Reopen | Step::Crash(_) | Step::Lose(_) | Step::AppendAndCrash(..)
+            Step::Reopen | Step::Crash(_) | Step::PowerLoss(_) | Step::AppendAndCrash(..)
         );
-        if syncs || !goes_on || !self.syncs_later() {
+        if syncs || !only_appended || !self.defers_sync() {
             self.durable = after.entries.len();
         }
         after
@@ -299,49 +306,52 @@ impl World {
 
     fn step(&mut self, step: &Step, model: Model) -> Model {
         match step {
-            Step::Lose(seed) if self.syncs_later() => self.lose(*seed, model),
-            Step::Lose(seed) => self.step(&Step::Crash(*seed), model),
+            Step::PowerLoss(seed) if self.defers_sync() => self.power_loss(*seed, model),
+            Step::PowerLoss(seed) => self.step(&Step::Crash(*seed), model),
             Step::Reopen => {
                 self.log.close();
-                self.settle(self.disk.clone(), &[model])
+                self.reopen(self.disk.clone(), &[model])
             }
-            Step::Kill => self.settle(self.disk.kill(), &[model]),
+            Step::Kill => self.reopen(self.disk.kill(), &[model]),
             Step::Crash(seed) => {
                 self.make_durable();
-                self.settle(self.disk.crash(*seed), &[model])
+                self.reopen(self.disk.crash(*seed), &[model])
             }
-            Step::AppendAndCrash(shapes, seed) if self.syncs_later() => {
+            Step::AppendAndCrash(shapes, seed) if self.defers_sync() => {
                 let model = self.step(&Step::Append(shapes.clone()), model);
                 self.step(&Step::Crash(*seed), model)
             }
             Step::AppendAndCrash(shapes, seed) => {
-                self.disk.hold_syncs();
+                self.disk.block_syncs();
                 let mut possible = vec![model];
                 for shape in shapes {
                     let mut after = possible[possible.len() - 1].clone();
                     let batches = after.next(&[*shape]);
                     after.entries.extend(batches.iter().cloned());
-                    self.log.append(batches, Box::new(|_| {})).expect("taken");
+                    self.log.append(batches, Box::new(|_| {})).expect("accepted");
                     possible.push(after);
                 }
-                self.disk.wait_for_held_sync();
+                self.disk.wait_for_blocked_sync();
                 let crashed = self.disk.crash(*seed);
-                self.disk.release_syncs();
-                self.settle(crashed, &possible)
+                self.disk.unblock_syncs();
+                self.reopen(crashed, &possible)
             }
             Step::Fault { kind, after, work, crash } => {
                 self.disk.fail(kind, "", *after, io::ErrorKind::Other);
-                let (wanted, done) = self.work(work, &model);
-                let possible =
-                    if done.is_ok() { vec![wanted] } else { between(work, &model, &wanted) };
+                let (target, done) = self.apply(work, &model);
+                let possible = if done.is_ok() {
+                    vec![target]
+                } else {
+                    possible_states(work, &model, &target)
+                };
                 let disk = match crash {
-                    Some(seed) if !self.syncs_later() => self.disk.crash(*seed),
+                    Some(seed) if !self.defers_sync() => self.disk.crash(*seed),
                     _ => self.disk.kill(),
                 };
-                self.settle(disk, &possible)
+                self.reopen(disk, &possible)
             }
             _ => {
-                let (after, done) = self.work(step, &model);
+                let (after, done) = self.apply(step, &model);
                 done.expect("no fault was set");
                 self.check(&after);
                 after
@@ -351,12 +361,12 @@ impl World {
 }
 
 /// Returns the states that the log may be in after `step` was interrupted, that is, begun but not acknowledged.
-fn between(step: &Step, before: &Model, wanted: &Model) -> Vec<Model> {
-    let mut possible = vec![before.clone(), wanted.clone()];
+fn possible_states(step: &Step, before: &Model, target: &Model) -> Vec<Model> {
+    let mut possible = vec![before.clone(), target.clone()];
     // An interrupted append or truncation may have been applied to only some of its entries.
     let (short, long) = match step {
-        Step::Append(_) => (before, wanted),
-        Step::Truncate(_) => (wanted, before),
+        Step::Append(_) => (before, target),
+        Step::Truncate(_) => (target, before),
         // A purge past the end of the log sets a new end offset. If that is lower than the old one, the purge first
         // truncates the log. The truncation may be interrupted too, so any prefix of the entries may remain.
         Step::PurgePast(_) => {
@@ -373,7 +383,7 @@ fn between(step: &Step, before: &Model, wanted: &Model) -> Vec<Model> {
     for len in short.entries.len()..=long.entries.len() {
         let mut model = long.clone();
         model.entries.truncate(len);
-        model.term = before.term.max(wanted.term);
+        model.term = before.term.max(target.term);
         possible.push(model);
     }
     possible
@@ -401,10 +411,10 @@ proptest! {
             fsync,
             ..LogOptions::default()
         };
-        let mut world = World::on(MemoryDisk::new(), options, 0);
+        let mut harness = Harness::open(MemoryDisk::new(), options, 0);
         let mut model = Model { term: 1, ..Model::default() };
         for step in &steps {
-            model = world.run(step, model);
+            model = harness.run(step, model);
         }
     }
 }

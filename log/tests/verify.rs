@@ -1,4 +1,4 @@
-//! Tests the check of a log's folder (`verify`). The check must read everything without changing
+//! Tests the check of a log's directory (`verify`). The check must read everything without changing
 //! anything. It must report every real problem, and no false ones.
 
 mod support;
@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, Disk, DiskFile, Entries, Entry, Log, LogOptions, MemoryDisk, OpenError, ProblemKind,
-    RealDisk, Verified, verify,
+    Batch, Disk, DiskFile, EntryDigest, EntryScanner, Log, LogOptions, MemoryDisk, OpenError,
+    ProblemKind, RealDisk, VerifyReport, verify,
 };
 use support::*;
 
@@ -43,28 +43,28 @@ fn segment_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|e| e == "log")).collect()
 }
 
-fn verified(disk: &MemoryDisk) -> Verified {
+fn verify_log(disk: &MemoryDisk) -> VerifyReport {
     verify(&*disk.shared(), dir()).expect("there is a log")
 }
 
 fn kinds(disk: &MemoryDisk) -> Vec<ProblemKind> {
-    verified(disk).problems.into_iter().map(|problem| problem.kind).collect()
+    verify_log(disk).problems.into_iter().map(|problem| problem.kind).collect()
 }
 
-fn entries(disk: &MemoryDisk) -> Vec<Entry> {
+fn entries(disk: &MemoryDisk) -> Vec<EntryDigest> {
     let disk = disk.shared();
-    let walk = Entries::open(&*disk, dir()).expect("there is a log");
-    walk.map(|found| found.expect("no problem")).collect()
+    let scanner = EntryScanner::open(&*disk, dir()).expect("there is a log");
+    scanner.map(|found| found.expect("no problem")).collect()
 }
 
 #[test]
-fn a_good_folder_is_counted_and_not_touched_even_while_a_log_has_it_open() {
+fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
     let disk = filled(1);
     let (log, _) = open(&disk, small_segments());
     purge(&log, 7).expect("purged");
     disk.take_trace();
     for _ in 0..2 {
-        let found = verified(&disk);
+        let found = verify_log(&disk);
         assert_eq!(found.problems, []);
         assert_eq!((found.entries, found.records), (12, 24));
         assert_eq!(found.bounds, log.bounds_after_purge(found.bounds.bytes));
@@ -78,13 +78,13 @@ fn a_good_folder_is_counted_and_not_touched_even_while_a_log_has_it_open() {
 }
 
 trait BoundsOf {
-    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::Bounds;
+    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::LogBounds;
 }
 
 impl BoundsOf for aklight_log::Log {
     /// Returns the bounds of the log, and checks that its size is `bytes`. Both the log and `verify` include purged
     /// entries in the size as long as these are still in a segment.
-    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::Bounds {
+    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::LogBounds {
         let bounds = self.bounds();
         assert_eq!(bounds.bytes, bytes);
         bounds
@@ -92,23 +92,23 @@ impl BoundsOf for aklight_log::Log {
 }
 
 #[test]
-fn every_flipped_bit_of_a_batch_is_told_with_its_place() {
+fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
     let disk = filled(1);
     let whole = entries(&disk);
-    let mut told = 0;
+    let mut reported = 0;
     for path in segment_paths(&disk) {
-        for byte in (0..disk.contents(&path).expect("there").len()).step_by(7) {
-            let damaged = disk.kill();
-            damaged.flip_bit(&path, byte * 8 + byte % 8);
-            let found = verified(&damaged);
+        for byte in (0..disk.contents(&path).expect("exists").len()).step_by(7) {
+            let corrupted = disk.kill();
+            corrupted.flip_bit(&path, byte * 8 + byte % 8);
+            let found = verify_log(&corrupted);
             let is_batch = found.entries < 20;
             assert_eq!(found.problems.is_empty(), !is_batch, "{byte}: {found:?}");
             if !is_batch {
                 continue;
             }
-            told += 1;
+            reported += 1;
             let problem = &found.problems[0];
-            assert_eq!((problem.kind.clone(), &problem.file), (ProblemKind::Damaged, &path));
+            assert_eq!((problem.kind.clone(), &problem.file), (ProblemKind::Corrupt, &path));
             let reach = problem.position..problem.position + problem.bytes;
             assert!(reach.contains(&(byte as u64)), "{byte}: {problem}");
             let lost = whole.iter().find(|entry| entry.index == problem.from.0).expect("one");
@@ -116,44 +116,44 @@ fn every_flipped_bit_of_a_batch_is_told_with_its_place() {
             assert!(problem.to_string().contains("entry"));
         }
     }
-    assert!(told > 200, "{told}");
+    assert!(reported > 200, "{reported}");
 }
 
 #[test]
-fn missing_and_cut_segments_are_told() {
+fn missing_and_truncated_segments_are_reported() {
     let disk = filled(1);
     let paths = segment_paths(&disk);
     for (number, path) in paths.iter().enumerate() {
-        let damaged = disk.kill();
-        damaged.shared().remove(path).expect("removed");
+        let corrupted = disk.kill();
+        corrupted.shared().remove(path).expect("removed");
         let expect =
-            if number + 1 == paths.len() { ProblemKind::LostEnd } else { ProblemKind::Missing };
-        assert_eq!(kinds(&damaged), [expect], "segment {number}");
+            if number + 1 == paths.len() { ProblemKind::MissingTail } else { ProblemKind::Missing };
+        assert_eq!(kinds(&corrupted), [expect], "segment {number}");
         for left in (0..500).step_by(23) {
-            let damaged = disk.kill();
-            damaged.cut(path, left);
-            assert!(!kinds(&damaged).is_empty(), "segment {number} cut at {left}");
+            let corrupted = disk.kill();
+            corrupted.truncate(path, left);
+            assert!(!kinds(&corrupted).is_empty(), "segment {number} cut at {left}");
         }
     }
     for path in &paths {
         disk.shared().remove(path).expect("removed");
     }
-    assert_eq!(kinds(&disk), [ProblemKind::LostEnd]);
+    assert_eq!(kinds(&disk), [ProblemKind::MissingTail]);
 }
 
 #[test]
-fn what_is_half_written_behind_the_acknowledged_end_is_no_problem() {
+fn a_torn_write_after_the_acknowledged_end_is_not_a_problem() {
     for seed in 0..60 {
         let disk = MemoryDisk::new();
         let (log, _) = open(&disk, LogOptions { preallocate_bytes: 4096, ..small() });
         append(&log, vec![records(0, 1, 2, 400), records(1, 1, 2, 400)]).expect("appended");
-        disk.hold_syncs();
+        disk.block_syncs();
         let more: Vec<_> = (2..5).map(|index| records(index, 1, 2, 300)).collect();
-        log.append(more, Box::new(|_| {})).expect("taken");
-        disk.wait_for_held_sync();
+        log.append(more, Box::new(|_| {})).expect("accepted");
+        disk.wait_for_blocked_sync();
         let after = disk.crash(seed);
-        disk.release_syncs();
-        let found = verified(&after);
+        disk.unblock_syncs();
+        let found = verify_log(&after);
         assert_eq!(found.problems, [], "seed {seed}");
         assert!(found.entries >= 2);
     }
@@ -165,45 +165,45 @@ fn segments_of_another_log_do_not_pass() {
     let paths = segment_paths(&new);
     let put = |path: &Path, from: &MemoryDisk, source: &Path| {
         let disk = new.kill();
-        let content = from.contents(source).expect("there");
+        let content = from.contents(source).expect("exists");
         let file = disk.shared().create(path).expect("created");
         file.write_at(&[std::io::IoSlice::new(&content)], 0).expect("written");
         kinds(&disk)
     };
-    assert_eq!(put(&paths[1], &old, &paths[1]), [ProblemKind::TermFalls]);
+    assert_eq!(put(&paths[1], &old, &paths[1]), [ProblemKind::TermRegression]);
     let again = put(&paths[2], &new, &paths[1]);
     assert_eq!(again, [ProblemKind::OutOfOrder, ProblemKind::Missing]);
 }
 
 #[test]
-fn damaged_small_files_are_told() {
+fn corrupt_metadata_files_are_reported() {
     let disk = filled(1);
     for name in ["vote", "purged", "committed"] {
-        let damaged = disk.kill();
+        let corrupted = disk.kill();
         for slot in [0, 4096] {
-            damaged.flip_bit(&dir().join(name), (slot + 5) * 8);
+            corrupted.flip_bit(&dir().join(name), (slot + 5) * 8);
         }
-        let found = verified(&damaged);
+        let found = verify_log(&corrupted);
         assert_eq!(found.problems.len(), 1, "{name}: {found:?}");
-        assert_eq!(found.problems[0].kind, ProblemKind::SmallFile);
+        assert_eq!(found.problems[0].kind, ProblemKind::MetadataFile);
         assert_eq!(found.problems[0].file, dir().join(name));
-        damaged.shared().remove(&dir().join(name)).expect("removed");
-        assert_eq!(kinds(&damaged), [ProblemKind::SmallFile]);
+        corrupted.shared().remove(&dir().join(name)).expect("removed");
+        assert_eq!(kinds(&corrupted), [ProblemKind::MetadataFile]);
     }
     disk.flip_bit(&dir().join("checkpoint"), 200);
-    assert_eq!(kinds(&disk), [ProblemKind::SmallFile]);
+    assert_eq!(kinds(&disk), [ProblemKind::MetadataFile]);
     disk.shared().remove(&dir().join("checkpoint")).expect("removed");
     assert_eq!(kinds(&disk), [], "a checkpoint is optional");
 }
 
 #[test]
-fn replicas_are_alike_however_they_were_written_and_differ_where_they_differ() {
+fn entry_digests_depend_only_on_the_content() {
     let one = filled(1);
     let two = MemoryDisk::new();
     let (log, _) = open(&two, LogOptions { segment_bytes: 2000, ..small() });
     append(&log, batches(20, 1)).expect("appended at once");
     assert_eq!(entries(&one), entries(&two));
-    assert_eq!(entries(&one).last().map(Entry::end_offset), Some(Offset(38)));
+    assert_eq!(entries(&one).last().map(EntryDigest::end_offset), Some(Offset(38)));
     truncate(&log, Some(11)).expect("truncated");
     let mut other = records(12, 1, 2, 20);
     let mut body = other.body.to_vec();
@@ -217,14 +217,14 @@ fn replicas_are_alike_however_they_were_written_and_differ_where_they_differ() {
 }
 
 /// A disk on which the log is changed just before the n-th file is opened for reading.
-struct Meddled {
+struct InterferingDisk {
     disk: MemoryDisk,
     opened: AtomicUsize,
     at: usize,
-    meddle: Box<dyn Fn() + Send + Sync>,
+    interfere: Box<dyn Fn() + Send + Sync>,
 }
 
-impl Disk for Meddled {
+impl Disk for InterferingDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.disk.create_dir_all(dir)
     }
@@ -236,7 +236,7 @@ impl Disk for Meddled {
     }
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         if self.opened.fetch_add(1, Ordering::SeqCst) == self.at {
-            (self.meddle)();
+            (self.interfere)();
         }
         self.disk.open_read(path)
     }
@@ -261,14 +261,14 @@ impl Disk for Meddled {
 }
 
 #[test]
-fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
-    type Meddle = fn(&Log);
+fn concurrent_changes_are_not_problems_but_corruption_is() {
+    type Interference = fn(&Log);
     let more = |log: &Log, term| {
         let next = log.bounds().last.map_or(0, |last| last.1.0 + 1);
         append(log, (next..next + 15).map(|n| records(n, term, 1, 60)).collect())
             .expect("appended");
     };
-    let meddles: [Meddle; 4] = [
+    let interferences: [Interference; 4] = [
         |log| purge(log, 13).expect("purged"),
         |log| truncate(log, Some(5)).expect("truncated"),
         |_| {},
@@ -276,29 +276,29 @@ fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
             wait(|done| log.purge_to(Term(3), RaftIndex(90), Some(Offset(7)), done)).expect("done")
         },
     ];
-    for (kind, meddle) in meddles.into_iter().enumerate() {
+    for (kind, interfere) in interferences.into_iter().enumerate() {
         for at in 0..20 {
             for grows in [false, true] {
                 let disk = filled(1);
-                let is_damaged = at == 7 && kind == 2;
-                if is_damaged {
+                let is_corrupt = at == 7 && kind == 2;
+                if is_corrupt {
                     disk.flip_bit(&segment_paths(&disk)[0], 8 * 200);
                 }
                 let (log, _) = open(&disk, small_segments());
-                let meddled = log.clone();
-                let meddle = Box::new(move || {
-                    meddle(&meddled);
+                let shared_log = log.clone();
+                let interfere = Box::new(move || {
+                    interfere(&shared_log);
                     if grows {
-                        more(&meddled, 4);
+                        more(&shared_log, 4);
                     }
                 });
-                let disk = Meddled { disk, opened: AtomicUsize::new(0), at, meddle };
-                let expect = usize::from(is_damaged);
+                let disk = InterferingDisk { disk, opened: AtomicUsize::new(0), at, interfere };
+                let expect = usize::from(is_corrupt);
                 if kind < 2 && !grows {
                     // Entries are removed while the log is checked. Even a single pass over the log must recognize that
-                    // they were removed on purpose, and must report no damage.
-                    let walk = Entries::open(&disk, dir()).expect("there is a log");
-                    let problems: Vec<_> = walk.filter_map(Result::err).collect();
+                    // they were removed on purpose, and must report no corruption.
+                    let scanner = EntryScanner::open(&disk, dir()).expect("there is a log");
+                    let problems: Vec<_> = scanner.filter_map(Result::err).collect();
                     assert_eq!(problems, [], "{kind} at {at}");
                 }
                 let found = verify(&disk, dir()).expect("there is a log");
@@ -311,23 +311,23 @@ fn what_changes_between_two_reads_is_no_problem_but_damage_stays_one() {
 
 /// The number of appends to the log during one check. Some of them are followed by a truncation or
 /// a purge.
-const CHANGES_A_LOOK: u64 = 30;
+const CHANGES_PER_CHECK: u64 = 30;
 
 #[test]
 fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (log, _) = open_real(folder.path(), LogOptions { segment_bytes: 4000, ..small() });
+    let dir = tempfile::tempdir().expect("a directory");
+    let (log, _) = open_real(dir.path(), LogOptions { segment_bytes: 4000, ..small() });
     append(&log, (0..20).map(|n| records(n, 1, 2, 50)).collect()).expect("appended");
     let stop = Arc::new(AtomicBool::new(false));
-    let looked = Arc::new(AtomicU64::new(0));
-    let (writing, stopped, followed) = (log.clone(), stop.clone(), looked.clone());
+    let checks = Arc::new(AtomicU64::new(0));
+    let (writing, stopped, followed) = (log.clone(), stop.clone(), checks.clone());
     let writer = std::thread::spawn(move || {
         let mut term = 1;
         for round in 0_u64.. {
             // The writer waits here so that it does not outrun the thread that verifies the log. Otherwise, on a fast
             // disk, the log would change hundreds of times during each attempt to verify it. Verification gives up
             // after a few attempts, and would then report problems that do not exist.
-            while round > CHANGES_A_LOOK * (followed.load(Ordering::Relaxed) + 1)
+            while round > CHANGES_PER_CHECK * (followed.load(Ordering::Relaxed) + 1)
                 && !stopped.load(Ordering::Relaxed)
             {
                 std::thread::yield_now();
@@ -348,13 +348,13 @@ fn a_log_that_is_written_truncated_and_purged_meanwhile_shows_no_problem() {
         }
     });
     for round in 0..300 {
-        let found = verify(&RealDisk, folder.path()).expect("there is a log");
+        let found = verify(&RealDisk, dir.path()).expect("there is a log");
         assert_eq!(found.problems, [], "round {round}");
-        looked.fetch_add(1, Ordering::Relaxed);
+        checks.fetch_add(1, Ordering::Relaxed);
     }
     stop.store(true, Ordering::Relaxed);
     writer.join().expect("no panic");
     log.close();
-    let found = verify(&RealDisk, folder.path()).expect("there is a log");
+    let found = verify(&RealDisk, dir.path()).expect("there is a log");
     assert_eq!((found.problems, found.bounds.last), (Vec::new(), log.bounds().last));
 }

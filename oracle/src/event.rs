@@ -8,7 +8,7 @@ use std::fmt;
 
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 
-use crate::QueueEvent;
+use crate::QueueClientEvent;
 
 /// A record, identified by the number that its producer wrote into its payload.
 ///
@@ -49,7 +49,7 @@ impl fmt::Display for RecordId {
 /// store the record only once, even if it is sent again. The oracle does not keep them, because it recognizes a
 /// repeated record by its [`RecordId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Once {
+pub struct ProducerSequence {
     /// The id of the producer.
     pub producer: u32,
     /// The producer's own number for the record.
@@ -58,19 +58,19 @@ pub struct Once {
 
 /// What a producer learned about a record that it sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ProduceOutcome {
     /// The record is stored in this partition at this offset.
     Acked(PartitionId, Offset),
     /// The record is not stored and never will be: `busy`, `too_large` and similar errors.
     Refused,
-    /// It is not known whether the record is stored. The broker answered `unavailable`, the connection was lost, or no
+    /// It is not known whether the record is stored. The broker returned `unavailable`, the connection was lost, or no
     /// reply came.
     Unknown,
 }
 
 /// A record as a client read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedRecord {
     /// The partition of the record.
     pub partition: PartitionId,
     /// The offset in the partition.
@@ -98,19 +98,19 @@ pub enum Event {
         /// The numeric id of the record's topic.
         topic: u16,
         /// The producer and the sequence number of the record, if it is sent by PRODUCE_ONCE.
-        once: Option<Once>,
+        sequence: Option<ProducerSequence>,
     },
-    /// A producer got an answer for a record, or stopped waiting for it.
-    Answered {
+    /// A producer got a response for a record, or stopped waiting for it.
+    ProduceCompleted {
         /// The record.
         record: RecordId,
-        /// The broker's answer to the record, or the fact that no answer came.
-        outcome: Outcome,
+        /// The broker's response to the record, or the absence of one.
+        outcome: ProduceOutcome,
         /// The time of the event.
         at_us: u64,
     },
     /// A client that is not a persistent consumer received a record, through FETCH, LAST or a subscription.
-    Read(Seen),
+    Read(ObservedRecord),
     /// A persistent consumer is registered, for the first time or again.
     Registered {
         /// The consumer.
@@ -125,7 +125,7 @@ pub enum Event {
         /// The consumer.
         consumer: u32,
         /// The record.
-        seen: Seen,
+        seen: ObservedRecord,
     },
     /// A persistent consumer acknowledges all records of a partition up to and including an offset.
     Acking {
@@ -146,35 +146,35 @@ pub enum Event {
         /// The last offset that is acknowledged.
         upto: Offset,
     },
-    /// A client asks for the newest data: the end offsets of the partitions, or the newest records.
-    EndsAsked {
-        /// The id of the client's request. The event that reports the answer has the same id.
-        question: u64,
+    /// A client requests the newest data: the end offsets of the partitions, or the newest records.
+    EndOffsetsRequested {
+        /// The id of the client's request. The event that reports the response has the same id.
+        request_id: u64,
     },
     /// A broker reports the end offset of a partition.
-    EndSeen {
+    EndOffsetObserved {
         /// The broker.
         broker: BrokerId,
         /// How many times the broker was started. The end offset that a broker reports never decreases until its next
         /// start.
-        life: u32,
+        incarnation: u32,
         /// The partition.
         partition: PartitionId,
         /// The end offset of the partition.
         end: Offset,
-        /// The id of the client request that asked for the end offset. `None` if the offset may be out of date, for
+        /// The id of the client request for the end offset. `None` if the offset may be out of date, for
         /// example because it was read from a metric.
-        question: Option<u64>,
+        request_id: Option<u64>,
     },
     /// A broker lists the newest record of each topic in reply to a LAST command for all topics.
-    NewestSeen {
-        /// The id of the client's request that this list answers.
-        question: u64,
+    LatestObserved {
+        /// The id of the client's request that this list responds to.
+        request_id: u64,
         /// The records.
-        newest: Vec<Seen>,
+        latest: Vec<ObservedRecord>,
     },
     /// A broker was seen as the leader of a group (a partition or the metadata).
-    Led {
+    LeaderObserved {
         /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
         group: u32,
         /// The term.
@@ -186,7 +186,7 @@ pub enum Event {
     Applied {
         /// The broker.
         broker: BrokerId,
-        /// The id of the log's Raft group, as in [`Event::Led`].
+        /// The id of the log's Raft group, as in [`Event::LeaderObserved`].
         group: u32,
         /// The index of the entry.
         index: RaftIndex,
@@ -194,7 +194,7 @@ pub enum Event {
         digest: u64,
     },
     /// A sender or a worker of a queue does or sees something.
-    Queue(QueueEvent),
+    Queue(QueueClientEvent),
     /// All faults are repaired, and the clients continue.
     Healed {
         /// The time of the event.
@@ -202,13 +202,13 @@ pub enum Event {
     },
     /// All replicas of all partitions hold the same data, new records are acknowledged, and persistent consumers have
     /// caught up.
-    Settled {
+    Converged {
         /// The time of the event.
         at_us: u64,
     },
     /// Marks the start of a replica's contents, which are reported at the end of the run. It is followed by
-    /// one `Stored` event for each record, in order, and then by `CopyEnds`.
-    CopyBegins {
+    /// one `Stored` event for each record, in order, and then by `ReplicaEnd`.
+    ReplicaStart {
         /// The broker that holds the replica.
         broker: BrokerId,
         /// The partition.
@@ -221,10 +221,10 @@ pub enum Event {
         /// The broker that holds the replica.
         broker: BrokerId,
         /// The record and its position.
-        seen: Seen,
+        seen: ObservedRecord,
     },
     /// Marks the end of a replica's contents, which are reported at the end of the run.
-    CopyEnds {
+    ReplicaEnd {
         /// The broker that holds the replica.
         broker: BrokerId,
         /// The partition.
@@ -237,7 +237,7 @@ pub enum Event {
 impl Event {
     /// Returns the record that was read, delivered or stored, if the event has one.
     #[must_use]
-    pub const fn seen(&self) -> Option<&Seen> {
+    pub const fn seen(&self) -> Option<&ObservedRecord> {
         match self {
             Self::Read(seen) | Self::Delivered { seen, .. } | Self::Stored { seen, .. } => {
                 Some(seen)

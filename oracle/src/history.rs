@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use crate::ledger::Ledger;
-use crate::messages::Messages;
-use crate::{Event, Outcome, QueueCounts, RecordId};
+use crate::messages::MessageHistory;
+use crate::{Event, ProduceOutcome, QueueCounts, RecordId};
 
 /// A record that was sent. It takes only 24 bytes, because there are millions of them.
 #[derive(Debug, Clone, Copy)]
@@ -20,10 +20,10 @@ pub(crate) struct SentRecord {
     pub topic: u16,
     /// Whether the record was sent more than once, maybe on several connections.
     pub resent: bool,
-    /// Whether the broker's last answer for the record was a refusal.
+    /// Whether the broker's last response for the record was a refusal.
     pub refused: bool,
     /// Whether the record is sent by PRODUCE_ONCE.
-    pub once: bool,
+    pub is_idempotent: bool,
 }
 
 const NOT_ACKED: u64 = u64::MAX;
@@ -36,16 +36,16 @@ impl SentRecord {
     }
 }
 
-/// The numbers of records and answers in a history.
+/// The numbers of records and responses in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Counts {
+pub struct RecordCounts {
     /// The number of records that were sent. A record that was sent again counts once.
     pub sent: u64,
     /// The number of records that a broker acknowledged.
     pub acked: u64,
-    /// The number of answers that say that a record is not stored and never will be.
+    /// The number of responses that state that a record is not stored and never will be.
     pub refused: u64,
-    /// The number of answers that do not say whether the record was stored.
+    /// The number of responses that do not state whether the record was stored.
     pub unknown: u64,
     /// The number of records delivered to persistent consumers, including repeated deliveries.
     pub delivered: u64,
@@ -60,14 +60,14 @@ pub struct History {
     ledgers: BTreeMap<PartitionId, Ledger>,
     starts: BTreeMap<PartitionId, Offset>,
     ends: BTreeMap<PartitionId, Offset>,
-    counts: Counts,
-    messages: Messages,
+    counts: RecordCounts,
+    messages: MessageHistory,
 }
 
 impl History {
-    /// Returns how many records were sent, answered and read so far.
+    /// Returns how many records were sent, acknowledged and read so far.
     #[must_use]
-    pub const fn counts(&self) -> Counts {
+    pub const fn counts(&self) -> RecordCounts {
         self.counts
     }
 
@@ -78,7 +78,7 @@ impl History {
     }
 
     /// Returns the messages that were sent to queues.
-    pub(crate) const fn messages(&self) -> &Messages {
+    pub(crate) const fn messages(&self) -> &MessageHistory {
         &self.messages
     }
 
@@ -113,37 +113,46 @@ impl History {
         self.ends.get(&partition).copied()
     }
 
-    pub(crate) fn note(&mut self, event: &Event) {
+    pub(crate) fn apply(&mut self, event: &Event) {
         match event {
-            Event::Sent { record, connection, key, topic, once } => {
-                self.note_sent(*record, *connection, *key, *topic, once.is_some());
+            Event::Sent { record, connection, key, topic, sequence: is_idempotent } => {
+                self.record_sent(*record, *connection, *key, *topic, is_idempotent.is_some());
             }
-            Event::Answered { record, outcome, .. } => self.note_answer(*record, *outcome),
-            Event::Queue(event) => self.messages.note(*event),
+            Event::ProduceCompleted { record, outcome, .. } => {
+                self.record_outcome(*record, *outcome)
+            }
+            Event::Queue(event) => self.messages.apply(*event),
             Event::Read(_) => self.counts.read += 1,
             Event::Delivered { .. } => self.counts.delivered += 1,
-            Event::CopyBegins { partition, start, .. } => {
+            Event::ReplicaStart { partition, start, .. } => {
                 let lowest = self.starts.entry(*partition).or_insert(*start);
                 *lowest = (*lowest).min(*start);
             }
-            Event::CopyEnds { partition, end, .. } => {
+            Event::ReplicaEnd { partition, end, .. } => {
                 let lowest = self.ends.entry(*partition).or_insert(*end);
                 *lowest = (*lowest).min(*end);
             }
             _ => {}
         }
         if let Some(seen) = event.seen() {
-            self.ledgers.entry(seen.partition).or_default().note(seen.offset, seen.record);
+            self.ledgers.entry(seen.partition).or_default().insert(seen.offset, seen.record);
         }
     }
 
-    fn note_sent(&mut self, id: RecordId, connection: u32, key: u32, topic: u16, once: bool) {
-        let place = usize::try_from(id.0).unwrap_or(usize::MAX);
-        if let Some(record) = self.records.get_mut(place) {
+    fn record_sent(
+        &mut self,
+        id: RecordId,
+        connection: u32,
+        key: u32,
+        topic: u16,
+        is_idempotent: bool,
+    ) {
+        let position = usize::try_from(id.0).unwrap_or(usize::MAX);
+        if let Some(record) = self.records.get_mut(position) {
             record.resent = true;
             return;
         }
-        debug_assert_eq!(place, self.records.len(), "records are numbered without gaps");
+        debug_assert_eq!(position, self.records.len(), "records are numbered without gaps");
         self.counts.sent += 1;
         self.records.push(SentRecord {
             acked_at: NOT_ACKED,
@@ -153,27 +162,27 @@ impl History {
             topic,
             resent: false,
             refused: false,
-            once,
+            is_idempotent,
         });
     }
 
-    fn note_answer(&mut self, id: RecordId, outcome: Outcome) {
+    fn record_outcome(&mut self, id: RecordId, outcome: ProduceOutcome) {
         match outcome {
-            Outcome::Acked(..) => {}
-            Outcome::Refused => self.counts.refused += 1,
-            Outcome::Unknown => self.counts.unknown += 1,
+            ProduceOutcome::Acked(..) => {}
+            ProduceOutcome::Refused => self.counts.refused += 1,
+            ProduceOutcome::Unknown => self.counts.unknown += 1,
         }
         let Some(record) = usize::try_from(id.0).ok().and_then(|at| self.records.get_mut(at))
         else {
             return;
         };
-        record.refused = outcome == Outcome::Refused;
-        let Outcome::Acked(partition, offset) = outcome else { return };
+        record.refused = outcome == ProduceOutcome::Refused;
+        let ProduceOutcome::Acked(partition, offset) = outcome else { return };
         if record.acked_at == NOT_ACKED {
             self.counts.acked += 1;
             record.acked_at = offset.0;
             record.acked_in = u16::try_from(partition.0).unwrap_or(u16::MAX);
         }
-        self.ledgers.entry(partition).or_default().note(offset, id);
+        self.ledgers.entry(partition).or_default().insert(offset, id);
     }
 }

@@ -1,8 +1,8 @@
-//! Checks the promises of AKLight against a history of what clients saw.
+//! Checks the guarantees of AKLight against a history of what clients saw.
 //!
 //! A test harness injects faults into a cluster, simulated or real. It reports each action of a client and each reply
 //! to an [`Oracle`] as an [`Event`], in the order in which they happened. In the end it also reports the contents of
-//! every replica. The oracle returns the [`Violation`]s: the promises of the protocol that this history breaks.
+//! every replica. The oracle returns the [`Violation`]s: the guarantees of the protocol that this history breaks.
 //!
 //! ```text
 //! Event ──▶ Oracle ──▶ each invariant (one file each in `invariants`) ──▶ Violation
@@ -13,9 +13,9 @@
 //! and one more bit for each consumer that gets it, so the history of an hour fits into memory.
 //!
 //! The harness must give each record a unique number and write that number into the payload. It must
-//! report an outcome as unknown exactly when it cannot tell whether the record was stored.
+//! report an outcome as unknown exactly when it cannot determine whether the record was stored.
 //!
-//! The messages of work queues have events of their own ([`QueueEvent`]), and take about 500 bytes each.
+//! The messages of work queues have events of their own ([`QueueClientEvent`]), and take about 500 bytes each.
 
 mod event;
 mod history;
@@ -27,10 +27,10 @@ mod oracle;
 mod queue_event;
 mod violation;
 
-pub use event::{Event, Once, Outcome, RecordId, Seen};
-pub use history::{Counts, History};
+pub use event::{Event, ObservedRecord, ProduceOutcome, ProducerSequence, RecordId};
+pub use history::{History, RecordCounts};
 pub use limits::Limits;
 pub use messages::QueueCounts;
 pub use oracle::Oracle;
-pub use queue_event::{QueueEvent, Task};
+pub use queue_event::{QueueClientEvent, ReceivedMessage};
 pub use violation::{Rule, Violation};

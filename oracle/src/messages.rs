@@ -1,12 +1,12 @@
 //! The history of each message of the work queues: how it was sent, and each time that a worker received it.
 //!
-//! A worker does not know when the broker handed a message out. It knows only that this happened between its request
-//! and the answer. The checks therefore compare these two times, and never the order of the events: a paused broker can
-//! deliver the first attempt of a message after another broker has delivered the second.
+//! A worker does not know when the broker delivered a message. It knows only that this happened between its request
+//! and the response. The checks therefore compare these two times, and never the order of the events: a paused broker
+//! can deliver the first attempt of a message after another broker has delivered the second.
 
 use std::collections::BTreeMap;
 
-use crate::{QueueEvent, Task};
+use crate::{QueueClientEvent, ReceivedMessage};
 
 /// Brokers count visibility timeouts in whole milliseconds, so a timeout may end this many microseconds early.
 const ROUNDING_US: u64 = 1000;
@@ -28,21 +28,21 @@ pub struct QueueCounts {
 /// One delivery of a message to a worker.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivery {
-    pub task: Task,
+    pub task: ReceivedMessage,
     connection: u32,
-    hold_us: u64,
+    visibility_timeout_us: u64,
     /// When the worker sent its RECEIVE.
-    pub asked_us: u64,
+    pub requested_us: u64,
     /// When the message arrived.
     pub at_us: u64,
     /// The earliest time at which the current visibility timeout can have begun. This is when the worker sent its last
     /// confirmed HOLD, which restarts the timeout. Without such a HOLD, it is when the worker sent its RECEIVE.
     extended_us: u64,
-    returning_us: Option<u64>,
+    nack_sent_us: Option<u64>,
     /// When the worker first sent a DONE.
-    pub finishing_us: Option<u64>,
+    pub ack_sent_us: Option<u64>,
     /// When a DONE was first confirmed.
-    pub finished_us: Option<u64>,
+    pub acked_us: Option<u64>,
 }
 
 impl Delivery {
@@ -51,18 +51,19 @@ impl Delivery {
     /// for two copies of the message that have different ids in one queue.
     pub fn follows(&self, other: &Self) -> bool {
         let (this, other) = (self.task, other.task);
-        (this.is_dead && !other.is_dead) || (self.is_in(other) && this.attempt > other.attempt)
+        (this.is_dead && !other.is_dead)
+            || (self.is_same_message(other) && this.attempt > other.attempt)
     }
 
     /// Whether this is a delivery of the same stored message as `task`. The attempt numbers may differ.
-    pub fn is_in(&self, task: Task) -> bool {
+    pub fn is_same_message(&self, task: ReceivedMessage) -> bool {
         (self.task.is_dead, self.task.id) == (task.is_dead, task.id)
     }
 }
 
 /// A message that was sent.
 #[derive(Debug, Clone)]
-pub(crate) struct Message {
+pub(crate) struct SentMessage {
     pub queue: u16,
     pub group: u32,
     pub attempts_max: u32,
@@ -72,10 +73,10 @@ pub(crate) struct Message {
     pub deliveries: Vec<Delivery>,
 }
 
-impl Message {
+impl SentMessage {
     /// Whether a DONE was confirmed for the message or for its dead letter.
     pub fn is_finished(&self) -> bool {
-        self.deliveries.iter().any(|delivery| delivery.finished_us.is_some())
+        self.deliveries.iter().any(|delivery| delivery.acked_us.is_some())
     }
 
     /// Whether the message was received as a dead letter.
@@ -84,7 +85,7 @@ impl Message {
     }
 
     /// Returns the deliveries from the message's original queue, leaving out those from the dead-letter queue.
-    pub fn alive(&self) -> impl Iterator<Item = &Delivery> {
+    pub fn source_deliveries(&self) -> impl Iterator<Item = &Delivery> {
         self.deliveries.iter().filter(|delivery| !delivery.task.is_dead)
     }
 
@@ -97,91 +98,104 @@ impl Message {
 
 /// All messages that were sent so far.
 #[derive(Debug, Default)]
-pub(crate) struct Messages {
-    all: Vec<Message>,
+pub(crate) struct MessageHistory {
+    all: Vec<SentMessage>,
     /// For each connection, the latest time at which it is known to have been open.
     open_us: BTreeMap<u32, u64>,
     pub counts: QueueCounts,
 }
 
-impl Messages {
+impl MessageHistory {
     /// Returns the message with this number, if it was sent.
-    pub fn get(&self, message: u64) -> Option<&Message> {
+    pub fn get(&self, message: u64) -> Option<&SentMessage> {
         self.all.get(usize::try_from(message).ok()?)
     }
 
     /// Returns all messages with their numbers.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Message)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &SentMessage)> {
         (0..).zip(&self.all)
     }
 
-    /// Returns the time until which the worker certainly held the message: its timeout had not passed, it had not
+    /// Returns the time until which the message was certainly in flight: its timeout had not passed, the worker had not
     /// returned the message, and its connection was open.
-    pub fn held_until_us(&self, delivery: &Delivery) -> u64 {
-        let timeout_us = (delivery.extended_us + delivery.hold_us).saturating_sub(ROUNDING_US);
+    pub fn in_flight_until_us(&self, delivery: &Delivery) -> u64 {
+        let timeout_us =
+            (delivery.extended_us + delivery.visibility_timeout_us).saturating_sub(ROUNDING_US);
         let open_us = self.open_us.get(&delivery.connection).copied().unwrap_or(0);
-        timeout_us.min(open_us).min(delivery.returning_us.unwrap_or(u64::MAX))
+        timeout_us.min(open_us).min(delivery.nack_sent_us.unwrap_or(u64::MAX))
     }
 
-    pub fn note(&mut self, event: QueueEvent) {
+    pub fn apply(&mut self, event: QueueClientEvent) {
         match event {
-            QueueEvent::Sent { message, queue, group, attempts_max } => {
+            QueueClientEvent::Sent { message, queue, group, attempts_max } => {
                 debug_assert_eq!(message, self.counts.sent, "messages are numbered without gaps");
                 self.counts.sent += 1;
-                self.all.push(Message { queue, group, attempts_max, id: None, deliveries: vec![] });
+                self.all.push(SentMessage {
+                    queue,
+                    group,
+                    attempts_max,
+                    id: None,
+                    deliveries: vec![],
+                });
             }
-            QueueEvent::Accepted { message, id } => {
+            QueueClientEvent::Accepted { message, id } => {
                 if let Some(message) = self.get_mut(message) {
                     message.id.get_or_insert(id);
                 }
             }
-            QueueEvent::Received { task, connection, asked_us, hold_us, at_us } => {
-                self.note_delivery(Delivery {
+            QueueClientEvent::Received {
+                task,
+                connection,
+                requested_us,
+                visibility_timeout_us,
+                at_us,
+            } => {
+                self.record_delivery(Delivery {
                     task,
                     connection,
-                    hold_us,
-                    asked_us,
+                    visibility_timeout_us,
+                    requested_us,
                     at_us,
-                    extended_us: asked_us,
-                    returning_us: None,
-                    finishing_us: None,
-                    finished_us: None,
+                    extended_us: requested_us,
+                    nack_sent_us: None,
+                    ack_sent_us: None,
+                    acked_us: None,
                 });
             }
-            QueueEvent::Open { connection, asked_us } => {
-                self.open_us.insert(connection, asked_us);
+            QueueClientEvent::ConnectionAlive { connection, requested_us } => {
+                self.open_us.insert(connection, requested_us);
             }
-            QueueEvent::Extended { task, asked_us } => {
-                self.change(task, |delivery| delivery.extended_us = asked_us);
+            QueueClientEvent::Extended { task, requested_us } => {
+                self.update(task, |delivery| delivery.extended_us = requested_us);
             }
-            QueueEvent::Returning { task, at_us } => {
-                self.change(task, |delivery| _ = delivery.returning_us.get_or_insert(at_us));
+            QueueClientEvent::NackSent { task, at_us } => {
+                self.update(task, |delivery| _ = delivery.nack_sent_us.get_or_insert(at_us));
             }
-            QueueEvent::Finishing { task, at_us } => {
-                self.change(task, |delivery| _ = delivery.finishing_us.get_or_insert(at_us));
+            QueueClientEvent::AckSent { task, at_us } => {
+                self.update(task, |delivery| _ = delivery.ack_sent_us.get_or_insert(at_us));
             }
-            QueueEvent::Finished { task, at_us } => {
+            QueueClientEvent::AckConfirmed { task, at_us } => {
                 let is_first = self.get(task.message).is_some_and(|message| !message.is_finished());
                 self.counts.finished += u64::from(is_first);
-                self.change(task, |delivery| _ = delivery.finished_us.get_or_insert(at_us));
+                self.update(task, |delivery| _ = delivery.acked_us.get_or_insert(at_us));
             }
         }
     }
 
-    fn note_delivery(&mut self, delivery: Delivery) {
+    fn record_delivery(&mut self, delivery: Delivery) {
         self.counts.received += 1;
         let Some(message) = self.get_mut(delivery.task.message) else { return };
-        let dies = delivery.task.is_dead && !message.is_dead();
+        let is_new_dead_letter = delivery.task.is_dead && !message.is_dead();
         message.deliveries.push(delivery);
-        self.counts.dead += u64::from(dies);
+        self.counts.dead += u64::from(is_new_dead_letter);
     }
 
-    fn get_mut(&mut self, message: u64) -> Option<&mut Message> {
+    fn get_mut(&mut self, message: u64) -> Option<&mut SentMessage> {
         self.all.get_mut(usize::try_from(message).ok()?)
     }
 
-    fn change(&mut self, task: Task, change: impl FnMut(&mut Delivery)) {
+    fn update(&mut self, task: ReceivedMessage, update_fn: impl FnMut(&mut Delivery)) {
         let all = self.get_mut(task.message).into_iter().flat_map(|sent| &mut sent.deliveries);
-        all.filter(|delivery| delivery.task == task).for_each(change);
+        all.filter(|delivery| delivery.task == task).for_each(update_fn);
     }
 }

@@ -4,17 +4,17 @@
 //! An invariant sees an event before the history contains it, so that it can compare the event with what was known
 //! before.
 
-use crate::history::Counts;
+use crate::history::RecordCounts;
 use crate::invariants::{self, Invariant};
 use crate::limits::Limits;
-use crate::violation::Found;
+use crate::violation::Violations;
 use crate::{Event, History, QueueCounts, Violation};
 
-/// Checks a history against the promises of AKLight.
+/// Checks a history against the guarantees of AKLight.
 pub struct Oracle {
     history: History,
     invariants: Vec<Box<dyn Invariant>>,
-    found: Found,
+    violations: Violations,
 }
 
 impl Oracle {
@@ -24,27 +24,27 @@ impl Oracle {
         Self {
             history: History::default(),
             invariants: invariants::all(limits),
-            found: Found::default(),
+            violations: Violations::default(),
         }
     }
 
     /// Processes the next event.
     pub fn observe(&mut self, event: &Event) {
         for invariant in &mut self.invariants {
-            invariant.observe(event, &self.history, &mut self.found);
+            invariant.observe(event, &self.history, &mut self.violations);
         }
-        self.history.note(event);
+        self.history.apply(event);
     }
 
     /// Returns the violations found so far. A test harness may stop at the first one.
     #[must_use]
     pub fn violations(&self) -> &[Violation] {
-        &self.found.violations
+        &self.violations.list
     }
 
-    /// Returns how many records were sent, answered and read so far.
+    /// Returns how many records were sent, acknowledged and read so far.
     #[must_use]
-    pub const fn counts(&self) -> Counts {
+    pub const fn counts(&self) -> RecordCounts {
         self.history.counts()
     }
 
@@ -59,9 +59,9 @@ impl Oracle {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Violation>, u64) {
         for invariant in &mut self.invariants {
-            invariant.finish(&self.history, &mut self.found);
+            invariant.finish(&self.history, &mut self.violations);
         }
-        (self.found.violations, self.found.left_out)
+        (self.violations.list, self.violations.omitted)
     }
 }
 
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Oracle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Oracle")
             .field("counts", &self.history.counts())
-            .field("found", &self.found)
+            .field("violations", &self.violations)
             .finish_non_exhaustive()
     }
 }

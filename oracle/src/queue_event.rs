@@ -4,14 +4,14 @@
 //! gaps, separately from records. Times are in microseconds of the test harness's own monotonic clock.
 //!
 //! The harness must follow three rules. A sender repeats a message with PRODUCE_ONCE until it is acknowledged. A worker
-//! repeats a DONE until it is answered. A HOLD asks for the same timeout as the RECEIVE did, because the broker may
+//! repeats a DONE until it gets a response. A HOLD requests the same timeout as the RECEIVE did, because the broker may
 //! execute a request late, and a shorter timeout could then replace a longer one.
 
 use std::fmt;
 
 /// A message as a worker received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Task {
+pub struct ReceivedMessage {
     /// The number of the message, taken from its payload.
     pub message: u64,
     /// The number that the test harness gave to the queue. A dead-letter queue has the number of its source queue.
@@ -26,24 +26,24 @@ pub struct Task {
     pub attempt: u32,
 }
 
-impl fmt::Display for Task {
+impl fmt::Display for ReceivedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { message, queue, id, attempt, .. } = self;
-        let what = if self.is_dead { "dead letter" } else { "message" };
-        write!(f, "{what} {message} of queue {queue} (receipt {id}.{attempt})")
+        let kind = if self.is_dead { "dead letter" } else { "message" };
+        write!(f, "{kind} {message} of queue {queue} (receipt {id}.{attempt})")
     }
 }
 
 /// An event of a sender or a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueueEvent {
+pub enum QueueClientEvent {
     /// A sender sends a message for the first time.
     Sent {
         /// The number of the message.
         message: u64,
         /// The number of the queue.
         queue: u16,
-        /// The number of the message's group, or 0 if it has none. The messages of a group are handed out in order.
+        /// The number of the message's group, or 0 if it has none. The messages of a group are delivered in order.
         group: u32,
         /// The number of attempts after which the queue makes a message a dead letter.
         attempts_max: u32,
@@ -58,49 +58,49 @@ pub enum QueueEvent {
     /// A worker received a message.
     Received {
         /// The message.
-        task: Task,
+        task: ReceivedMessage,
         /// The id of the worker's connection.
         connection: u32,
         /// When the worker sent its RECEIVE. The visibility timeout began after this time.
-        asked_us: u64,
+        requested_us: u64,
         /// The length of the visibility timeout.
-        hold_us: u64,
+        visibility_timeout_us: u64,
         /// When the message arrived.
         at_us: u64,
     },
-    /// A worker got an answer, so its connection was still open when it sent the request. This matters because the
+    /// A worker got a response, so its connection was still open when it sent the request. This matters because the
     /// broker requeues the messages of a closed connection, and the worker may notice the close much later.
-    Open {
+    ConnectionAlive {
         /// The id of the connection.
         connection: u32,
         /// When the worker sent the request.
-        asked_us: u64,
+        requested_us: u64,
     },
     /// The broker confirmed a worker's HOLD, which restarts the visibility timeout of a message.
     Extended {
         /// The message.
-        task: Task,
+        task: ReceivedMessage,
         /// When the worker sent the HOLD.
-        asked_us: u64,
+        requested_us: u64,
     },
-    /// A worker is about to send a RETURN, which gives a message back to the queue.
-    Returning {
+    /// A worker is about to send a RETURN, which returns a message to the queue.
+    NackSent {
         /// The message.
-        task: Task,
+        task: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },
     /// A worker is about to send a DONE, which reports that it has finished a message.
-    Finishing {
+    AckSent {
         /// The message.
-        task: Task,
+        task: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },
     /// The broker confirmed a worker's DONE, so the message is finished.
-    Finished {
+    AckConfirmed {
         /// The message.
-        task: Task,
+        task: ReceivedMessage,
         /// The time of the event.
         at_us: u64,
     },

@@ -7,54 +7,56 @@ use std::fmt;
 #[allow(missing_docs, reason = "`as_str` describes each of them")]
 pub enum Rule {
     Durable,
-    Unchanging,
+    Immutability,
     Dense,
     Leaders,
-    Ends,
-    Newest,
+    HighWatermarks,
+    ReadFreshness,
     KeyOrder,
-    Once,
-    Honest,
+    StoredOnce,
+    NoPhantomRecords,
     Positions,
     Delivered,
-    Settles,
+    Liveness,
     Replicas,
-    Kept,
-    Worked,
-    Genuine,
-    Finished,
-    OneWorker,
+    Retention,
+    NoLoss,
+    NoPhantomMessages,
+    NoRedelivery,
+    ExclusiveDelivery,
     GroupOrder,
     Attempts,
-    DeadOnce,
+    DeadLetterOnce,
 }
 
 impl Rule {
-    /// Returns the promise as a sentence.
+    /// Returns the guarantee as a sentence.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Durable => "acknowledged records are durable",
-            Self::Unchanging => "committed records never change",
+            Self::Immutability => "committed records never change",
             Self::Dense => "offsets have no gaps",
             Self::Leaders => "a term has one leader",
-            Self::Ends => "a high watermark never goes back and is never wrong",
-            Self::Newest => "a read shows all records that were known before it",
+            Self::HighWatermarks => "a high watermark never goes back and is never wrong",
+            Self::ReadFreshness => "a read shows all records that were known before it",
             Self::KeyOrder => "records of one connection with one key keep their order",
-            Self::Once => "a record is stored once",
-            Self::Honest => "refused records are not stored, and stored records were sent",
+            Self::StoredOnce => "a record is stored once",
+            Self::NoPhantomRecords => {
+                "refused records are not stored, and stored records were sent"
+            }
             Self::Positions => "an acknowledged offset never goes back",
             Self::Delivered => "every record is delivered at least once",
-            Self::Settles => "the cluster recovers when all faults are repaired",
+            Self::Liveness => "the cluster recovers when all faults are repaired",
             Self::Replicas => "replicas apply the same entries",
-            Self::Kept => "no record is deleted before its retention time",
-            Self::Worked => "every acknowledged message is finished or becomes a dead letter",
-            Self::Genuine => "workers receive only messages that were sent",
-            Self::Finished => "a finished message is not handed out again",
-            Self::OneWorker => "a message is not handed out while a worker holds it",
-            Self::GroupOrder => "the messages of a group are handed out in order",
+            Self::Retention => "no record is deleted before its retention time",
+            Self::NoLoss => "every acknowledged message is finished or becomes a dead letter",
+            Self::NoPhantomMessages => "workers receive only messages that were sent",
+            Self::NoRedelivery => "a finished message is not delivered again",
+            Self::ExclusiveDelivery => "a message is not delivered while it is in flight",
+            Self::GroupOrder => "the messages of a group are delivered in order",
             Self::Attempts => "each attempt has a higher number than the one before",
-            Self::DeadOnce => "a dead letter arrives once",
+            Self::DeadLetterOnce => "a dead letter arrives once",
         }
     }
 }
@@ -79,17 +81,17 @@ const VIOLATIONS_MAX: usize = 100;
 
 /// The violations found so far.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    pub violations: Vec<Violation>,
-    pub left_out: u64,
+pub(crate) struct Violations {
+    pub list: Vec<Violation>,
+    pub omitted: u64,
 }
 
-impl Found {
+impl Violations {
     pub fn add(&mut self, rule: Rule, text: String) {
-        if self.violations.len() < VIOLATIONS_MAX {
-            self.violations.push(Violation { rule, text });
+        if self.list.len() < VIOLATIONS_MAX {
+            self.list.push(Violation { rule, text });
         } else {
-            self.left_out += 1;
+            self.omitted += 1;
         }
     }
 }

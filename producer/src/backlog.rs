@@ -1,14 +1,14 @@
 //! The backlog: samples that wait for a broker, in the order of their sequence numbers.
 //!
 //! ```text
-//!  push ──► memory ──► spool (disk) ──a file at a time──► sending ──► take_oldest
+//!  push ──► memory ──► spool (disk) ──a file at a time──► sending ──► pop_oldest
 //!              │                                                          ▲
 //!              └───────────── while the disk accepts no samples ──────────┘
 //! ```
 //!
-//! Normally, a new sample is written to the spool (a folder on disk) at once. While the disk accepts no samples (it is
+//! Normally, a new sample is written to the spool at once. While the disk accepts no samples (it is
 //! full, has failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`]. They are written
-//! as soon as the disk accepts samples again. If there is no more room, the oldest samples are dropped and counted.
+//! as soon as the disk accepts samples again. If the backlog is full, the oldest samples are dropped and counted.
 //!
 //! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
 //! sent next. The other samples on disk come after them, and the samples in `memory` come last.
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use tracing::{info, warn};
 
-use crate::outgoing::Outgoing;
+use crate::outgoing::OutgoingRecord;
 use crate::spool::Spool;
 
 /// The maximum number of samples that are kept in memory while they cannot be written to disk. At four
@@ -29,24 +29,24 @@ pub const MEMORY_RECORDS_MAX: usize = 32_768;
 #[derive(Debug)]
 pub struct Backlog {
     spool: Option<Spool>,
-    sending: VecDeque<Outgoing>,
-    memory: VecDeque<Outgoing>,
+    sending: VecDeque<OutgoingRecord>,
+    memory: VecDeque<OutgoingRecord>,
     lost: u64,
     disk_failing: bool,
 }
 
 /// A sample that was taken out of the backlog to be sent.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct BacklogEntry {
     /// The sample.
-    pub record: Outgoing,
-    /// Whether the sample is also on disk, in the spool. If so, `Backlog::done` must be called after a broker has
-    /// answered for the sample.
+    pub record: OutgoingRecord,
+    /// Whether the sample is also on disk, in the spool. If so, `Backlog::ack` must be called after a broker has
+    /// acknowledged or rejected the sample.
     pub spooled: bool,
 }
 
 impl Backlog {
-    /// Creates a backlog with the samples that an earlier process left in the spool, a folder on disk. Without a spool,
+    /// Creates a backlog with the samples that an earlier process left in the spool. Without a spool,
     /// samples are kept in memory only.
     #[must_use]
     pub fn new(spool: Option<Spool>) -> Self {
@@ -60,9 +60,9 @@ impl Backlog {
     }
 
     /// Adds the newest sample.
-    pub fn push(&mut self, record: Outgoing) {
+    pub fn push(&mut self, record: OutgoingRecord) {
         self.memory.push_back(record);
-        self.settle();
+        self.flush_to_spool();
         while self.memory.len() > MEMORY_RECORDS_MAX {
             self.memory.pop_front();
             self.count_lost(1);
@@ -70,22 +70,22 @@ impl Backlog {
     }
 
     /// Removes and returns the oldest sample.
-    pub fn take_oldest(&mut self) -> Option<Taken> {
+    pub fn pop_oldest(&mut self) -> Option<BacklogEntry> {
         if self.sending.is_empty()
             && let Some(spool) = &mut self.spool
         {
             self.sending = spool.load_next().into();
         }
         if let Some(record) = self.sending.pop_front() {
-            return Some(Taken { record, spooled: true });
+            return Some(BacklogEntry { record, spooled: true });
         }
-        self.memory.pop_front().map(|record| Taken { record, spooled: false })
+        self.memory.pop_front().map(|record| BacklogEntry { record, spooled: false })
     }
 
-    /// Puts back the sample that [`Self::take_oldest`] returned last, if it could not be sent.
-    pub fn put_back(&mut self, taken: Taken) {
-        let queue = if taken.spooled { &mut self.sending } else { &mut self.memory };
-        queue.push_front(taken.record);
+    /// Puts back the sample that [`Self::pop_oldest`] returned last, if it could not be sent.
+    pub fn push_front(&mut self, entry: BacklogEntry) {
+        let queue = if entry.spooled { &mut self.sending } else { &mut self.memory };
+        queue.push_front(entry.record);
     }
 
     /// Returns the highest sequence number of the samples on disk, or 0 if there are none.
@@ -115,32 +115,32 @@ impl Backlog {
         self.memory.len() as u64
     }
 
-    /// Marks a sample in the spool as done after a broker has answered for it, so that it can be deleted from disk.
-    pub fn done(&mut self, sequence: u64) {
+    /// Marks a spooled sample as acknowledged or rejected by a broker, so that it can be deleted from disk.
+    pub fn ack(&mut self, sequence: u64) {
         if let Some(spool) = &mut self.spool {
-            spool.done(sequence);
+            spool.ack(sequence);
         }
     }
 
-    /// Changes the producer id (`sender`) of the waiting samples from `from` to `to`. Other ids are not changed.
-    pub fn hand_over(&mut self, from: &str, to: &Arc<str>) {
+    /// Changes the producer id of the waiting samples from `from` to `to`. Other ids are not changed.
+    pub fn reassign_producer_id(&mut self, from: &str, to: &Arc<str>) {
         for record in self.sending.iter_mut().chain(&mut self.memory) {
-            if *record.sender == *from {
-                record.sender = to.clone();
+            if *record.producer_id == *from {
+                record.producer_id = to.clone();
             }
         }
         if let Some(spool) = &mut self.spool {
-            spool.hand_over(from, to);
+            spool.reassign_producer_id(from, to);
         }
     }
 
-    /// Saves the sent but unanswered samples on disk, so that they survive the end of this process. Returns
+    /// Saves the in-flight samples on disk, so that they survive the end of this process. Returns
     /// whether they are on disk.
-    pub fn keep_sent(&mut self, records: &[Outgoing]) -> bool {
+    pub fn spool_in_flight(&mut self, records: &[OutgoingRecord]) -> bool {
         let Some(spool) = &mut self.spool else { return false };
-        let kept = spool.keep_sent(records);
+        let result = spool.save_in_flight(records);
         self.count_evicted();
-        self.note_disk(kept)
+        self.track_write_result(result)
     }
 
     /// Returns the number of samples that were lost since the last call.
@@ -148,11 +148,11 @@ impl Backlog {
         std::mem::take(&mut self.lost)
     }
 
-    fn settle(&mut self) {
+    fn flush_to_spool(&mut self) {
         while let (Some(spool), Some(oldest)) = (&mut self.spool, self.memory.front()) {
             let written = spool.append(oldest);
             self.count_evicted();
-            if !self.note_disk(written) {
+            if !self.track_write_result(written) {
                 return;
             }
             self.memory.pop_front();
@@ -160,7 +160,7 @@ impl Backlog {
     }
 
     /// Logs the first failure of the disk, and the first success after it. Returns whether the write succeeded.
-    fn note_disk(&mut self, written: std::io::Result<()>) -> bool {
+    fn track_write_result(&mut self, written: std::io::Result<()>) -> bool {
         match written {
             Ok(()) => {
                 if std::mem::take(&mut self.disk_failing) {
@@ -190,7 +190,7 @@ impl Backlog {
 
     fn count_lost(&mut self, lost: u64) {
         if lost > 0 && self.lost == 0 {
-            warn!("there is no room for more samples: the oldest are dropped and counted");
+            warn!("the backlog is full: dropping the oldest samples");
         }
         self.lost += lost;
     }
@@ -203,9 +203,9 @@ mod tests {
     use super::*;
     use crate::spool::SPOOL_BYTES_MIN;
 
-    fn record(sequence: u64) -> Outgoing {
-        Outgoing {
-            sender: "p.1".into(),
+    fn record(sequence: u64) -> OutgoingRecord {
+        OutgoingRecord {
+            producer_id: "p.1".into(),
             sequence,
             topic: "metrics/docker/p/cpu".to_owned(),
             key: "p".to_owned(),
@@ -213,25 +213,25 @@ mod tests {
         }
     }
 
-    fn on(folder: &Path) -> Backlog {
-        Backlog::new(Some(Spool::open(folder, SPOOL_BYTES_MIN, "p").expect("opened")))
+    fn backlog_in(dir: &Path) -> Backlog {
+        Backlog::new(Some(Spool::open(dir, SPOOL_BYTES_MIN, "p").expect("opened")))
     }
 
     fn take_all(backlog: &mut Backlog) -> Vec<(u64, bool)> {
-        std::iter::from_fn(|| backlog.take_oldest())
-            .map(|taken| (taken.record.sequence, taken.spooled))
+        std::iter::from_fn(|| backlog.pop_oldest())
+            .map(|entry| (entry.record.sequence, entry.spooled))
             .collect()
     }
 
     #[test]
     fn samples_come_out_in_order_while_others_come_in() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut backlog = on(folder.path());
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut backlog = backlog_in(dir.path());
         (1..=3).for_each(|n| backlog.push(record(n)));
         assert_eq!(backlog.len(), 3);
-        let first = backlog.take_oldest().expect("a sample");
+        let first = backlog.pop_oldest().expect("a sample");
         assert_eq!(first.record.sequence, 1);
-        backlog.put_back(first);
+        backlog.push_front(first);
         backlog.push(record(4));
         assert_eq!(backlog.len(), 4);
         assert_eq!(take_all(&mut backlog), [(1, true), (2, true), (3, true), (4, true)]);
@@ -245,35 +245,35 @@ mod tests {
         (1..=pushed).for_each(|n| backlog.push(record(n)));
         assert_eq!(backlog.take_lost(), 10);
         assert_eq!(backlog.take_lost(), 0);
-        assert_eq!(backlog.take_oldest(), Some(Taken { record: record(11), spooled: false }));
+        assert_eq!(backlog.pop_oldest(), Some(BacklogEntry { record: record(11), spooled: false }));
         assert_eq!(backlog.len(), pushed - 11);
     }
 
     #[test]
-    fn a_disk_that_fails_for_a_while_costs_nothing_and_keeps_the_order() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let place = folder.path().join("spool");
-        let mut backlog = on(&place);
+    fn a_temporary_disk_failure_loses_nothing_and_keeps_the_order() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let spool_dir = dir.path().join("spool");
+        let mut backlog = backlog_in(&spool_dir);
         backlog.push(record(1));
-        // The test simulates a failing disk by moving the folder away, so that no file can be created. It first removes
-        // a sample from the backlog. This closes the current file, so the next sample needs a new file.
-        assert_eq!(backlog.take_oldest().map(|taken| taken.record.sequence), Some(1));
-        std::fs::rename(&place, folder.path().join("away")).expect("moved");
+        // The test simulates a failing disk by moving the directory away, so that no file can be created. It first
+        // removes a sample from the backlog. This closes the current file, so the next sample needs a new file.
+        assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
+        std::fs::rename(&spool_dir, dir.path().join("away")).expect("moved");
         backlog.push(record(2));
         backlog.push(record(3));
         assert_eq!(backlog.len(), 2);
-        std::fs::rename(folder.path().join("away"), &place).expect("back");
+        std::fs::rename(dir.path().join("away"), &spool_dir).expect("back");
         backlog.push(record(4));
         assert_eq!(take_all(&mut backlog), [(2, true), (3, true), (4, true)]);
         assert_eq!(backlog.take_lost(), 0);
     }
 
     #[test]
-    fn what_is_evicted_under_the_sender_is_counted_once() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut backlog = on(folder.path());
+    fn samples_evicted_while_sending_are_counted_once() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut backlog = backlog_in(dir.path());
         (1..=10).for_each(|n| backlog.push(record(n)));
-        assert_eq!(backlog.take_oldest().map(|taken| taken.record.sequence), Some(1));
+        assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
         (11..=3000).for_each(|n| backlog.push(record(n)));
         let left = take_all(&mut backlog);
         assert_eq!(backlog.take_lost() + left.len() as u64, 2999);

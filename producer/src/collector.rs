@@ -13,7 +13,7 @@
 //! exits. In addition, a pipe without a reader reports an error. When a child dies, the parent gets end-of-file on the
 //! pipe and receives SIGCHLD.
 //!
-//! Forking copies only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
+//! Forking duplicates only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
 //! therefore refuses if the process has more than one thread.
 
 use aklight_common::metrics::Metric;
@@ -32,17 +32,17 @@ use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use nix::unistd::{ForkResult, Pid, getpid, getppid, pipe2};
 use tracing::{error, info, warn};
 
-use crate::apps::{self, Sources};
-use crate::docker::{self, Watch};
-use crate::readings::cgroup::Groups;
-use crate::readings::cpu::CpuReader;
-use crate::readings::file_systems::{Disks, FileSystems};
-use crate::readings::memory::MemoryReader;
-use crate::readings::{ReadError, Root};
+use crate::apps::{self, AppsConfig};
+use crate::docker::{self, DockerConfig};
+use crate::host::cgroup::ProcessCgroups;
+use crate::host::cpu::CpuReader;
+use crate::host::file_systems::{DiskConfig, FileSystemReader};
+use crate::host::memory::MemoryReader;
+use crate::host::{FsRoot, ReadError};
+use crate::proctitle;
 use crate::record::write_line;
 use crate::sample::Sample;
-use crate::ticker::{Ticker, whole_ticks};
-use crate::title;
+use crate::ticker::{Ticker, round_up_to_ticks};
 
 /// The exit code of a collector process whose parent has died. This is not a failure of the collector.
 pub const EXIT_ORPHANED: i32 = 0;
@@ -58,13 +58,13 @@ const SLEEP_MS_MAX: u64 = 60_000;
 const PIPE_READ_BYTES: usize = 64 * 1024;
 
 /// The capacity, in bytes, of the pipes of the container collector and the application collector. It is enough for ten
-/// measurements of fifty running containers, in case a busy machine delays the parent. It is also the largest capacity
+/// measurements of fifty running containers, in case a busy host delays the parent. It is also the largest capacity
 /// that an unprivileged process may set (pipe(7)).
 const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
 
 /// The kinds of collector. A collector is a child process that takes measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Collector {
+pub enum CollectorKind {
     /// Reads CPU use.
     Cpu,
     /// Reads memory use.
@@ -77,7 +77,7 @@ pub enum Collector {
     Apps,
 }
 
-impl Collector {
+impl CollectorKind {
     /// Returns the name of the collector process in `ps aux`. Plain `ps` shows only the first 15 bytes of it.
     #[must_use]
     pub fn title(self) -> &'static CStr {
@@ -108,25 +108,25 @@ impl Collector {
 }
 
 /// How often file systems are measured. They fill up slowly, and there may be many.
-const FILE_SYSTEMS_US: u64 = 5_000_000;
+const FILE_SYSTEMS_INTERVAL_US: u64 = 5_000_000;
 
 /// The settings of the collector processes, determined before they are forked.
 #[derive(Clone)]
-pub struct Plan {
-    /// The root folder of the kernel's files.
-    pub root: Root,
+pub struct CollectorConfig {
+    /// The root directory of the kernel's files.
+    pub root: FsRoot,
     /// The control groups whose files are read.
-    pub groups: Groups,
+    pub groups: ProcessCgroups,
     /// The interval between measurements.
     pub interval_us: u64,
     /// The clock that schedules the measurements and gives their timestamps.
     pub clock: SharedClock,
     /// Which file systems to measure.
-    pub disks: Disks,
+    pub disks: DiskConfig,
     /// Which containers to watch, or `None` if this is switched off.
-    pub docker: Option<Watch>,
+    pub docker: Option<DockerConfig>,
     /// Which metrics of applications to collect, if any.
-    pub apps: Option<Sources>,
+    pub apps: Option<AppsConfig>,
 }
 
 /// The reason why a collector process could not be started.
@@ -147,36 +147,39 @@ pub enum ForkError {
     Kernel(#[from] Errno),
 }
 
-/// A collector process as its parent knows it: its process id and its pipe.
+/// A collector process as seen by its parent: its process id and its pipe.
 #[derive(Debug)]
-pub struct Child {
+pub struct CollectorProcess {
     /// The process id.
     pub pid: Pid,
     pipe: Option<OwnedFd>,
     /// The bytes received after the last newline: the beginning of an incomplete line.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 /// Starts a collector process.
 ///
 /// # Errors
 /// When this process has several threads, or the kernel refuses to create a process or a pipe.
-pub fn fork(collector: Collector, plan: &Plan) -> Result<Child, ForkError> {
+pub fn fork(
+    collector: CollectorKind,
+    config: &CollectorConfig,
+) -> Result<CollectorProcess, ForkError> {
     let threads = threads().map_err(ForkError::Status)?;
     if threads != 1 {
         return Err(ForkError::Threads(threads));
     }
-    let (reading, writing) = pipe_of(collector)?;
+    let (read_end, write_end) = create_pipe(collector)?;
     let parent = getpid();
     // SAFETY: this process has only one thread (counted above). No other thread can hold a lock, so the child may run
     // any code.
     match unsafe { nix::unistd::fork() }? {
         ForkResult::Parent { child } => {
-            Ok(Child { pid: child, pipe: Some(reading), rest: Vec::new() })
+            Ok(CollectorProcess { pid: child, pipe: Some(read_end), partial_line: Vec::new() })
         }
         ForkResult::Child => {
-            let live = || run_child(collector, plan, &writing, parent);
-            let code = catch_unwind(AssertUnwindSafe(live)).unwrap_or(EXIT_FAILED);
+            let run = || run_child(collector, config, &write_end, parent);
+            let code = catch_unwind(AssertUnwindSafe(run)).unwrap_or(EXIT_FAILED);
             // SAFETY: `_exit` runs none of our code. The values on the copied stack belong to the parent, so the child
             // must neither return to them nor drop them.
             unsafe { libc::_exit(code) }
@@ -184,13 +187,13 @@ pub fn fork(collector: Collector, plan: &Plan) -> Result<Child, ForkError> {
     }
 }
 
-fn pipe_of(collector: Collector) -> Result<(OwnedFd, OwnedFd), Errno> {
-    let (reading, writing) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-    if matches!(collector, Collector::Docker | Collector::Apps) {
+fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
+    let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
+    if matches!(collector, CollectorKind::Docker | CollectorKind::Apps) {
         // If the kernel does not allow this capacity, the default one is used.
-        let _ = fcntl(&writing, FcntlArg::F_SETPIPE_SZ(CONTAINERS_PIPE_BYTES));
+        let _ = fcntl(&write_end, FcntlArg::F_SETPIPE_SZ(CONTAINERS_PIPE_BYTES));
     }
-    Ok((reading, writing))
+    Ok((read_end, write_end))
 }
 
 /// How many threads this process has.
@@ -201,8 +204,13 @@ fn threads() -> io::Result<usize> {
     threads.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no line 'Threads:'"))
 }
 
-fn run_child(collector: Collector, plan: &Plan, pipe: &OwnedFd, parent: Pid) -> i32 {
-    if let Err(error) = become_child(collector, pipe) {
+fn run_child(
+    collector: CollectorKind,
+    config: &CollectorConfig,
+    pipe: &OwnedFd,
+    parent: Pid,
+) -> i32 {
+    if let Err(error) = init_child(collector, pipe) {
         error!("{} cannot start: {error}", collector.name());
         return EXIT_FAILED;
     }
@@ -211,44 +219,44 @@ fn run_child(collector: Collector, plan: &Plan, pipe: &OwnedFd, parent: Pid) -> 
         return EXIT_ORPHANED;
     }
     match collector {
-        Collector::Cpu => {
-            let mut reader = CpuReader::new(plan.root.clone(), &plan.groups);
-            collect(collector, plan, pipe, plan.interval_us, |wall_ms| {
-                Ok(reader.read(wall_ms)?.iter().map(line).collect())
+        CollectorKind::Cpu => {
+            let mut reader = CpuReader::new(config.root.clone(), &config.groups);
+            collect(collector, config, pipe, config.interval_us, |wall_ms| {
+                Ok(reader.read(wall_ms)?.iter().map(encode_line).collect())
             })
         }
-        Collector::Memory => {
-            let reader = MemoryReader::new(plan.root.clone(), &plan.groups);
-            collect(collector, plan, pipe, plan.interval_us, |wall_ms| {
-                Ok(vec![line(&reader.read(wall_ms)?)])
+        CollectorKind::Memory => {
+            let reader = MemoryReader::new(config.root.clone(), &config.groups);
+            collect(collector, config, pipe, config.interval_us, |wall_ms| {
+                Ok(vec![encode_line(&reader.read(wall_ms)?)])
             })
         }
-        Collector::Disk => {
-            let mut systems = FileSystems::new(plan.disks.clone());
-            let every_us = whole_ticks(FILE_SYSTEMS_US, plan.interval_us);
-            collect(collector, plan, pipe, every_us, |wall_ms| {
+        CollectorKind::Disk => {
+            let mut systems = FileSystemReader::new(config.disks.clone());
+            let period_us = round_up_to_ticks(FILE_SYSTEMS_INTERVAL_US, config.interval_us);
+            collect(collector, config, pipe, period_us, |wall_ms| {
                 let mut lines = Vec::new();
                 for (topic, sample) in systems.read(wall_ms)? {
                     let mut line = Vec::new();
-                    write_line(&mut line, &topic, &sample.every(every_us).to_json());
+                    write_line(&mut line, &topic, &sample.with_interval(period_us).to_json());
                     lines.push(line);
                 }
                 Ok(lines)
             })
         }
-        Collector::Docker => {
-            let run = |watch| docker::run(watch, &plan.clock, plan.interval_us, pipe);
-            exit_code(collector, plan.docker.as_ref().map(run))
+        CollectorKind::Docker => {
+            let run = |watch| docker::run(watch, &config.clock, config.interval_us, pipe);
+            exit_code(collector, config.docker.as_ref().map(run))
         }
-        Collector::Apps => {
-            exit_code(collector, plan.apps.as_ref().map(|it| apps::run(it, &plan.clock, pipe)))
+        CollectorKind::Apps => {
+            exit_code(collector, config.apps.as_ref().map(|it| apps::run(it, &config.clock, pipe)))
         }
     }
 }
 
 /// Returns the exit code of a collector that runs until it has an error.
-fn exit_code(collector: Collector, ended: Option<io::Result<Infallible>>) -> i32 {
-    match ended {
+fn exit_code(collector: CollectorKind, result: Option<io::Result<Infallible>>) -> i32 {
+    match result {
         Some(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
             error!("{} cannot continue: {error}", collector.name());
             EXIT_FAILED
@@ -258,7 +266,7 @@ fn exit_code(collector: Collector, ended: Option<io::Result<Infallible>>) -> i32
 }
 
 /// Resets the state that the child has inherited and must not keep: open files, signal handling and the process name.
-fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
+fn init_child(collector: CollectorKind, pipe: &OwnedFd) -> io::Result<()> {
     // The signal that the kernel sends when the parent dies. This process has nothing to clean up, so it can be ended
     // with SIGKILL, which cannot be blocked.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -270,7 +278,7 @@ fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
     // SAFETY: `SigIgn` installs no function as a handler, and no code in this process depends on the handler that it
     // replaces.
     unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
-    if let Err(error) = title::set(collector.title()) {
+    if let Err(error) = proctitle::set(collector.title()) {
         warn!("{} may have another name in `ps aux`: {error}", collector.name());
     }
     Ok(())
@@ -280,8 +288,8 @@ fn become_child(collector: Collector, pipe: &OwnedFd) -> io::Result<()> {
 /// lock file and the pipes of other collectors. Otherwise these files would stay open after the parent's
 /// death. Only `pipe` and the standard streams stay open.
 fn close_all_but(pipe: &OwnedFd) {
-    const FIRST_BEHIND_STDERR: libc::c_int = 3;
-    let kept = pipe.as_raw_fd();
+    const FIRST_FD_AFTER_STDERR: libc::c_int = 3;
+    let pipe_fd = pipe.as_raw_fd();
     let close = |first: libc::c_int, last: libc::c_uint| {
         // SAFETY: the values that own these descriptors were copied from the parent by `fork`. This process either
         // never uses those values or never returns to their stack frames. So no code closes or uses the descriptors
@@ -289,42 +297,42 @@ fn close_all_but(pipe: &OwnedFd) {
         // parent lives, and the child dies together with the parent.
         unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }
     };
-    if let Ok(before) = libc::c_uint::try_from(kept - 1)
-        && kept > FIRST_BEHIND_STDERR
+    if let Ok(before) = libc::c_uint::try_from(pipe_fd - 1)
+        && pipe_fd > FIRST_FD_AFTER_STDERR
     {
-        close(FIRST_BEHIND_STDERR, before);
+        close(FIRST_FD_AFTER_STDERR, before);
     }
-    close(kept + 1, libc::c_uint::MAX);
+    close(pipe_fd + 1, libc::c_uint::MAX);
 }
 
 /// Encodes a sample as one line of JSON for the pipe.
-fn line(sample: &Sample) -> Vec<u8> {
+fn encode_line(sample: &Sample) -> Vec<u8> {
     let mut line = sample.to_json().into_bytes();
     line.push(b'\n');
     line
 }
 
 /// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The first tick
-/// comes after `plan.interval_us`, and later ticks are `every_us` apart.
+/// comes after `plan.interval_us`, and later ticks are `period_us` apart.
 fn collect(
-    collector: Collector,
-    plan: &Plan,
+    collector: CollectorKind,
+    config: &CollectorConfig,
     pipe: &OwnedFd,
-    every_us: u64,
+    period_us: u64,
     mut read: impl FnMut(u64) -> Result<Vec<Vec<u8>>, ReadError>,
 ) -> i32 {
-    let clock = &plan.clock;
-    let mut failing = Failing::new(collector.name());
+    let clock = &config.clock;
+    let mut failure_log = FailureLog::new(collector.name());
     // This reading is the baseline for rates. It is not sent, so the first sample of every metric comes one interval
     // later. By then, the parent process has usually connected to a broker.
-    failing.note(read(clock.wall_ms()));
-    let mut ticker = Ticker::new(clock.monotonic_us() + plan.interval_us, every_us);
+    failure_log.observe(read(clock.wall_ms()));
+    let mut ticker = Ticker::new(clock.monotonic_us() + config.interval_us, period_us);
     let mut dropped = 0_u64;
     loop {
-        let due = ticker.due(clock.monotonic_us());
-        let lines = due.then(|| failing.note(read(clock.wall_ms()))).flatten();
+        let due = ticker.is_due(clock.monotonic_us());
+        let lines = due.then(|| failure_log.observe(read(clock.wall_ms()))).flatten();
         for line in lines.into_iter().flatten() {
-            match write_whole(pipe, &line) {
+            match write_atomic(pipe, &line) {
                 Ok(()) => {
                     if dropped > 0 {
                         warn!(
@@ -338,13 +346,13 @@ fn collect(
                 Err(_) => return EXIT_ORPHANED,
             }
         }
-        if parent_gone(pipe, ticker.wait_ms(clock.monotonic_us())) {
+        if wait_for_parent_exit(pipe, ticker.wait_ms(clock.monotonic_us())) {
             return EXIT_ORPHANED;
         }
     }
 }
 
-fn write_whole(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
+fn write_atomic(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
     assert!(line.len() <= libc::PIPE_BUF, "too long for one write: {}", line.escape_ascii());
     let written = nix::unistd::write(pipe, line)?;
     assert_eq!(written, line.len(), "a write of up to PIPE_BUF bytes is atomic");
@@ -353,7 +361,7 @@ fn write_whole(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
 
 /// Waits for up to `wait_ms` milliseconds. Returns `true` if the pipe has lost its reader, which means
 /// that the parent has died.
-fn parent_gone(pipe: &OwnedFd, wait_ms: u64) -> bool {
+fn wait_for_parent_exit(pipe: &OwnedFd, wait_ms: u64) -> bool {
     // No poll flags are needed, because `poll` always reports an error for a pipe that has no reader.
     let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::empty())];
     let wait = PollTimeout::try_from(wait_ms.min(SLEEP_MS_MAX)).unwrap_or(PollTimeout::MAX);
@@ -365,24 +373,24 @@ fn parent_gone(pipe: &OwnedFd, wait_ms: u64) -> bool {
 
 /// Logs the first measurement that fails and the first one that succeeds again, but not the failures between them.
 #[derive(Debug)]
-pub struct Failing {
-    what: &'static str,
+pub struct FailureLog {
+    name: &'static str,
     failing: bool,
 }
 
-impl Failing {
-    /// Creates an instance that has seen no failure yet. `what` names the measurement in log messages.
+impl FailureLog {
+    /// Creates an instance that has seen no failure yet. `name` names the measurement in log messages.
     #[must_use]
-    pub fn new(what: &'static str) -> Self {
-        Self { what, failing: false }
+    pub fn new(name: &'static str) -> Self {
+        Self { name, failing: false }
     }
 
     /// Logs when readings begin to fail, and when they succeed again. Returns the reading if it succeeded.
-    pub fn note<T>(&mut self, reading: Result<T, ReadError>) -> Option<T> {
+    pub fn observe<T>(&mut self, reading: Result<T, ReadError>) -> Option<T> {
         match reading {
             Ok(reading) => {
                 if std::mem::take(&mut self.failing) {
-                    info!("{} measures again", self.what);
+                    info!("{} has recovered", self.name);
                 }
                 Some(reading)
             }
@@ -390,7 +398,7 @@ impl Failing {
                 if !std::mem::replace(&mut self.failing, true) {
                     let cause = std::error::Error::source(&error);
                     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-                    warn!("{} cannot measure: {error}{cause}", self.what);
+                    warn!("{} cannot measure: {error}{cause}", self.name);
                 }
                 None
             }
@@ -398,7 +406,7 @@ impl Failing {
     }
 }
 
-impl Child {
+impl CollectorProcess {
     /// Returns the pipe, or `None` after the child has closed it.
     #[must_use]
     pub fn pipe(&self) -> Option<BorrowedFd<'_>> {
@@ -412,7 +420,7 @@ impl Child {
         while let Some(pipe) = &self.pipe {
             match nix::unistd::read(pipe, &mut buffer) {
                 Ok(0) => self.pipe = None,
-                Ok(n) => self.cut(&buffer[..n], &mut samples),
+                Ok(n) => self.split_lines(&buffer[..n], &mut samples),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => break,
                 Err(error) => {
@@ -425,15 +433,15 @@ impl Child {
     }
 
     /// Splits the received bytes into lines. The bytes after the last newline are kept for the next read.
-    fn cut(&mut self, bytes: &[u8], samples: &mut Vec<Vec<u8>>) {
+    fn split_lines(&mut self, bytes: &[u8], samples: &mut Vec<Vec<u8>>) {
         let mut parts = bytes.split(|byte| *byte == b'\n');
-        let behind_last = parts.next_back().unwrap_or_default();
+        let partial = parts.next_back().unwrap_or_default();
         for part in parts {
-            let mut line = std::mem::take(&mut self.rest);
+            let mut line = std::mem::take(&mut self.partial_line);
             line.extend_from_slice(part);
             samples.push(line);
         }
-        self.rest.extend_from_slice(behind_last);
+        self.partial_line.extend_from_slice(partial);
     }
 }
 
@@ -445,68 +453,73 @@ mod tests {
     fn a_process_with_several_threads_is_refused() {
         // The test needs a process with several threads. It starts none itself, because the test harness already runs
         // each test on a thread of its own.
-        let plan = Plan {
-            root: Root::system(),
-            groups: Groups::find(&Root::system()),
+        let config = CollectorConfig {
+            root: FsRoot::system(),
+            groups: ProcessCgroups::find(&FsRoot::system()),
             interval_us: 1,
             clock: aklight_common::clock::SystemClock::shared(),
-            disks: Disks {
+            disks: DiskConfig {
                 producer: "p".to_owned(),
-                host: Root::system(),
-                choice: crate::readings::file_systems::Choice::default(),
+                host: FsRoot::system(),
+                filter: crate::host::file_systems::MountFilter::default(),
             },
             docker: None,
             apps: None,
         };
-        let error = fork(Collector::Cpu, &plan).expect_err("threads");
+        let error = fork(CollectorKind::Cpu, &config).expect_err("threads");
         assert!(matches!(error, ForkError::Threads(n) if n > 1), "{error}");
     }
 
     #[test]
-    fn the_pipe_of_containers_holds_ticks_and_not_a_part_of_one() {
+    fn the_container_pipe_has_capacity_for_several_ticks() {
         let size = |collector| {
-            let (_reading, writing) = pipe_of(collector).expect("a pipe");
-            fcntl(&writing, FcntlArg::F_GETPIPE_SZ).expect("a size")
+            let (_reading, write_end) = create_pipe(collector).expect("a pipe");
+            fcntl(&write_end, FcntlArg::F_GETPIPE_SZ).expect("a size")
         };
-        assert!(size(Collector::Docker) >= 1 << 20, "{}", size(Collector::Docker));
-        assert!(size(Collector::Cpu) <= 64 << 10);
+        assert!(size(CollectorKind::Docker) >= 1 << 20, "{}", size(CollectorKind::Docker));
+        assert!(size(CollectorKind::Cpu) <= 64 << 10);
     }
 
     #[test]
-    fn lines_come_out_whole_whatever_the_cut() {
+    fn lines_are_reassembled_across_reads() {
         let input = b"one\ntwo\nthree\nrest";
         for step in 1..=input.len() {
-            let mut child = Child { pid: Pid::from_raw(1), pipe: None, rest: Vec::new() };
+            let mut child =
+                CollectorProcess { pid: Pid::from_raw(1), pipe: None, partial_line: Vec::new() };
             let mut samples = Vec::new();
             for part in input.chunks(step) {
-                child.cut(part, &mut samples);
+                child.split_lines(part, &mut samples);
             }
             assert_eq!(samples, [&b"one"[..], b"two", b"three"], "{step} bytes at a time");
-            assert_eq!(child.rest, b"rest");
+            assert_eq!(child.partial_line, b"rest");
         }
     }
 
     #[test]
-    fn a_pipe_without_a_reader_is_noticed_and_one_with_a_reader_is_not() {
-        let (reading, writing) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe");
-        assert!(!parent_gone(&writing, 1));
-        drop(reading);
-        assert!(parent_gone(&writing, 10_000));
+    fn a_pipe_without_a_reader_is_detected() {
+        let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe");
+        assert!(!wait_for_parent_exit(&write_end, 1));
+        drop(read_end);
+        assert!(wait_for_parent_exit(&write_end, 10_000));
     }
 
     #[test]
     fn a_full_pipe_takes_no_part_of_a_sample() {
-        let (reading, writing) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe");
+        let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe");
         let sample = Sample::new(1, 2_u64, "percent");
         let mut written = 0;
-        while write_whole(&writing, &line(&sample)).is_ok() {
+        while write_atomic(&write_end, &encode_line(&sample)).is_ok() {
             written += 1;
         }
-        assert_eq!(write_whole(&writing, &line(&sample)), Err(Errno::EAGAIN));
-        let mut child = Child { pid: Pid::from_raw(1), pipe: Some(reading), rest: Vec::new() };
+        assert_eq!(write_atomic(&write_end, &encode_line(&sample)), Err(Errno::EAGAIN));
+        let mut child = CollectorProcess {
+            pid: Pid::from_raw(1),
+            pipe: Some(read_end),
+            partial_line: Vec::new(),
+        };
         let samples = child.take_lines();
         assert_eq!(samples.len(), written);
         assert!(samples.iter().all(|line| line == sample.to_json().as_bytes()));
-        assert!(child.rest.is_empty());
+        assert!(child.partial_line.is_empty());
     }
 }

@@ -1,16 +1,16 @@
-//! AKLight's producer: measures the resource use of a container or a machine once a second, and sends
+//! AKLight's producer: measures the resource use of a container or a host once a second, and sends
 //! the samples to a broker.
 //!
 //! The producer has up to six processes. The parent ([`supervisor`]) forks the collectors ([`collector`]) before
 //! anything else is started. There is one collector each for CPU use, memory use, disk space, the containers of Docker
 //! or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe. The parent
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
-//! own processes. The kernel's files are read by [`readings`], and each result is a [`sample`].
+//! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
-//! All samples go to the [`intake`], which adds summary records for every minute and every five minutes ([`rollup`]).
-//! Every record then goes to the [`outbox`]. It is sent directly if a broker is connected. Otherwise it waits in the
-//! [`backlog`] and its [`spool`] on disk. Each record has a unique sequence number (see [`sender`]), so that it is
-//! stored exactly once even if a broker, the connection or the producer fails.
+//! All samples go to the [`pipe_reader`], which adds summary records for every minute and every five minutes
+//! ([`rollup`]). Every record then goes to the [`outbox`]. It is sent directly if a broker is connected. Otherwise it
+//! waits in the [`backlog`] and its [`spool`] on disk. Each record has a unique sequence number (see [`producer_id`]),
+//! so that it is stored exactly once even if a broker, the connection or the producer fails.
 //!
 //! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
 //! applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
@@ -21,47 +21,47 @@ pub mod args;
 pub mod backlog;
 pub mod collector;
 pub mod docker;
-pub mod intake;
+pub mod host;
 pub mod outbox;
 pub mod outgoing;
 pub mod pipe;
-pub mod readings;
+pub mod pipe_reader;
+pub mod proctitle;
+pub mod producer_id;
 pub mod record;
 pub mod rollup;
 pub mod sample;
-pub mod sender;
 pub mod spool;
 pub mod supervisor;
 pub mod ticker;
-pub mod title;
 
 use std::process::ExitCode;
 
 use aklight_common::clock::SystemClock;
-use aklight_common::private;
-use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
+use aklight_common::file_mode;
+use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use sysinfo::System;
 use tracing::info;
 
 pub use args::ProducerArgs;
 
-use crate::collector::Plan;
-use crate::readings::Root;
-use crate::readings::cgroup::Groups;
-use crate::supervisor::{Ended, Supervisor};
+use crate::collector::CollectorConfig;
+use crate::host::FsRoot;
+use crate::host::cgroup::ProcessCgroups;
+use crate::supervisor::{ShutdownSignal, Supervisor};
 
 /// Runs a producer until SIGTERM or SIGINT. The process must have only one thread, because this function
 /// forks. The process must run nothing else, because this function takes over all signal handling and
 /// all child processes.
 ///
 /// # Errors
-/// When the settings are wrong, the collectors cannot be forked, or another producer uses the same spool folder.
+/// When the settings are wrong, the collectors cannot be forked, or another producer uses the same spool directory.
 pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     let settings = args.resolve()?;
-    private::keep();
-    private::close(&settings.spool_dir, spool::is_ours);
-    let own = Root::system();
-    let mut groups = Groups::find(&own);
+    file_mode::set_private_umask();
+    file_mode::restrict(&settings.spool_dir, spool::is_spool_file);
+    let system_root = FsRoot::system();
+    let mut groups = ProcessCgroups::find(&system_root);
     // If the host's whole file tree is mounted, the producer measures the host instead of its own container,
     // because that is the purpose of such a mount.
     let host = &settings.disks.host;
@@ -69,12 +69,12 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         groups.container = false;
         host.clone()
     } else {
-        own
+        system_root
     };
     info!(
-        "producer {} measures this {} ({}, kernel {}, control groups {}), sends to {}",
+        "producer {} is monitoring this {} ({}, kernel {}, cgroups {}), sending to {}",
         settings.id,
-        if groups.container { "container" } else { "machine" },
+        if groups.container { "container" } else { "host" },
         System::long_os_version().unwrap_or_else(|_| "unknown system".to_owned()),
         System::kernel_version().unwrap_or_else(|_| "unknown".to_owned()),
         groups.layout.name(),
@@ -83,11 +83,18 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let (interval_us, docker) = (settings.interval_us, settings.docker.clone());
     let disks = settings.disks.clone();
-    let plan =
-        Plan { root, groups, interval_us, clock, disks, docker, apps: settings.apps.clone() };
-    let ended = Supervisor::start(&settings, plan)?.run()?;
-    Ok(ExitCode::from(match ended {
-        Ended::Terminated => EXIT_DONE,
-        Ended::Interrupted => EXIT_INTERRUPTED,
+    let config = CollectorConfig {
+        root,
+        groups,
+        interval_us,
+        clock,
+        disks,
+        docker,
+        apps: settings.apps.clone(),
+    };
+    let signal = Supervisor::start(&settings, config)?.run()?;
+    Ok(ExitCode::from(match signal {
+        ShutdownSignal::Terminated => EXIT_SUCCESS,
+        ShutdownSignal::Interrupted => EXIT_INTERRUPTED,
     }))
 }

@@ -8,7 +8,7 @@ use aklight_common::settings;
 use aklight_producer::ProducerArgs;
 use clap::Parser;
 
-/// Measures the container or machine that it runs in and sends the samples to a broker.
+/// Measures the container or host that it runs in and sends the samples to a broker.
 #[derive(Debug, Parser)]
 #[command(name = "aklight-producer", version)]
 struct Arguments {

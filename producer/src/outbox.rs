@@ -6,14 +6,13 @@
 //! of a metric in the order in which they were measured.
 //!
 //! The outbox also keeps the samples that it has passed to the link, until the broker replies. When the connection is
-//! lost, the outbox writes these samples to the spool, a folder on disk. The link sends them again after it has
+//! lost, the outbox writes these samples to the spool. The link sends them again after it has
 //! reconnected. If this process dies before that, the next process sends them.
 //!
-//! Each process sends under a producer id of its own, its sender name ([`crate::sender`]). Samples that an earlier
-//! process left on disk are sent under that process's name. The link uses one name at a time, and changes to the next
-//! when all records under the current name are answered. If a broker refuses a record because its sequence number is
-//! too old, another process must be using the same sender name. The outbox then sends that sender's records again under
-//! a new name, so that none is lost.
+//! Each process sends under its own producer id ([`crate::producer_id`]). Samples that an earlier process left on disk
+//! are sent under that process's id. The link uses one id at a time, and changes to the next when all records under the
+//! current id are acknowledged. If a broker refuses a record because its sequence number is too old, another process
+//! must be using the same id. The outbox then resends that id's records under a new id, so that none is lost.
 //!
 //! Invariant: [`SEQUENCE_WINDOW`] ≥ [`SEGMENT_SPAN_MAX`] + [`IN_FLIGHT_SPAN_MAX`]. So if a sample is
 //! sent again after a restart, its sequence number is still recent enough for the broker to detect a
@@ -23,19 +22,19 @@ use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use aklight_common::client::blocking::{LinkEvent, ProducerLink};
+use aklight_common::client::blocking::{ProducerEvent, ProducerLink};
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::wire::{ErrorCode, WireError};
 use tracing::{info, warn};
 
-use crate::backlog::{Backlog, Taken};
-use crate::outgoing::Outgoing;
+use crate::backlog::{Backlog, BacklogEntry};
+use crate::outgoing::OutgoingRecord;
+use crate::producer_id;
 use crate::record::Record;
 use crate::sample::mark_late;
-use crate::sender;
 use crate::spool::SEGMENT_SPAN_MAX;
 
-/// A sample is sent only if its sequence number is less than this far ahead of the oldest unanswered sample. Other
+/// A sample is sent only if its sequence number is less than this far ahead of the oldest unacknowledged sample. Other
 /// samples are marked as late and wait. The limit is needed because a broker detects duplicates only among the last
 /// `SEQUENCE_WINDOW` numbers. This limit takes about half of that window. The other half ([`SEGMENT_SPAN_MAX`]) is for
 /// samples that are resent from disk after a restart. The limit is high enough to send one measurement of 400
@@ -50,40 +49,40 @@ pub struct Outbox {
     link: ProducerLink,
     /// The producer's name, as the user configured it.
     name: String,
-    /// The unique name under which this process sends its own records. `next_sequence` is the sequence number of the
+    /// The unique id under which this process sends its own records. `next_sequence` is the sequence number of the
     /// next record.
-    sender: Arc<str>,
+    producer_id: Arc<str>,
     next_sequence: u64,
-    /// The producer id under which the connection is currently registered with the broker. It differs from `sender`
-    /// while this process sends records that an earlier process left on disk.
+    /// The producer id under which the connection is currently registered with the broker. It differs from
+    /// `producer_id` while this process sends records that an earlier process left on disk.
     registered: Arc<str>,
     backlog: Backlog,
-    in_flight: BTreeMap<u64, InFlight>,
+    in_flight: BTreeMap<u64, InFlightRecord>,
     /// The number of samples that brokers refused permanently.
     refused: u64,
     /// The number of samples that were refused because the producer lacks the permission to write to their topic.
     forbidden: u64,
-    is_up: bool,
+    is_connected: bool,
     /// Whether the number of waiting samples has been logged since a broker last replied.
-    late_told: bool,
+    backlog_logged: bool,
 }
 
 #[derive(Debug)]
-struct InFlight {
-    record: Outgoing,
+struct InFlightRecord {
+    record: OutgoingRecord,
     spooled: bool,
 }
 
 impl Outbox {
-    /// Creates an outbox for the producer `name`, with no samples in flight. `sender` is the producer id with which
-    /// `link` was created.
+    /// Creates an outbox for the producer `name`, with no samples in flight. `producer_id` is the producer id with
+    /// which `link` was created.
     #[must_use]
-    pub fn new(link: ProducerLink, name: &str, sender: Arc<str>, backlog: Backlog) -> Self {
+    pub fn new(link: ProducerLink, name: &str, producer_id: Arc<str>, backlog: Backlog) -> Self {
         Self {
             link,
             name: name.to_owned(),
-            registered: sender.clone(),
-            sender,
+            registered: producer_id.clone(),
+            producer_id,
             // The sequence numbers continue after the highest one in `backlog`, so that they always increase. This
             // applies even if the records in `backlog` come from earlier runs with other producer ids.
             next_sequence: backlog.last_sequence() + 1,
@@ -91,20 +90,22 @@ impl Outbox {
             in_flight: BTreeMap::new(),
             refused: 0,
             forbidden: 0,
-            is_up: false,
-            late_told: false,
+            is_connected: false,
+            backlog_logged: false,
         }
     }
 
     /// Sends a sample, or adds it to the waiting samples if it cannot be sent now.
     pub fn submit(&mut self, record: Record) {
-        let (sender, sequence) = (self.sender.clone(), self.next_sequence);
+        let (producer_id, sequence) = (self.producer_id.clone(), self.next_sequence);
         self.next_sequence += 1;
         let key = record.key().to_owned();
         let Record { topic, payload } = record;
-        let mut record = Outgoing { sender, sequence, topic, key, payload };
-        if self.link.is_connected() && self.backlog.is_empty() && self.has_room(sequence) {
-            let Some(refused) = self.hand_over(Taken { record, spooled: false }) else { return };
+        let mut record = OutgoingRecord { producer_id, sequence, topic, key, payload };
+        if self.link.is_connected() && self.backlog.is_empty() && self.is_in_window(sequence) {
+            let Some(refused) = self.try_send(BacklogEntry { record, spooled: false }) else {
+                return;
+            };
             record = refused.record;
         }
         mark_late(&mut record.payload);
@@ -115,32 +116,32 @@ impl Outbox {
     pub fn drive(&mut self) {
         for event in self.link.drive() {
             match event {
-                LinkEvent::Connected { .. } => self.connected(),
-                LinkEvent::Disconnected { reason, .. } => {
-                    self.disconnected();
+                ProducerEvent::Connected { .. } => self.on_connected(),
+                ProducerEvent::Disconnected { reason, .. } => {
+                    self.on_disconnected();
                     if reason.contains(ErrorCode::Forbidden.as_str()) {
-                        self.replace_foreign_sender();
+                        self.replace_foreign_producer_id();
                     }
                 }
-                LinkEvent::Stored { sequence, .. } => self.answered(sequence),
-                LinkEvent::Refused { error, .. } if error.code == ErrorCode::BadSequence => {
-                    self.leave_name();
+                ProducerEvent::Stored { sequence, .. } => self.on_response(sequence),
+                ProducerEvent::Rejected { error, .. } if error.code == ErrorCode::BadSequence => {
+                    self.rotate_producer_id();
                 }
-                LinkEvent::Refused { sequence, error } => {
+                ProducerEvent::Rejected { sequence, error } => {
                     self.refused += 1;
-                    self.report(sequence, &error);
-                    self.answered(sequence);
+                    self.log_rejection(sequence, &error);
+                    self.on_response(sequence);
                 }
             }
         }
-        self.send_again();
+        self.resend_in_flight();
         self.send_backlog();
     }
 
-    /// Returns the sender name: the unique producer id, `NAME.RANDOM`, under which this process sends its records.
+    /// Returns the unique producer id, `NAME.RANDOM`, under which this process sends its records.
     #[must_use]
-    pub fn sender(&self) -> &str {
-        &self.sender
+    pub fn producer_id(&self) -> &str {
+        &self.producer_id
     }
 
     /// Returns the number of samples that brokers refused permanently.
@@ -161,174 +162,179 @@ impl Outbox {
         self.link.next_wake_ms()
     }
 
-    /// Whether there is nothing to send now, either because all records are answered or because no broker is
+    /// Whether there is nothing to send now, either because all records are acknowledged or because no broker is
     /// connected.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         !self.link.is_connected() || (self.in_flight.is_empty() && self.backlog.is_empty())
     }
 
-    /// Writes the unanswered records to disk, for the next process.
+    /// Writes the unacknowledged records to disk, for the next process.
     pub fn close(&mut self) {
-        let lost = self.keep_in_flight() + self.backlog.in_memory();
+        let lost = self.spool_in_flight() + self.backlog.in_memory();
         let lost = lost + self.backlog.take_lost();
         if lost > 0 {
-            warn!("{lost} samples are lost: no broker accepted them, and no spool had room");
+            warn!(
+                "{lost} samples are lost: no broker accepted them, and they could not be spooled"
+            );
         }
     }
 
     /// Logs the numbers of lost and waiting samples after a broker has been connected. The connection itself is logged
     /// by [`ProducerLink`].
-    fn connected(&mut self) {
+    fn on_connected(&mut self) {
         // Samples may have been dropped while there was no connection. Their count is final now, so it is logged.
         let lost = self.backlog.take_lost();
         if lost > 0 {
-            warn!("{lost} samples were lost while no broker accepted them: there was no more room");
+            warn!("{lost} samples were lost while no broker accepted them: the backlog was full");
         }
         let late = self.backlog.len();
-        if late > 0 && !self.late_told {
+        if late > 0 && !self.backlog_logged {
             info!("late samples to send: {late}");
-            self.late_told = true;
+            self.backlog_logged = true;
         }
-        self.is_up = true;
+        self.is_connected = true;
     }
 
     /// Logs a sample that a broker has refused permanently. If the producer may not write to a topic, every sample of
     /// that topic is refused. Such refusals are therefore logged only each time their count has doubled.
-    fn report(&mut self, sequence: u64, error: &WireError) {
+    fn log_rejection(&mut self, sequence: u64, error: &WireError) {
         if error.code != ErrorCode::Forbidden {
-            return warn!("the broker refused sample {sequence} for good: {error}");
+            return warn!("the broker permanently rejected sample {sequence}: {error}");
         }
         self.forbidden += 1;
         let count = self.forbidden;
         if count.is_power_of_two() {
-            warn!("the broker refused sample {sequence} for good ({count} so far): {error}");
+            warn!("the broker permanently rejected sample {sequence} ({count} so far): {error}");
         }
     }
 
-    fn disconnected(&mut self) {
-        if self.is_up {
-            self.keep_in_flight();
+    fn on_disconnected(&mut self) {
+        if self.is_connected {
+            self.spool_in_flight();
         }
-        self.is_up = false;
+        self.is_connected = false;
     }
 
-    fn answered(&mut self, sequence: u64) {
-        self.late_told = false;
-        if let Some(InFlight { spooled: true, .. }) = self.in_flight.remove(&sequence) {
-            self.backlog.done(sequence);
+    fn on_response(&mut self, sequence: u64) {
+        self.backlog_logged = false;
+        if let Some(InFlightRecord { spooled: true, .. }) = self.in_flight.remove(&sequence) {
+            self.backlog.ack(sequence);
         }
     }
 
     /// Switches to a new producer id, because another process uses the current id too. All pending records get the new
     /// id. Records that were already sent are sent again, after the outstanding replies have arrived.
-    fn leave_name(&mut self) {
-        let left = self.registered.clone();
-        if !self.in_flight.values().any(|sent| sent.record.sender == left) {
+    fn rotate_producer_id(&mut self) {
+        let old = self.registered.clone();
+        if !self.in_flight.values().any(|sent| sent.record.producer_id == old) {
             return;
         }
-        let new = sender::draw(&self.name);
-        warn!("another producer sends as '{left}' too: this one resends its samples as '{new}'");
+        let new = producer_id::generate(&self.name);
+        warn!("producer id '{old}' is used by another producer: resending samples as '{new}'");
         for sent in self.in_flight.values_mut() {
-            sent.record.sender = new.clone();
+            sent.record.producer_id = new.clone();
         }
-        self.backlog.hand_over(&left, &new);
-        if self.sender == left {
-            self.sender = new;
+        self.backlog.reassign_producer_id(&old, &new);
+        if self.producer_id == old {
+            self.producer_id = new;
         }
     }
 
     /// Gives this process's id to spooled records that a producer of another name has left, after a broker has refused
     /// their id. The key may be valid for the present name only, and these records would then block all later ones.
-    fn replace_foreign_sender(&mut self) {
-        let (foreign, own) = (self.registered.clone(), self.sender.clone());
+    fn replace_foreign_producer_id(&mut self) {
+        let (foreign, own) = (self.registered.clone(), self.producer_id.clone());
         let has_own_name = foreign.rsplit_once('.').is_some_and(|(name, _)| name == self.name);
         if foreign == own
             || has_own_name
             || self.link.is_connected()
-            || self.link.rename(&own).is_err()
+            || self.link.set_id(&own).is_err()
         {
             return;
         }
         warn!(
             "the key does not allow '{foreign}', the id of spooled samples: they are sent as '{own}'"
         );
-        self.in_flight.values_mut().for_each(|sent| sent.record.sender = own.clone());
-        self.backlog.hand_over(&foreign, &own);
+        self.in_flight.values_mut().for_each(|sent| sent.record.producer_id = own.clone());
+        self.backlog.reassign_producer_id(&foreign, &own);
         self.registered = own;
     }
 
-    fn send_again(&mut self) {
+    fn resend_in_flight(&mut self) {
         let Some((_, first)) = self.in_flight.first_key_value() else { return };
-        let sender = first.record.sender.clone();
-        if sender == self.registered || self.link.unanswered() > 0 || !self.register(&sender) {
+        let producer_id = first.record.producer_id.clone();
+        if producer_id == self.registered || self.link.unacked() > 0 || !self.register(&producer_id)
+        {
             return;
         }
         for sent in self.in_flight.values() {
-            let Outgoing { sequence, topic, key, payload, .. } = &sent.record;
-            let sent = self.link.send_with(*sequence, topic, key.as_bytes(), payload);
-            debug_assert!(sent.is_ok(), "the link had room for all of them before");
+            let OutgoingRecord { sequence, topic, key, payload, .. } = &sent.record;
+            let sent = self.link.send_with_sequence(*sequence, topic, key.as_bytes(), payload);
+            debug_assert!(sent.is_ok(), "the link had capacity for all of them before");
         }
     }
 
-    /// Changes the sender name that the connection to the broker uses. Returns false if that is not possible now.
-    fn register(&mut self, sender: &Arc<str>) -> bool {
-        if !self.link.is_connected() || self.link.rename(sender).is_err() {
+    /// Changes the producer id that the connection to the broker uses. Returns false if that is not possible now.
+    fn register(&mut self, producer_id: &Arc<str>) -> bool {
+        if !self.link.is_connected() || self.link.set_id(producer_id).is_err() {
             return false;
         }
-        self.registered = sender.clone();
+        self.registered = producer_id.clone();
         true
     }
 
     fn send_backlog(&mut self) {
         while self.link.is_connected()
-            && let Some(taken) = self.backlog.take_oldest()
+            && let Some(entry) = self.backlog.pop_oldest()
         {
-            let refused = if self.has_room(taken.record.sequence) {
-                self.hand_over(taken)
+            let refused = if self.is_in_window(entry.record.sequence) {
+                self.try_send(entry)
             } else {
-                Some(taken)
+                Some(entry)
             };
             if let Some(refused) = refused {
-                self.backlog.put_back(refused);
+                self.backlog.push_front(refused);
                 return;
             }
         }
     }
 
-    fn has_room(&self, sequence: u64) -> bool {
+    fn is_in_window(&self, sequence: u64) -> bool {
         let oldest = self.in_flight.first_key_value();
         oldest.is_none_or(|(oldest, _)| sequence - oldest < IN_FLIGHT_SPAN_MAX)
     }
 
     /// Passes a sample to the connection to the broker. Returns the sample if the connection cannot accept it now.
-    fn hand_over(&mut self, taken: Taken) -> Option<Taken> {
-        let Outgoing { sender, sequence, topic, key, payload } = &taken.record;
-        if *sender != self.registered && (!self.in_flight.is_empty() || !self.register(sender)) {
-            return Some(taken);
+    fn try_send(&mut self, entry: BacklogEntry) -> Option<BacklogEntry> {
+        let OutgoingRecord { producer_id, sequence, topic, key, payload } = &entry.record;
+        if *producer_id != self.registered
+            && (!self.in_flight.is_empty() || !self.register(producer_id))
+        {
+            return Some(entry);
         }
-        if self.link.send_with(*sequence, topic, key.as_bytes(), payload).is_err() {
-            return Some(taken);
+        if self.link.send_with_sequence(*sequence, topic, key.as_bytes(), payload).is_err() {
+            return Some(entry);
         }
-        let Taken { record, spooled } = taken;
-        self.in_flight.insert(record.sequence, InFlight { record, spooled });
+        let BacklogEntry { record, spooled } = entry;
+        self.in_flight.insert(record.sequence, InFlightRecord { record, spooled });
         None
     }
 
-    /// Saves the sent but unanswered samples in the spool (a folder on disk), unless they are already there.
+    /// Writes the in-flight samples to the spool, unless they are already there.
     /// Returns the number of samples that could not be written.
-    fn keep_in_flight(&mut self) -> u64 {
-        let unkept: Vec<Outgoing> = self
+    fn spool_in_flight(&mut self) -> u64 {
+        let unspooled: Vec<OutgoingRecord> = self
             .in_flight
             .values()
             .filter(|sent| !sent.spooled)
             .map(|sent| sent.record.clone())
             .collect();
-        if unkept.is_empty() {
+        if unspooled.is_empty() {
             return 0;
         }
-        if !self.backlog.keep_sent(&unkept) {
-            return unkept.len() as u64;
+        if !self.backlog.spool_in_flight(&unspooled) {
+            return unspooled.len() as u64;
         }
         self.in_flight.values_mut().for_each(|sent| sent.spooled = true);
         0
@@ -348,7 +354,7 @@ mod tests {
     use crate::sample::Sample;
 
     #[test]
-    fn a_large_tick_is_not_late_while_a_broker_is_there() {
+    fn a_large_tick_is_not_late_while_connected() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let broker = listener.local_addr().expect("an address").to_string();
         let config = ClientConfig::new(vec![broker], "p1.1");
@@ -371,7 +377,7 @@ mod tests {
             outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });
         }
         assert_eq!((outbox.in_flight.len(), outbox.backlog.len()), (3600, 0));
-        let late = |sent: &&InFlight| sent.record.payload.ends_with(b"\"late\":true}");
+        let late = |sent: &&InFlightRecord| sent.record.payload.ends_with(b"\"late\":true}");
         assert_eq!(outbox.in_flight.values().filter(late).count(), 0);
     }
 }

@@ -1,11 +1,11 @@
 //! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
 //! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). If the pipe is
-//! full, the parent is given a moment to read. After that, the remaining samples are dropped and
+//! full, the writer waits briefly for the parent to read. After that, the remaining samples are dropped and
 //! counted, because newer ones will follow. Events and `info` records are produced only once, so they
-//! are kept and are written first at the next attempt.
+//! are retained and are written first at the next attempt.
 //!
-//! Invariant: the kept records are written before any sample.
+//! Invariant: the retained records are written before any sample.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -18,55 +18,55 @@ use tracing::warn;
 use crate::record::{Record, write_line};
 use crate::sample::Sample;
 
-/// The maximum total time, in milliseconds, that one call of `Lines::write` waits for room in the pipe. This is only a
-/// tenth of the usual interval between measurements. So if the parent process stops reading, samples are dropped, but
-/// the next measurement is still on time.
+/// The maximum total time, in milliseconds, that one call of `PipeBuffer::write` waits for space in the pipe. This is
+/// only a tenth of the usual interval between measurements. So if the parent process stops reading, samples are
+/// dropped, but the next measurement is still on time.
 const WAIT_MS_MAX: u64 = 100;
 
-/// The maximum number of events and `info` records that are kept while the parent process does not read the pipe. Each
-/// takes at most 4 KiB.
-const KEPT_MAX: usize = 1024;
+/// The maximum number of events and `info` records that are retained while the parent process does not read the pipe.
+/// Each takes at most 4 KiB.
+const RETAINED_MAX: usize = 1024;
 
 /// The lines that wait to be written into the pipe.
 #[derive(Debug, Default)]
-pub struct Lines {
-    kept: VecDeque<Vec<u8>>,
+pub struct PipeBuffer {
+    retained: VecDeque<Vec<u8>>,
     samples: Vec<u8>,
     /// The position at which each line in `samples` ends.
     ends: Vec<usize>,
     dropped: u64,
 }
 
-impl Lines {
+impl PipeBuffer {
     /// Adds a record that must not be lost.
-    pub fn keep(&mut self, topic: &str, record: &Sample) {
+    pub fn push_retained(&mut self, topic: &str, record: &Sample) {
         let mut line = Vec::new();
         write_line(&mut line, topic, &record.to_json());
         if line.len() > libc::PIPE_BUF {
             warn!("a record of {topic} is too long for a pipe: {} bytes", line.len());
             return;
         }
-        if self.kept.len() == KEPT_MAX {
-            self.kept.pop_front();
+        if self.retained.len() == RETAINED_MAX {
+            self.retained.pop_front();
             self.dropped += 1;
         }
-        self.kept.push_back(line);
+        self.retained.push_back(line);
     }
 
     /// Adds a sample, which is dropped if the pipe is full.
-    pub fn sample(&mut self, topic: &str, sample: &Sample) {
+    pub fn push_sample(&mut self, topic: &str, sample: &Sample) {
         write_line(&mut self.samples, topic, &sample.to_json());
         self.ends.push(self.samples.len());
     }
 
     /// Adds a sample of an application's metric (Prometheus or StatsD). The sample is dropped if the pipe is full.
-    pub fn record(&mut self, record: &Record) {
+    pub fn push_record(&mut self, record: &Record) {
         write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
         self.ends.push(self.samples.len());
     }
 
     /// Adds a line that reports this process's counters to the parent.
-    pub fn count(&mut self, line: &[u8]) {
+    pub fn push_stats(&mut self, line: &[u8]) {
         self.samples.extend_from_slice(line);
         self.ends.push(self.samples.len());
     }
@@ -82,13 +82,14 @@ impl Lines {
     /// # Errors
     /// When the pipe has no reader.
     pub fn write(&mut self, pipe: BorrowedFd<'_>, clock: &SharedClock) -> Result<(), Errno> {
-        let mut writer = Writer { pipe, clock, deadline_ms: clock.monotonic_ms() + WAIT_MS_MAX };
-        while let Some(line) = self.kept.front() {
+        let mut writer =
+            DeadlineWriter { pipe, clock, deadline_ms: clock.monotonic_ms() + WAIT_MS_MAX };
+        while let Some(line) = self.retained.front() {
             if !writer.write(line)? {
                 self.drop_samples(0);
                 return Ok(());
             }
-            self.kept.pop_front();
+            self.retained.pop_front();
         }
         let (mut written, mut begin) = (0, 0);
         while written < self.ends.len() {
@@ -108,7 +109,7 @@ impl Lines {
     /// Removes and returns all waiting lines, in the order in which they would be written to the pipe.
     #[cfg(test)]
     pub fn take_all(&mut self) -> Vec<u8> {
-        let mut all: Vec<u8> = self.kept.drain(..).flatten().collect();
+        let mut all: Vec<u8> = self.retained.drain(..).flatten().collect();
         all.append(&mut self.samples);
         self.ends.clear();
         all
@@ -121,14 +122,14 @@ impl Lines {
     }
 }
 
-struct Writer<'a> {
+struct DeadlineWriter<'a> {
     pipe: BorrowedFd<'a>,
     clock: &'a SharedClock,
     deadline_ms: u64,
 }
 
-impl Writer<'_> {
-    /// Writes all bytes at once. Returns whether there was room for them.
+impl DeadlineWriter<'_> {
+    /// Writes all bytes at once. Returns whether there was space for them.
     fn write(&mut self, bytes: &[u8]) -> Result<bool, Errno> {
         loop {
             match nix::unistd::write(self.pipe, bytes) {
@@ -162,95 +163,95 @@ mod tests {
     use nix::unistd::pipe2;
 
     use super::*;
-    use crate::record::{Said, parse_line};
+    use crate::record::{PipeMessage, parse_line};
 
-    fn a_pipe() -> (OwnedFd, OwnedFd) {
+    fn new_pipe() -> (OwnedFd, OwnedFd) {
         pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).expect("a pipe")
     }
 
     /// Returns the topics of all records that can be read now.
-    fn topics(reading: &OwnedFd) -> Vec<String> {
+    fn topics(read_end: &OwnedFd) -> Vec<String> {
         let mut bytes = Vec::new();
-        let mut file = std::fs::File::from(reading.try_clone().expect("a clone"));
+        let mut file = std::fs::File::from(read_end.try_clone().expect("a clone"));
         let end = file.read_to_end(&mut bytes).expect_err("nothing more now");
         assert_eq!(end.kind(), std::io::ErrorKind::WouldBlock);
         let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         lines
             .map(|line| match parse_line(line) {
-                Some(Said::Record(record)) => record.topic,
+                Some(PipeMessage::Record(record)) => record.topic,
                 other => panic!("{other:?}"),
             })
             .collect()
     }
 
-    fn fill(lines: &mut Lines, count: usize) {
+    fn fill(lines: &mut PipeBuffer, count: usize) {
         let sample = Sample::new(1, 2_u64, "percent").with("filler", "x".repeat(150).as_str());
-        (0..count).for_each(|n| lines.sample(&format!("metrics/{n}"), &sample));
+        (0..count).for_each(|n| lines.push_sample(&format!("metrics/{n}"), &sample));
     }
 
     #[test]
-    fn what_was_kept_goes_first_and_nothing_is_cut() {
-        let (reading, writing) = a_pipe();
-        let mut lines = Lines::default();
+    fn retained_records_go_first_and_nothing_is_truncated() {
+        let (read_end, write_end) = new_pipe();
+        let mut lines = PipeBuffer::default();
         fill(&mut lines, 100);
-        lines.keep("events/x", &Sample::new(1, 1_u64, "event"));
-        lines.write(writing.as_fd(), &SystemClock::shared()).expect("written");
-        let topics = topics(&reading);
+        lines.push_retained("events/x", &Sample::new(1, 1_u64, "event"));
+        lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
+        let topics = topics(&read_end);
         assert_eq!(topics.len(), 101);
         assert_eq!((topics[0].as_str(), topics[100].as_str()), ("events/x", "metrics/99"));
         assert_eq!(lines.dropped(), 0);
     }
 
     #[test]
-    fn a_parent_that_does_not_read_costs_samples_counted_and_no_event() {
-        let (reading, writing) = a_pipe();
+    fn a_stalled_parent_loses_counted_samples_but_no_event() {
+        let (read_end, write_end) = new_pipe();
         let clock = SystemClock::shared();
-        let mut lines = Lines::default();
+        let mut lines = PipeBuffer::default();
         fill(&mut lines, 1000);
-        lines.write(writing.as_fd(), &clock).expect("written");
+        lines.write(write_end.as_fd(), &clock).expect("written");
         let dropped = lines.dropped();
         assert!(dropped > 0);
         // The event is deliberately too long for the space that is left in the pipe. Unlike a sample, it must not be
         // dropped, but written later.
         let event = Sample::new(1, 1_u64, "event").with("filler", "x".repeat(3000).as_str());
-        lines.keep("events/x", &event);
+        lines.push_retained("events/x", &event);
         fill(&mut lines, 3);
-        let asked_ms = clock.monotonic_ms();
-        lines.write(writing.as_fd(), &clock).expect("waited");
-        assert!(clock.monotonic_ms() < asked_ms + 10 * WAIT_MS_MAX, "the wait is limited");
+        let start_ms = clock.monotonic_ms();
+        lines.write(write_end.as_fd(), &clock).expect("waited");
+        assert!(clock.monotonic_ms() < start_ms + 10 * WAIT_MS_MAX, "the wait is limited");
         assert_eq!(lines.dropped(), dropped + 3);
-        assert_eq!(topics(&reading).len() as u64 + dropped, 1000);
+        assert_eq!(topics(&read_end).len() as u64 + dropped, 1000);
         fill(&mut lines, 1);
-        lines.write(writing.as_fd(), &clock).expect("written");
-        assert_eq!(topics(&reading), ["events/x", "metrics/0"]);
+        lines.write(write_end.as_fd(), &clock).expect("written");
+        assert_eq!(topics(&read_end), ["events/x", "metrics/0"]);
     }
 
     #[test]
-    fn a_parent_that_reads_late_costs_nothing() {
-        let (reading, writing) = a_pipe();
-        let mut lines = Lines::default();
+    fn a_slow_parent_loses_nothing() {
+        let (read_end, write_end) = new_pipe();
+        let mut lines = PipeBuffer::default();
         fill(&mut lines, 1000);
         let reader = std::thread::spawn(move || {
             let mut seen = 0;
             while seen < 1000 {
-                let mut fds = [PollFd::new(reading.as_fd(), PollFlags::POLLIN)];
+                let mut fds = [PollFd::new(read_end.as_fd(), PollFlags::POLLIN)];
                 poll(&mut fds, PollTimeout::NONE).expect("ready");
                 let mut chunk = [0; 4096];
-                let read = nix::unistd::read(&reading, &mut chunk).expect("read");
+                let read = nix::unistd::read(&read_end, &mut chunk).expect("read");
                 seen += chunk[..read].iter().filter(|byte| **byte == b'\n').count();
             }
         });
-        lines.write(writing.as_fd(), &SystemClock::shared()).expect("written");
+        lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
         reader.join().expect("all were read");
         assert_eq!(lines.dropped(), 0);
     }
 
     #[test]
-    fn a_parent_that_is_gone_is_an_error() {
-        let (reading, writing) = a_pipe();
-        drop(reading);
-        let mut lines = Lines::default();
+    fn a_closed_pipe_is_an_error() {
+        let (read_end, write_end) = new_pipe();
+        drop(read_end);
+        let mut lines = PipeBuffer::default();
         fill(&mut lines, 1);
-        assert_eq!(lines.write(writing.as_fd(), &SystemClock::shared()), Err(Errno::EPIPE));
+        assert_eq!(lines.write(write_end.as_fd(), &SystemClock::shared()), Err(Errno::EPIPE));
     }
 }

@@ -1,8 +1,8 @@
 //! Records that have no sequence number yet: a topic and a payload.
 //!
-//! The container collector (the process that watches containers) writes one record per line (`topic TAB payload`) into
+//! The container collector writes one record per line (`topic TAB payload`) into
 //! its pipe. Neither part contains a tab or a newline, because a topic has no control characters and JSON escapes them.
-//! A line without a topic contains the collector's counts of its own work ([`Tally`]).
+//! A line without a topic contains the collector's statistics ([`Tally`]).
 
 use aklight_common::series;
 use serde::{Deserialize, Serialize};
@@ -18,36 +18,36 @@ pub struct Record {
     pub payload: Vec<u8>,
 }
 
-/// The statistics of the container collector, which is the process that watches containers.
+/// The statistics of the container collector.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub struct CollectorStats {
     /// The number of containers that the collector watches.
     pub containers: u64,
     /// The number of samples that the collector has dropped since its start because the pipe to the parent
     /// process was full.
     pub dropped: u64,
-    /// The reason why the container engine cannot be queried, or an empty string if the engine answers.
+    /// The reason why the container engine cannot be queried, or an empty string if the engine responds.
     pub engine_error: String,
 }
 
-/// A parsed line from the pipe of the process that watches containers.
+/// A parsed line from the pipe of the container collector.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum PipeMessage {
     /// A record for the brokers.
     Record(Record),
-    /// The statistics of the process that watches containers. They go into the producer's `cost` sample.
-    Tally(Tally),
+    /// The statistics of the container collector. They go into the producer's `cost` sample.
+    Stats(CollectorStats),
 }
 
 impl Record {
-    /// Whether the record is a sample of a machine or a container. Only such samples are summarized in rollups.
+    /// Whether the record is a sample of a host or a container. Only such samples are summarized in rollups.
     #[must_use]
     pub fn is_sample(&self) -> bool {
         self.topic.starts_with("metrics/") && !self.topic.starts_with(series::PREFIX)
     }
 
-    /// Returns the partition key. The key names the machine or container that the record describes, so all records
-    /// about one machine or container stay in order. The key is the part of the topic after `/docker/`, without the
+    /// Returns the partition key. The key names the host or container that the record describes, so all records
+    /// about one host or container stay in order. The key is the part of the topic after `/docker/`, without the
     /// metric's name if the topic has one. For an application's metric, the key is the topic's `job/instance` part.
     #[must_use]
     pub fn key(&self) -> &str {
@@ -73,23 +73,23 @@ pub fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
 /// Encodes the statistics of the container collector as one line. The collector writes this line into the
 /// pipe to its parent process.
 #[must_use]
-pub fn tally_line(tally: &Tally) -> Vec<u8> {
+pub fn stats_line(stats: &CollectorStats) -> Vec<u8> {
     let mut line = Vec::new();
-    write_line(&mut line, "", &serde_json::json!(tally).to_string());
+    write_line(&mut line, "", &serde_json::json!(stats).to_string());
     line
 }
 
-/// Parses a line from the pipe of the process that watches containers. `line` must not include the newline.
+/// Parses a line from the pipe of the container collector. `line` must not include the newline.
 /// Returns `None` if the line is not valid.
 #[must_use]
-pub fn parse_line(line: &[u8]) -> Option<Said> {
+pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
     let at = line.iter().position(|byte| *byte == b'\t')?;
     let (topic, payload) = (std::str::from_utf8(&line[..at]).ok()?, &line[at + 1..]);
     if topic.is_empty() {
-        return serde_json::from_slice(payload).ok().map(Said::Tally);
+        return serde_json::from_slice(payload).ok().map(PipeMessage::Stats);
     }
     is_payload(payload)
-        .then(|| Said::Record(Record { topic: topic.to_owned(), payload: payload.to_vec() }))
+        .then(|| PipeMessage::Record(Record { topic: topic.to_owned(), payload: payload.to_vec() }))
 }
 
 #[cfg(test)]
@@ -108,24 +108,24 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_what_was_written_into_it() {
+    fn lines_round_trip() {
         let mut line = Vec::new();
         write_line(&mut line, "info/docker/p/c", "{\"ts\":1}");
         assert_eq!(line.pop(), Some(b'\n'));
         let record =
             Record { topic: "info/docker/p/c".to_owned(), payload: b"{\"ts\":1}".to_vec() };
-        assert_eq!(parse_line(&line), Some(Said::Record(record)));
+        assert_eq!(parse_line(&line), Some(PipeMessage::Record(record)));
         let engine_error = "permission denied\n".to_owned();
-        let tally = Tally { containers: 3, dropped: 7, engine_error };
-        let mut line = tally_line(&tally);
+        let stats = CollectorStats { containers: 3, dropped: 7, engine_error };
+        let mut line = stats_line(&stats);
         assert_eq!(line.pop(), Some(b'\n'));
-        assert_eq!(parse_line(&line), Some(Said::Tally(tally)));
+        assert_eq!(parse_line(&line), Some(PipeMessage::Stats(stats)));
     }
 
     #[test]
-    fn anything_else_is_no_line() {
+    fn invalid_lines_are_rejected() {
         for line in
-            [&b""[..], b"x", b"{\"ts\":1}", b"topic\tnonsense", b"\t{}x", b"\xff\t{\"ts\":1}"]
+            [&b""[..], b"x", b"{\"ts\":1}", b"topic\tgarbage", b"\t{}x", b"\xff\t{\"ts\":1}"]
         {
             assert_eq!(parse_line(line), None, "{}", line.escape_ascii());
         }

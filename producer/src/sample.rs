@@ -1,7 +1,7 @@
 //! Samples: single measurements, sent as flat JSON objects.
 //!
 //! A [`Sample`] contains the measured values and their time. [`Sample::to_json`] writes `ts`, `value` and `unit` first,
-//! so that a person finds them easily. A collector writes exactly one such object and a newline into its pipe for each
+//! so that they are easy to find. A collector writes exactly one such object and a newline into its pipe for each
 //! sample. The payload is sent unchanged, except for two fields that may be added. [`mark_interval`] adds the
 //! measurement interval. [`mark_late`] adds the information that no broker could accept the sample when it was
 //! measured.
@@ -16,23 +16,23 @@ use aklight_common::metrics::number;
 
 /// The value of a field in a sample.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Value {
+pub enum FieldValue {
     /// A whole number, such as a size in bytes or a count.
-    Whole(u64),
+    Integer(u64),
     /// Percentages and shares; written with at most two decimals, as `docker stats` shows them.
-    Fraction(f64),
+    Float(f64),
     /// Text, such as the state of a container.
     Text(String),
     /// A list of numbers, such as the values of the last minute.
-    List(Vec<Value>),
+    List(Vec<FieldValue>),
 }
 
-impl Value {
+impl FieldValue {
     fn write(&self, out: &mut String) {
         // Writing into a String cannot fail.
         let _ = match self {
-            Self::Whole(n) => write!(out, "{n}"),
-            Self::Fraction(x) => write!(out, "{}", rounded(*x)),
+            Self::Integer(n) => write!(out, "{n}"),
+            Self::Float(x) => write!(out, "{}", rounded(*x)),
             Self::Text(text) => write!(out, "{}", serde_json::Value::from(text.as_str())),
             Self::List(values) => {
                 out.push('[');
@@ -54,33 +54,33 @@ fn rounded(x: f64) -> f64 {
     if x.is_finite() { (x * 100.0).round() / 100.0 } else { 0.0 }
 }
 
-impl From<u64> for Value {
+impl From<u64> for FieldValue {
     fn from(n: u64) -> Self {
-        Self::Whole(n)
+        Self::Integer(n)
     }
 }
 
-impl From<f64> for Value {
+impl From<f64> for FieldValue {
     fn from(x: f64) -> Self {
-        Self::Fraction(x)
+        Self::Float(x)
     }
 }
 
-impl From<i64> for Value {
+impl From<i64> for FieldValue {
     #[expect(clippy::cast_precision_loss, reason = "an exit code is small")]
     fn from(n: i64) -> Self {
-        u64::try_from(n).map_or(Self::Fraction(n as f64), Self::Whole)
+        u64::try_from(n).map_or(Self::Float(n as f64), Self::Integer)
     }
 }
 
-impl From<bool> for Value {
+impl From<bool> for FieldValue {
     /// Returns 1 for true and 0 for false, because alert rules compare numbers.
-    fn from(yes: bool) -> Self {
-        Self::Whole(u64::from(yes))
+    fn from(flag: bool) -> Self {
+        Self::Integer(u64::from(flag))
     }
 }
 
-impl From<&str> for Value {
+impl From<&str> for FieldValue {
     fn from(text: &str) -> Self {
         Self::Text(text.to_owned())
     }
@@ -90,28 +90,36 @@ impl From<&str> for Value {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
     ts_ms: u64,
-    value: Value,
+    value: FieldValue,
     unit: Cow<'static, str>,
-    fields: Vec<(Cow<'static, str>, Value)>,
+    fields: Vec<(Cow<'static, str>, FieldValue)>,
 }
 
 impl Sample {
     /// Creates a sample of `value`, measured at `ts_ms` (Unix time in milliseconds).
     #[must_use]
-    pub fn new(ts_ms: u64, value: impl Into<Value>, unit: impl Into<Cow<'static, str>>) -> Self {
+    pub fn new(
+        ts_ms: u64,
+        value: impl Into<FieldValue>,
+        unit: impl Into<Cow<'static, str>>,
+    ) -> Self {
         Self { ts_ms, value: value.into(), unit: unit.into(), fields: Vec::new() }
     }
 
     /// Adds a further field.
     #[must_use]
-    pub fn with(mut self, name: impl Into<Cow<'static, str>>, value: impl Into<Value>) -> Self {
+    pub fn with(
+        mut self,
+        name: impl Into<Cow<'static, str>>,
+        value: impl Into<FieldValue>,
+    ) -> Self {
         self.fields.push((name.into(), value.into()));
         self
     }
 
     /// Adds a further field if `value` is not `None`.
     #[must_use]
-    pub fn with_some(self, name: &'static str, value: Option<impl Into<Value>>) -> Self {
+    pub fn with_some(self, name: &'static str, value: Option<impl Into<FieldValue>>) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -121,7 +129,7 @@ impl Sample {
     /// Adds the measurement interval to the sample. Used for metrics that are measured less often than the
     /// producer's other metrics.
     #[must_use]
-    pub fn every(self, interval_us: u64) -> Self {
+    pub fn with_interval(self, interval_us: u64) -> Self {
         self.with(INTERVAL, interval_us.div_ceil(1000))
     }
 
@@ -158,11 +166,11 @@ impl Sample {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "for comparing only; the JSON is written exactly")]
-fn as_f64(value: &Value) -> f64 {
+fn as_f64(value: &FieldValue) -> f64 {
     match value {
-        Value::Whole(n) => *n as f64,
-        Value::Fraction(x) => rounded(*x),
-        Value::Text(_) | Value::List(_) => f64::NAN,
+        FieldValue::Integer(n) => *n as f64,
+        FieldValue::Float(x) => rounded(*x),
+        FieldValue::Text(_) | FieldValue::List(_) => f64::NAN,
     }
 }
 
@@ -174,7 +182,7 @@ pub fn is_payload(line: &[u8]) -> bool {
 
 /// The first fields of every sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Head<'a> {
+pub struct SampleHeader<'a> {
     /// The time of the measurement.
     pub ts_ms: u64,
     /// The main value, which alert rules check.
@@ -186,12 +194,12 @@ pub struct Head<'a> {
 /// Parses the first three fields of a payload that [`Sample::to_json`] wrote. Their order is fixed. The other fields
 /// are not parsed, because this function runs for every sample.
 #[must_use]
-pub fn head(payload: &[u8]) -> Option<Head<'_>> {
+pub fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
     let text = std::str::from_utf8(payload).ok()?;
     let (ts, rest) = text.strip_prefix("{\"ts\":")?.split_once(",\"value\":")?;
     let (value, rest) = rest.split_once(",\"unit\":\"")?;
     let (unit, _) = rest.split_once('"')?;
-    Some(Head { ts_ms: ts.parse().ok()?, value: value.parse().ok()?, unit })
+    Some(SampleHeader { ts_ms: ts.parse().ok()?, value: value.parse().ok()?, unit })
 }
 
 /// Adds `"late":true` to the payload of a sample that had to wait for a broker.
@@ -206,7 +214,7 @@ const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 const INTERVAL: &str = "interval_ms";
 
 /// Adds `"interval_ms":…` to the payload of a sample that is measured every `interval_us` microseconds. Does nothing if
-/// that is the default interval or if the sample already contains the field ([`Sample::every`]).
+/// that is the default interval or if the sample already contains the field ([`Sample::with_interval`]).
 pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
     if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL).is_none() {
         add(payload, &format!("\"{INTERVAL}\":{}", interval_us.div_ceil(1000)));
@@ -225,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_is_one_flat_json_object_with_what_is_always_there_first() {
+    fn a_sample_is_a_flat_json_object_with_the_required_fields_first() {
         let sample = Sample::new(1_700_000_000_123, 12.345_6, "percent")
             .with("cpus", 2_u64)
             .with("limit_cpus", 1.5);
@@ -238,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_written_as_zero() {
+    fn non_finite_numbers_are_written_as_zero() {
         assert!(Sample::new(1, f64::NAN, "percent").to_json().contains("\"value\":0,"));
         assert!(Sample::new(1, f64::INFINITY, "percent").to_json().contains("\"value\":0,"));
     }
@@ -256,11 +264,11 @@ mod tests {
     }
 
     #[test]
-    fn words_lists_and_labels_are_escaped() {
+    fn texts_lists_and_labels_are_escaped() {
         let sample = Sample::new(1, true, "state")
             .with("state", "a \"word\"\n")
             .with("aklight.\t\"x\"".to_owned(), "y")
-            .with("last_cpu", Value::List(vec![1.5.into(), 2_u64.into()]))
+            .with("last_cpu", FieldValue::List(vec![1.5.into(), 2_u64.into()]))
             .with("ended", false);
         let json = sample.to_json();
         assert!(!json.contains(['\t', '\n']), "{json}");
@@ -271,15 +279,15 @@ mod tests {
     }
 
     #[test]
-    fn the_head_of_a_sample_is_what_was_put_in() {
+    fn the_header_of_a_sample_round_trips() {
         let json = Sample::new(17, 2.5, "bytes/s").with("value", 9_u64).to_json();
-        let expect = Head { ts_ms: 17, value: 2.5, unit: "bytes/s" };
-        assert_eq!(head(json.as_bytes()), Some(expect));
-        assert_eq!(head(b"{\"ts\":x}"), None);
+        let expect = SampleHeader { ts_ms: 17, value: 2.5, unit: "bytes/s" };
+        assert_eq!(parse_header(json.as_bytes()), Some(expect));
+        assert_eq!(parse_header(b"{\"ts\":x}"), None);
     }
 
     #[test]
-    fn a_late_sample_says_so_and_is_otherwise_the_same() {
+    fn mark_late_only_adds_the_late_field() {
         let mut payload = Sample::new(7, 1_u64, "bytes/s").to_json().into_bytes();
         mark_late(&mut payload);
         let read: serde_json::Value = serde_json::from_slice(&payload).expect("JSON");
@@ -287,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_says_how_often_it_is_measured_unless_that_is_every_second() {
+    fn a_sample_has_its_interval_unless_it_is_one_second() {
         for (interval_us, expect) in [
             (1_000_000, r#"{"ts":7,"value":1,"unit":"x"}"#),
             (100_000, r#"{"ts":7,"value":1,"unit":"x","interval_ms":100}"#),
@@ -297,10 +305,10 @@ mod tests {
             mark_interval(&mut payload, interval_us);
             assert_eq!(String::from_utf8_lossy(&payload), expect);
         }
-        let seldom = Sample::new(7, 1_u64, "x").every(5_000_000).to_json();
-        assert_eq!(seldom, r#"{"ts":7,"value":1,"unit":"x","interval_ms":5000}"#);
-        let mut payload = seldom.clone().into_bytes();
+        let slow = Sample::new(7, 1_u64, "x").with_interval(5_000_000).to_json();
+        assert_eq!(slow, r#"{"ts":7,"value":1,"unit":"x","interval_ms":5000}"#);
+        let mut payload = slow.clone().into_bytes();
         mark_interval(&mut payload, 100_000);
-        assert_eq!(String::from_utf8_lossy(&payload), seldom);
+        assert_eq!(String::from_utf8_lossy(&payload), slow);
     }
 }

@@ -1,11 +1,11 @@
-//! The producer's parent process. It runs one loop, which forks the collectors (processes that measure),
+//! The producer's parent process. It runs one loop, which forks the collectors,
 //! reads their pipes, and drives the connection to a broker. The loop also measures disk traffic and network
 //! traffic, as well as the CPU time and memory use of all the producer's processes.
 //!
 //! ```text
 //!  cpu_collector ─────pipe──┐
 //!  mem_collector ─────pipe──┤
-//!  disk_collector ────pipe──┼──► poll ──► intake ──► outbox ──┬──► link ───► broker
+//!  disk_collector ────pipe──┼──► poll ──► reader ──► outbox ──┬──► link ───► broker
 //!  docker_collector ──pipe──┤               ▲                 └──► spool ──► disk
 //!  app_collector ─────pipe──┘               │
 //!  own measurements ────────────────────────┘
@@ -17,8 +17,8 @@
 //! with PID 1 also inherits orphaned processes, so the parent waits for every child that has ended, including
 //! children that it did not fork.
 //!
-//! A collector that dies is forked again as soon as `FORK_DISTANCE_US` has passed since its last fork. Without
-//! this delay, a collector that dies at its start would keep a processor busy.
+//! A collector that dies is forked again as soon as `RESTART_DELAY_US` has passed since its last fork. Without
+//! this delay, a collector that dies at its start would keep a CPU busy.
 
 use aklight_common::metrics::Metric;
 use std::os::fd::AsFd;
@@ -34,36 +34,38 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use tracing::{error, info, warn};
 
-use crate::args::Settings;
+use crate::args::ProducerSettings;
 use crate::backlog::Backlog;
-use crate::collector::{self, Child, Collector, Failing, ForkError, Plan};
-use crate::intake::Intake;
+use crate::collector::{
+    self, CollectorConfig, CollectorKind, CollectorProcess, FailureLog, ForkError,
+};
+use crate::host::disk::DiskReader;
+use crate::host::network::NetworkReader;
+use crate::host::self_usage::SelfUsageReader;
+use crate::host::{ClockReading, FsRoot};
 use crate::outbox::Outbox;
-use crate::readings::cost::CostReader;
-use crate::readings::disk::DiskReader;
-use crate::readings::network::NetworkReader;
-use crate::readings::{Moment, Root};
+use crate::pipe_reader::PipeReader;
+use crate::producer_id;
 use crate::sample::Sample;
-use crate::sender;
 use crate::spool::{Spool, SpoolError};
-use crate::ticker::{Ticker, whole_ticks};
+use crate::ticker::{Ticker, round_up_to_ticks};
 
 /// The minimum time between two starts of one collector process. It is less than a second, because a collector that has
 /// died must be replaced within a second.
-const FORK_DISTANCE_US: u64 = 800_000;
+const RESTART_DELAY_US: u64 = 800_000;
 
-/// How long the producer tries to send the last samples to a broker when it is told to stop. The time is well below the
+/// How long the producer tries to send the last samples to a broker at shutdown. The time is well below the
 /// ten seconds after which `docker stop` kills a process.
-const WIND_UP_MS_MAX: u64 = 2_000;
+const SHUTDOWN_TIMEOUT_MS: u64 = 2_000;
 
 /// How often the producer measures its own CPU time and memory use. The interval is long because the kernel counts CPU
 /// time in steps of 10 ms, and the producer uses less than 10 ms per second.
-const COST_EVERY_US: u64 = 10_000_000;
+const SELF_USAGE_INTERVAL_US: u64 = 10_000_000;
 
 /// How long the loop waits for the samples of the other collector processes after the first sample has
 /// arrived. All collectors measure at the same time, so this wait gathers their samples into one batch. A batch
 /// takes less CPU to send, store, sync and deliver to consumers than separate samples do.
-const GATHER_MS: u16 = 20;
+const LINGER_MS: u16 = 20;
 
 /// The maximum duration of one `poll` call. It is only a safeguard, because the next measurement or the connection to
 /// the broker wakes the loop earlier.
@@ -77,109 +79,120 @@ pub enum ProducerError {
         "the kernel did not deliver signals or events: is the limit on open files (ulimit -n) very low?"
     )]
     Kernel(#[from] Errno),
-    /// The processes that measure could not be started.
+    /// The collectors could not be started.
     #[error("the collectors cannot be started")]
     Fork(#[from] ForkError),
-    /// Another producer uses the same spool (the folder for samples that are not sent yet).
+    /// Another producer uses the same spool.
     #[error(transparent)]
     Spool(SpoolError),
 }
 
 /// The signal that ended the producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum ShutdownSignal {
     /// SIGTERM, which service managers and `docker stop` send.
     Terminated,
     /// SIGINT: Ctrl-C.
     Interrupted,
 }
 
-struct Slot {
-    collector: Collector,
-    child: Option<Child>,
+struct CollectorSlot {
+    collector: CollectorKind,
+    child: Option<CollectorProcess>,
     not_before_us: u64,
 }
 
-/// The parent process: it supervises the processes that measure, and sends their samples.
+/// The parent process: it supervises the collectors, and sends their samples.
 pub struct Supervisor {
-    plan: Plan,
+    config: CollectorConfig,
     signals: SignalFd,
-    slots: Vec<Slot>,
+    slots: Vec<CollectorSlot>,
     disk: DiskReader,
     network: NetworkReader,
-    cost: CostReader,
-    failing: [Failing; 3],
+    self_usage: SelfUsageReader,
+    failure_logs: [FailureLog; 3],
     ticker: Ticker,
-    cost_ticker: Ticker,
-    intake: Intake,
+    self_usage_ticker: Ticker,
+    pipe_reader: PipeReader,
     /// The name that distinguishes this process from others with the same producer name.
     instance: String,
 }
 
 impl Supervisor {
-    /// Forks the processes that measure, and then creates the other parts of the producer.
+    /// Forks the collectors, and then creates the other parts of the producer.
     ///
     /// # Errors
-    /// When these processes cannot be forked, or another producer uses the spool folder.
-    pub fn start(settings: &Settings, plan: Plan) -> Result<Self, ProducerError> {
-        let signals = take_signals()?;
-        let now_us = plan.clock.monotonic_us();
-        let fork = |collector| -> Result<Slot, ForkError> {
-            let child = Some(collector::fork(collector, &plan)?);
-            Ok(Slot { collector, child, not_before_us: now_us + FORK_DISTANCE_US })
+    /// When these processes cannot be forked, or another producer uses the spool directory.
+    pub fn start(
+        settings: &ProducerSettings,
+        config: CollectorConfig,
+    ) -> Result<Self, ProducerError> {
+        let signals = block_signals()?;
+        let now_us = config.clock.monotonic_us();
+        let fork = |collector| -> Result<CollectorSlot, ForkError> {
+            let child = Some(collector::fork(collector, &config)?);
+            Ok(CollectorSlot { collector, child, not_before_us: now_us + RESTART_DELAY_US })
         };
         // If a later step fails, this process exits and the kernel ends its children.
-        let mut slots =
-            vec![fork(Collector::Cpu)?, fork(Collector::Memory)?, fork(Collector::Disk)?];
-        if plan.docker.is_some() {
-            slots.push(fork(Collector::Docker)?);
+        let mut slots = vec![
+            fork(CollectorKind::Cpu)?,
+            fork(CollectorKind::Memory)?,
+            fork(CollectorKind::Disk)?,
+        ];
+        if config.docker.is_some() {
+            slots.push(fork(CollectorKind::Docker)?);
         }
-        if plan.apps.is_some() {
-            slots.push(fork(Collector::Apps)?);
+        if config.apps.is_some() {
+            slots.push(fork(CollectorKind::Apps)?);
         }
-        let outbox = outbox(settings, &plan.clock).map_err(ProducerError::Spool)?;
+        let outbox = create_outbox(settings, &config.clock).map_err(ProducerError::Spool)?;
         Ok(Self {
-            disk: DiskReader::new(plan.root.clone(), &plan.groups, plan.disks.clone()),
-            network: NetworkReader::new(plan.root.clone(), &plan.groups),
-            cost: CostReader::new(Root::system()),
-            failing: [Failing::new("disk"), Failing::new("network"), Failing::new("cost")],
-            ticker: Ticker::new(now_us, plan.interval_us),
-            cost_ticker: Ticker::new(now_us, COST_EVERY_US),
-            plan,
+            disk: DiskReader::new(config.root.clone(), &config.groups, config.disks.clone()),
+            network: NetworkReader::new(config.root.clone(), &config.groups),
+            self_usage: SelfUsageReader::new(FsRoot::system()),
+            failure_logs: [
+                FailureLog::new("disk"),
+                FailureLog::new("network"),
+                FailureLog::new("cost"),
+            ],
+            ticker: Ticker::new(now_us, config.interval_us),
+            self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
+            config,
             signals,
             slots,
-            instance: outbox.sender().to_owned(),
-            intake: Intake::new(&settings.id, settings.interval_us, outbox),
+            instance: outbox.producer_id().to_owned(),
+            pipe_reader: PipeReader::new(&settings.id, settings.interval_us, outbox),
         })
     }
 
-    /// Runs until a signal tells the producer to stop. Then stops the collectors and sends the remaining samples or
+    /// Runs until a shutdown signal arrives. Then stops the collectors and sends the remaining samples or
     /// keeps them on disk. Returns the signal.
     ///
     /// # Errors
     /// When the kernel does not let the process wait for events.
-    pub fn run(mut self) -> Result<Ended, ProducerError> {
-        let ended = loop {
+    pub fn run(mut self) -> Result<ShutdownSignal, ProducerError> {
+        let signal = loop {
             self.wait(self.wait_ms())?;
-            if let Some(ended) = self.take_pending_signals()? {
-                break ended;
+            if let Some(signal) = self.take_pending_signals()? {
+                break signal;
             }
-            self.bury();
-            self.fork_missing();
-            self.take_lines();
+            self.reap_children();
+            self.restart_collectors();
+            self.read_pipes();
             self.measure();
-            self.intake.outbox.drive();
+            self.pipe_reader.outbox.drive();
         };
-        info!("stopping: first the collectors stop, then the remaining samples are sent");
-        self.wind_up()?;
-        Ok(ended)
+        info!("shutting down: stopping the collectors, then sending the remaining samples");
+        self.shutdown()?;
+        Ok(signal)
     }
 
     fn wait_ms(&self) -> u64 {
-        let now_us = self.plan.clock.monotonic_us();
+        let now_us = self.config.clock.monotonic_us();
         let forks = self.slots.iter().filter(|slot| slot.child.is_none());
         let forks = forks.map(|slot| slot.not_before_us.saturating_sub(now_us).div_ceil(1000));
-        let link = self.intake.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
+        let link =
+            self.pipe_reader.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
         forks.chain(link).fold(self.ticker.wait_ms(now_us), u64::min)
     }
 
@@ -190,28 +203,28 @@ impl Supervisor {
         let pipes = self.slots.iter().filter_map(|slot| slot.child.as_ref()?.pipe());
         fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::POLLIN)));
         let pipes = 1..fds.len();
-        if let Some((socket, for_writing)) = self.intake.outbox.fd() {
+        if let Some((socket, for_writing)) = self.pipe_reader.outbox.fd() {
             let writing = if for_writing { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
         let wait = PollTimeout::try_from(wait_ms.min(POLL_MS_MAX)).unwrap_or(PollTimeout::MAX);
         wait_on(&mut fds, wait)?;
-        let is_due = self.ticker.wait_ms(self.plan.clock.monotonic_us()) == 0;
+        let is_due = self.ticker.wait_ms(self.config.clock.monotonic_us()) == 0;
         if is_due || fds[pipes].iter().any(|pipe| pipe.any() == Some(true)) {
             // Wait briefly, so that the samples of all collectors go into one batch. Only a signal ends this wait
             // early.
-            wait_on(&mut fds[..1], GATHER_MS.into())?;
+            wait_on(&mut fds[..1], LINGER_MS.into())?;
         }
         Ok(())
     }
 
     /// Reads the signals that have arrived. Returns the signal that stops the producer, if there is one. SIGCHLD only
     /// wakes the loop.
-    fn take_pending_signals(&self) -> Result<Option<Ended>, Errno> {
+    fn take_pending_signals(&self) -> Result<Option<ShutdownSignal>, Errno> {
         while let Some(signal) = self.signals.read_signal()? {
             match Signal::try_from(signal.ssi_signo.cast_signed()) {
-                Ok(Signal::SIGTERM) => return Ok(Some(Ended::Terminated)),
-                Ok(Signal::SIGINT) => return Ok(Some(Ended::Interrupted)),
+                Ok(Signal::SIGTERM) => return Ok(Some(ShutdownSignal::Terminated)),
+                Ok(Signal::SIGINT) => return Ok(Some(ShutdownSignal::Interrupted)),
                 _ => {}
             }
         }
@@ -219,7 +232,7 @@ impl Supervisor {
     }
 
     /// Handles every child process that has ended. The kernel may send only one SIGCHLD for several children.
-    fn bury(&mut self) {
+    fn reap_children(&mut self) {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             let Some(pid) = status.pid() else { return };
             let mut slots = self.slots.iter_mut();
@@ -228,26 +241,30 @@ impl Supervisor {
                 continue;
             };
             if let Some(mut child) = slot.child.take() {
-                warn!("{} ({pid}) died ({}): restarting it", slot.collector.name(), how(status));
-                // The samples that the collector wrote before it died are still valid, so `take_all` reads them.
-                take_all(&mut self.intake, slot.collector, &mut child);
-                if slot.collector == Collector::Docker {
-                    self.intake.forget_containers();
+                warn!(
+                    "{} ({pid}) died ({}): restarting it",
+                    slot.collector.name(),
+                    describe_exit(status)
+                );
+                // The samples that the collector wrote before it died are still valid, so `drain_pipe` reads them.
+                drain_pipe(&mut self.pipe_reader, slot.collector, &mut child);
+                if slot.collector == CollectorKind::Docker {
+                    self.pipe_reader.reset_container_count();
                 }
             }
         }
     }
 
-    fn fork_missing(&mut self) {
-        let now_us = self.plan.clock.monotonic_us();
+    fn restart_collectors(&mut self) {
+        let now_us = self.config.clock.monotonic_us();
         for slot in &mut self.slots {
             if slot.child.is_some() || now_us < slot.not_before_us {
                 continue;
             }
-            slot.not_before_us = now_us + FORK_DISTANCE_US;
-            match collector::fork(slot.collector, &self.plan) {
+            slot.not_before_us = now_us + RESTART_DELAY_US;
+            match collector::fork(slot.collector, &self.config) {
                 Ok(child) => {
-                    info!("{} runs again ({})", slot.collector.name(), child.pid);
+                    info!("{} is running again ({})", slot.collector.name(), child.pid);
                     slot.child = Some(child);
                 }
                 Err(error) => error!("{} cannot be restarted yet: {error}", slot.collector.name()),
@@ -255,56 +272,60 @@ impl Supervisor {
         }
     }
 
-    fn take_lines(&mut self) {
+    fn read_pipes(&mut self) {
         for slot in &mut self.slots {
             if let Some(child) = &mut slot.child {
-                take_all(&mut self.intake, slot.collector, child);
+                drain_pipe(&mut self.pipe_reader, slot.collector, child);
             }
         }
     }
 
     fn measure(&mut self) {
-        let clock = &self.plan.clock;
-        let now = Moment { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
-        if !self.ticker.due(now.monotonic_us) {
+        let clock = &self.config.clock;
+        let now = ClockReading { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
+        if !self.ticker.is_due(now.monotonic_us) {
             return;
         }
-        let [disk_failing, network_failing, cost_failing] = &mut self.failing;
-        let disk = disk_failing.note(self.disk.read(now)).flatten();
-        let network = network_failing.note(self.network.read(now)).flatten();
-        let mut measured = |metric, sample: Option<Sample>| {
+        let [disk_log, network_log, usage_log] = &mut self.failure_logs;
+        let disk = disk_log.observe(self.disk.read(now)).flatten();
+        let network = network_log.observe(self.network.read(now)).flatten();
+        let mut submit = |metric, sample: Option<Sample>| {
             if let Some(sample) = sample {
-                self.intake.measured(metric, &sample);
+                self.pipe_reader.on_sample(metric, &sample);
             }
         };
-        measured(Metric::Disk, disk);
-        measured(Metric::Network, network);
-        if self.cost_ticker.due(now.monotonic_us) {
+        submit(Metric::Disk, disk);
+        submit(Metric::Network, network);
+        if self.self_usage_ticker.is_due(now.monotonic_us) {
             let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
             let children = children.map(|child| child.pid.as_raw());
-            if let Some(Some(cost)) = cost_failing.note(self.cost.read(now, children)) {
-                let (tally, outbox) = (self.intake.tally(), &self.intake.outbox);
-                let cost = match tally.engine_error.as_str() {
-                    "" => cost.with("engine_lost", 0_u64),
+            if let Some(Some(self_usage)) = usage_log.observe(self.self_usage.read(now, children)) {
+                let (stats, outbox) =
+                    (self.pipe_reader.collector_stats(), &self.pipe_reader.outbox);
+                let self_usage = match stats.engine_error.as_str() {
+                    "" => self_usage.with("engine_lost", 0_u64),
                     // A host without containers may have no engine at all.
-                    error if tally.containers > 0 => {
-                        cost.with("engine_lost", 1_u64).with("engine_error", error)
+                    error if stats.containers > 0 => {
+                        self_usage.with("engine_lost", 1_u64).with("engine_error", error)
                     }
-                    error => cost.with("engine_error", error),
+                    error => self_usage.with("engine_error", error),
                 };
-                let cost = cost
-                    .with("containers", tally.containers)
-                    .with("dropped", tally.dropped)
+                let self_usage = self_usage
+                    .with("containers", stats.containers)
+                    .with("dropped", stats.dropped)
                     .with("refused", outbox.refused())
                     .with("instance", self.instance.as_str())
-                    .every(whole_ticks(COST_EVERY_US, self.plan.interval_us));
-                self.intake.measured(Metric::Cost, &cost);
+                    .with_interval(round_up_to_ticks(
+                        SELF_USAGE_INTERVAL_US,
+                        self.config.interval_us,
+                    ));
+                self.pipe_reader.on_sample(Metric::Cost, &self_usage);
             }
         }
-        self.intake.close_rollups(now.wall_ms);
+        self.pipe_reader.close_rollups(now.wall_ms);
     }
 
-    fn wind_up(&mut self) -> Result<(), ProducerError> {
+    fn shutdown(&mut self) -> Result<(), ProducerError> {
         for slot in &self.slots {
             if let Some(child) = &slot.child {
                 // An error is ignored, because it only means that the collector has already died.
@@ -316,28 +337,28 @@ impl Supervisor {
                 // A collector has no signal handler, so SIGTERM ends it at once, unless it is suspended
                 // (SIGSTOP). SIGCONT resumes a suspended collector so that it can end.
                 let _ = kill(child.pid, Signal::SIGCONT);
-                // The disk collector may be blocked until the server of a network file system answers, so the parent
+                // The disk collector may be blocked until the server of a network file system responds, so the parent
                 // does not wait for it.
-                if slot.collector != Collector::Disk {
+                if slot.collector != CollectorKind::Disk {
                     wait_for(child.pid);
                 }
-                take_all(&mut self.intake, slot.collector, &mut child);
+                drain_pipe(&mut self.pipe_reader, slot.collector, &mut child);
             }
         }
-        self.intake.close_all_rollups();
-        let clock = self.plan.clock.clone();
-        let deadline_ms = clock.monotonic_ms() + WIND_UP_MS_MAX;
+        self.pipe_reader.close_all_rollups();
+        let clock = self.config.clock.clone();
+        let deadline_ms = clock.monotonic_ms() + SHUTDOWN_TIMEOUT_MS;
         loop {
-            self.intake.outbox.drive();
+            self.pipe_reader.outbox.drive();
             let left_ms = deadline_ms.saturating_sub(clock.monotonic_ms());
-            if self.intake.outbox.is_settled() || left_ms == 0 {
+            if self.pipe_reader.outbox.is_drained() || left_ms == 0 {
                 break;
             }
             self.wait(left_ms)?;
             // Further signals have no effect, but they must be read. Otherwise `wait` would return at once.
             self.take_pending_signals()?;
         }
-        self.intake.outbox.close();
+        self.pipe_reader.outbox.close();
         Ok(())
     }
 }
@@ -351,13 +372,17 @@ fn wait_on(fds: &mut [PollFd<'_>], wait: PollTimeout) -> Result<(), Errno> {
     }
 }
 
-fn take_all(intake: &mut Intake, collector: Collector, child: &mut Child) {
+fn drain_pipe(
+    pipe_reader: &mut PipeReader,
+    collector: CollectorKind,
+    child: &mut CollectorProcess,
+) {
     for line in child.take_lines() {
-        intake.said(collector, line);
+        pipe_reader.on_line(collector, line);
     }
 }
 
-fn take_signals() -> Result<SignalFd, Errno> {
+fn block_signals() -> Result<SignalFd, Errno> {
     let mut signals = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
         signals.add(signal);
@@ -366,32 +391,33 @@ fn take_signals() -> Result<SignalFd, Errno> {
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }
 
-/// Creates the outbox, which sends the samples. The outbox has a connection to a broker and a folder on disk (the
-/// spool). If another producer uses the spool, the function returns an error, because the user must correct the
-/// settings. If the spool is unusable for any other reason, the producer runs without a spool. If brokers are
-/// unreachable for long, it then loses the samples that do not fit into memory.
-fn outbox(settings: &Settings, clock: &SharedClock) -> Result<Outbox, SpoolError> {
+/// Creates the outbox, with its broker connection and its spool. If another producer uses the spool, the function
+/// returns an error, because the user must correct the settings. If the spool is unusable for any other reason, the
+/// producer runs without a spool. If brokers are unreachable for long, it then loses the samples that do not fit into
+/// memory.
+fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Outbox, SpoolError> {
     let spool = match Spool::open(&settings.spool_dir, settings.spool_bytes, &settings.id) {
         Ok(spool) => Some(spool),
-        Err(taken @ SpoolError::Taken(_)) => return Err(taken),
-        Err(SpoolError::Unusable { folder, source }) => {
+        Err(error @ SpoolError::Locked(_)) => return Err(error),
+        Err(SpoolError::Unusable { dir, source }) => {
             warn!(
-                "the spool folder {} cannot be used ({source}): samples that no broker accepts are \
-                 kept in memory and lost at a restart; name a writable folder with --spool-dir",
-                folder.display()
+                "the spool directory {} cannot be used ({source}): samples that no broker accepts are \
+                 kept in memory and lost at a restart; specify a writable directory with --spool-dir",
+                dir.display()
             );
             None
         }
     };
-    let sender = sender::draw(&settings.id);
+    let producer_id = producer_id::generate(&settings.id);
     let login = settings.login.clone();
-    let config = ClientConfig { login, ..ClientConfig::new(settings.brokers.clone(), &sender) };
+    let config =
+        ClientConfig { login, ..ClientConfig::new(settings.brokers.clone(), &producer_id) };
     // The argument 1 is the connection's first sequence number. It is never used, because `Outbox` numbers the records.
     let link = ProducerLink::new(config, 1, clock.clone());
-    Ok(Outbox::new(link, &settings.id, sender, Backlog::new(spool)))
+    Ok(Outbox::new(link, &settings.id, producer_id, Backlog::new(spool)))
 }
 
-fn how(status: WaitStatus) -> String {
+fn describe_exit(status: WaitStatus) -> String {
     match status {
         WaitStatus::Signaled(_, signal, _) => signal.as_str().to_owned(),
         WaitStatus::Exited(_, code) => format!("exit code {code}"),

@@ -1,7 +1,7 @@
 //! Determines when to measure next.
 //!
-//! A tick is a moment at which the producer measures. Ticks follow the first one at a fixed interval. A process that
-//! was held up (stopped, or on a suspended machine) continues with the next tick in the future and does not make up for
+//! A tick is a time at which the producer measures. Ticks follow the first one at a fixed interval. A process that
+//! was delayed (stopped, or on a suspended host) continues with the next tick in the future and does not make up for
 //! missed ticks.
 
 /// Determines when to measure: at a fixed interval of the monotonic clock.
@@ -19,7 +19,7 @@ impl Ticker {
     }
 
     /// Whether it is time to measure (a tick). Returns true only once for each tick.
-    pub fn due(&mut self, now_us: u64) -> bool {
+    pub fn is_due(&mut self, now_us: u64) -> bool {
         if now_us < self.next_us {
             return false;
         }
@@ -36,11 +36,11 @@ impl Ticker {
     }
 }
 
-/// Returns the smallest positive multiple of `tick_us` that is at least `least_us`. It is the time between
+/// Returns the smallest positive multiple of `tick_us` that is at least `min_us`. It is the time between
 /// two measurements of a value that is not measured on every tick.
 #[must_use]
-pub fn whole_ticks(least_us: u64, tick_us: u64) -> u64 {
-    least_us.div_ceil(tick_us.max(1)).max(1) * tick_us
+pub fn round_up_to_ticks(min_us: u64, tick_us: u64) -> u64 {
+    min_us.div_ceil(tick_us.max(1)).max(1) * tick_us
 }
 
 #[cfg(test)]
@@ -48,30 +48,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_keep_their_distance_whatever_the_delay() {
+    fn ticks_do_not_drift() {
         let mut ticker = Ticker::new(500, 1000);
-        assert!(ticker.due(500));
-        assert!(!ticker.due(1499));
+        assert!(ticker.is_due(500));
+        assert!(!ticker.is_due(1499));
         assert_eq!(ticker.wait_ms(1499), 1);
-        assert!(ticker.due(1700));
-        assert!(!ticker.due(2499));
-        assert!(ticker.due(2500));
+        assert!(ticker.is_due(1700));
+        assert!(!ticker.is_due(2499));
+        assert!(ticker.is_due(2500));
     }
 
     #[test]
-    fn what_is_measured_seldom_is_measured_with_a_tick() {
-        for (least, tick, expect) in [(5, 1, 5), (5, 2, 6), (5, 60, 60), (0, 3, 3)] {
-            assert_eq!(whole_ticks(least, tick), expect);
+    fn slow_intervals_are_multiples_of_the_tick() {
+        for (min, tick, expect) in [(5, 1, 5), (5, 2, 6), (5, 60, 60), (0, 3, 3)] {
+            assert_eq!(round_up_to_ticks(min, tick), expect);
         }
     }
 
     #[test]
-    fn missed_ticks_are_not_made_up_for() {
+    fn missed_ticks_are_skipped() {
         let mut ticker = Ticker::new(0, 1000);
-        assert!(ticker.due(0));
-        assert!(ticker.due(10_500));
-        assert!(!ticker.due(10_999));
-        assert!(ticker.due(11_000));
+        assert!(ticker.is_due(0));
+        assert!(ticker.is_due(10_500));
+        assert!(!ticker.is_due(10_999));
+        assert!(ticker.is_due(11_000));
         assert_eq!(ticker.wait_ms(11_000), 1);
     }
 }

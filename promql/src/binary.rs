@@ -6,40 +6,40 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use crate::data::{Error, Line};
-use crate::expr::Grouping::{Only, Without};
-use crate::expr::{Binary, Operator};
-use crate::functions::Admit;
+use crate::ast::Grouping::{Only, Without};
+use crate::ast::{BinaryExpr, Operator};
+use crate::data::{Error, ResultSeries};
+use crate::functions::ChargeFn;
 use crate::labels::{Labels, NAME, get, set};
 
-/// The series of one operand that agree in the labels by which the operands are matched. `chosen` says for each time
-/// step which of these series has a value.
-struct Partners<'a> {
-    lines: Vec<&'a Line>,
-    chosen: Vec<Choice>,
+/// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
+/// time step which of these series has a value.
+struct MatchGroup<'a> {
+    vector: Vec<&'a ResultSeries>,
+    by_step: Vec<StepMatch>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Choice {
-    Nobody,
+enum StepMatch {
+    NoMatch,
     One(u32),
     Several,
 }
 
-impl Binary {
-    /// Applies the operator to two numbers. A comparison without the modifier `bool` is a filter: it returns `kept` if
+impl BinaryExpr {
+    /// Applies the operator to two numbers. A comparison without the modifier `bool` is a filter: it returns `value` if
     /// it is true, and `None` otherwise.
-    pub fn apply(&self, left: f64, right: f64, kept: f64) -> Option<f64> {
+    pub fn apply(&self, left: f64, right: f64, value: f64) -> Option<f64> {
         match self.operator {
             Operator::Arithmetic(function) => Some(function(left, right)),
-            Operator::Comparison(holds) if self.is_bool => Some(holds(&left, &right).into()),
-            Operator::Comparison(holds) => holds(&left, &right).then_some(kept),
+            Operator::Comparison(compare) if self.is_bool => Some(compare(&left, &right).into()),
+            Operator::Comparison(compare) => compare(&left, &right).then_some(value),
             Operator::And | Operator::Or | Operator::Unless => None,
         }
     }
 
     /// Removes the metric's name, unless the operator only filters.
-    fn rename(&self, labels: &mut Labels) {
+    fn drop_name(&self, labels: &mut Labels) {
         if self.is_bool || matches!(self.operator, Operator::Arithmetic(_)) {
             labels.remove(NAME);
         }
@@ -48,100 +48,111 @@ impl Binary {
     /// Applies the operator to a vector and a scalar, as in `x * 2`. `scalar` holds one value for each time step.
     pub fn with_scalar(
         &self,
-        mut lines: Vec<Line>,
+        mut vector: Vec<ResultSeries>,
         scalar: &[f64],
         is_scalar_left: bool,
-    ) -> Vec<Line> {
-        for line in &mut lines {
-            self.rename(&mut line.labels);
-            for (place, &scalar) in line.values.iter_mut().zip(scalar) {
-                *place = place.and_then(|value| match is_scalar_left {
+    ) -> Vec<ResultSeries> {
+        for series in &mut vector {
+            self.drop_name(&mut series.labels);
+            for (slot, &scalar) in series.values.iter_mut().zip(scalar) {
+                *slot = slot.and_then(|value| match is_scalar_left {
                     true => self.apply(scalar, value, value),
                     false => self.apply(value, scalar, value),
                 });
             }
         }
-        lines
+        vector
     }
 
     /// Applies the operator to two vectors, as in `x / y`.
-    pub fn of_vectors(
+    pub fn with_vectors(
         &self,
-        left: Vec<Line>,
-        right: Vec<Line>,
-        admit: impl Admit,
-    ) -> Result<Vec<Line>, Error> {
-        match (self.operator, &self.many) {
+        left: Vec<ResultSeries>,
+        right: Vec<ResultSeries>,
+        charge: impl ChargeFn,
+    ) -> Result<Vec<ResultSeries>, Error> {
+        match (self.operator, &self.group_modifier) {
             (Operator::And, _) => Ok(self.filter(left, &right, true)),
             (Operator::Unless, _) => Ok(self.filter(left, &right, false)),
             (Operator::Or, _) => {
-                let further = self.filter(right, &left, false);
-                Ok(left.into_iter().chain(further).collect())
+                let right_only = self.filter(right, &left, false);
+                Ok(left.into_iter().chain(right_only).collect())
             }
-            (_, Some(many)) if !many.is_left => self.join(&right, &left, true, admit),
-            _ => self.join(&left, &right, false, admit),
+            (_, Some(modifier)) if !modifier.is_left => self.join(&right, &left, true, charge),
+            _ => self.join(&left, &right, false, charge),
         }
     }
 
-    fn partners<'a>(&self, lines: &'a [Line]) -> BTreeMap<Labels, Partners<'a>> {
+    fn match_groups<'a>(&self, vector: &'a [ResultSeries]) -> BTreeMap<Labels, MatchGroup<'a>> {
         let mut all = BTreeMap::new();
-        for line in lines {
-            let new =
-                || Partners { lines: Vec::new(), chosen: vec![Choice::Nobody; line.values.len()] };
-            let partners = all.entry(self.matching.of(&line.labels)).or_insert_with(new);
-            let own = Choice::One(partners.lines.len() as u32);
-            partners.lines.push(line);
+        for series in vector {
+            let new = || MatchGroup {
+                vector: Vec::new(),
+                by_step: vec![StepMatch::NoMatch; series.values.len()],
+            };
+            let match_group = all.entry(self.matching.key(&series.labels)).or_insert_with(new);
+            let own = StepMatch::One(match_group.vector.len() as u32);
+            match_group.vector.push(series);
             for (choice, _) in
-                partners.chosen.iter_mut().zip(&line.values).filter(|it| it.1.is_some())
+                match_group.by_step.iter_mut().zip(&series.values).filter(|it| it.1.is_some())
             {
-                *choice = if *choice == Choice::Nobody { own } else { Choice::Several };
+                *choice = if *choice == StepMatch::NoMatch { own } else { StepMatch::Several };
             }
         }
         all
     }
 
-    /// Filters the values of `lines`. A value has a partner if a matching series in `others` has a value at the same
-    /// time step. Keeps the values with a partner if `wants_partner` is true, and otherwise those without one.
-    fn filter(&self, mut lines: Vec<Line>, others: &[Line], wants_partner: bool) -> Vec<Line> {
-        let others = self.partners(others);
-        for line in &mut lines {
-            let partners = others.get(&self.matching.of(&line.labels));
-            for (step, value) in line.values.iter_mut().enumerate() {
-                let has_partner = partners.is_some_and(|it| it.chosen[step] != Choice::Nobody);
-                value.take_if(|_| has_partner != wants_partner);
+    /// Filters the values of `vector`. A value is matched if a matching series in `others` has a value at the same time
+    /// step. Keeps the matched values if `keep_matched` is true, and otherwise the unmatched ones.
+    fn filter(
+        &self,
+        mut vector: Vec<ResultSeries>,
+        others: &[ResultSeries],
+        keep_matched: bool,
+    ) -> Vec<ResultSeries> {
+        let others = self.match_groups(others);
+        for series in &mut vector {
+            let match_group = others.get(&self.matching.key(&series.labels));
+            for (step, value) in series.values.iter_mut().enumerate() {
+                let is_matched =
+                    match_group.is_some_and(|it| it.by_step[step] != StepMatch::NoMatch);
+                value.take_if(|_| is_matched != keep_matched);
             }
         }
-        lines
+        vector
     }
 
-    /// Combines each series of `lines` with its match in `ones`. `is_swapped` is true if `ones` is the left operand.
+    /// Combines each series of `vector` with its match in `one_side`. `is_swapped` is true if `one_side` is the left
+    /// operand.
     fn join(
         &self,
-        lines: &[Line],
-        ones: &[Line],
+        vector: &[ResultSeries],
+        one_side: &[ResultSeries],
         is_swapped: bool,
-        mut admit: impl Admit,
-    ) -> Result<Vec<Line>, Error> {
-        let (ones, mut joined) = (self.partners(ones), Vec::new());
-        for line in lines {
-            let matching = self.matching.of(&line.labels);
-            let Some(partners) = ones.get(&matching) else { continue };
+        mut charge: impl ChargeFn,
+    ) -> Result<Vec<ResultSeries>, Error> {
+        let (one_side, mut joined) = (self.match_groups(one_side), Vec::new());
+        for series in vector {
+            let matching = self.matching.key(&series.labels);
+            let Some(match_group) = one_side.get(&matching) else { continue };
             let mut results = BTreeMap::new();
-            for (step, (value, choice)) in line.values.iter().zip(&partners.chosen).enumerate() {
+            for (step, (value, choice)) in
+                series.values.iter().zip(&match_group.by_step).enumerate()
+            {
                 let (value, at) = match (value, choice) {
-                    (None, _) | (_, Choice::Nobody) => continue,
-                    (Some(value), Choice::One(at)) => (*value, *at as usize),
-                    (Some(_), Choice::Several) => return Err(ambiguous(&matching, is_swapped)),
+                    (None, _) | (_, StepMatch::NoMatch) => continue,
+                    (Some(value), StepMatch::One(at)) => (*value, *at as usize),
+                    (Some(_), StepMatch::Several) => return Err(ambiguous(&matching, is_swapped)),
                 };
-                let partner = partners.lines[at];
-                let other = partner.values[step].unwrap_or(f64::NAN);
+                let matched = match_group.vector[at];
+                let other = matched.values[step].unwrap_or(f64::NAN);
                 let (left, right) = if is_swapped { (other, value) } else { (value, other) };
                 let result = match results.entry(at) {
-                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(new) => {
-                        let labels = self.labels(&line.labels, &partner.labels);
-                        admit(&labels)?;
-                        new.insert(Line { labels, values: vec![None; line.values.len()] })
+                        let labels = self.labels(&series.labels, &matched.labels);
+                        charge(&labels)?;
+                        new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
                     }
                 };
                 result.values[step] = self.apply(left, right, left);
@@ -152,12 +163,12 @@ impl Binary {
     }
 
     /// Returns the labels of the series that results from combining two matching series.
-    fn labels(&self, own: &Labels, partner: &Labels) -> Labels {
+    fn labels(&self, own: &Labels, matched: &Labels) -> Labels {
         let mut labels = own.clone();
-        self.rename(&mut labels);
-        match (&self.many, &self.matching) {
-            (Some(many), _) => {
-                many.copied.iter().for_each(|name| set(&mut labels, name, get(partner, name)));
+        self.drop_name(&mut labels);
+        match (&self.group_modifier, &self.matching) {
+            (Some(modifier), _) => {
+                modifier.copied.iter().for_each(|name| set(&mut labels, name, get(matched, name)));
             }
             (None, Only(names)) => labels.retain(|name, _| names.contains(name)),
             (None, Without(names)) => labels.retain(|name, _| !names.contains(name)),

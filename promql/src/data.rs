@@ -1,4 +1,4 @@
-//! The input and output types of the evaluator: samples, steps, lines (computed series) and errors.
+//! The input and output types of the evaluator: samples, steps, result series and errors.
 
 use crate::labels::Labels;
 use crate::matcher::Matcher;
@@ -12,7 +12,7 @@ const SUBQUERY_STEPS_MAX: i64 = 100_000;
 /// Times and durations are within this many milliseconds of zero, about 30,000 years. So their sums cannot overflow.
 pub(crate) const MS_MAX: i64 = 1_000_000_000_000_000;
 
-/// The reason why a query has no answer.
+/// The reason why a query has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The query or its steps are not valid, whatever the data is.
@@ -21,9 +21,9 @@ pub enum Error {
     /// The query cannot be computed for this data, or it exceeds a limit.
     #[error("{0}")]
     Failed(String),
-    /// The [`Source`] has failed.
+    /// The [`Querier`] has failed.
     #[error(transparent)]
-    Source(Box<dyn std::error::Error + Send + Sync>),
+    Querier(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// A value at a time.
@@ -33,25 +33,25 @@ pub struct Sample {
     pub ms: i64,
     /// The value.
     pub value: f64,
-    /// The source may thin out a series and return only one sample per interval. This is that interval in milliseconds,
-    /// or 0 if the source returns every sample. If it is not 0, the sample counts as the series' value for longer, and
-    /// `rate` may also use the previous sample.
+    /// The querier may thin out a series and return only one sample per interval. This is that interval in
+    /// milliseconds, or 0 if the querier returns every sample. If it is not 0, the sample counts as the series' value
+    /// for longer, and `rate` may also use the previous sample.
     pub spacing_ms: u32,
-    /// Whether this is a staleness marker, which has no value and says that the series has ended.
-    pub is_end: bool,
+    /// Whether this is a staleness marker, which has no value and marks that the series has ended.
+    pub is_stale: bool,
 }
 
 impl Sample {
     /// Creates an ordinary sample.
     #[must_use]
     pub const fn new(ms: i64, value: f64) -> Self {
-        Self { ms, value, spacing_ms: 0, is_end: false }
+        Self { ms, value, spacing_ms: 0, is_stale: false }
     }
 
-    /// Creates the mark that a series has ended.
+    /// Creates a staleness marker.
     #[must_use]
-    pub const fn end(ms: i64) -> Self {
-        Self { is_end: true, ..Self::new(ms, f64::NAN) }
+    pub const fn stale(ms: i64) -> Self {
+        Self { is_stale: true, ..Self::new(ms, f64::NAN) }
     }
 }
 
@@ -60,7 +60,7 @@ impl Sample {
 pub struct Series {
     /// The labels, including `__name__`, which holds the name of the metric.
     pub labels: Labels,
-    /// The samples. A source may return them in any order. If several have the same time, the first is used.
+    /// The samples. A querier may return them in any order. If several have the same time, the first is used.
     pub samples: Vec<Sample>,
 }
 
@@ -68,7 +68,7 @@ pub struct Series {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Steps {
     first_ms: i64,
-    every_ms: i64,
+    step_ms: i64,
     count: i64,
 }
 
@@ -77,26 +77,26 @@ impl Steps {
     ///
     /// # Errors
     /// When the end is before the start, the step is not positive, or there are over 11,000 steps.
-    pub fn new(start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
-        Self::up_to(STEPS_MAX, start_ms, end_ms, every_ms)
+    pub fn new(start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Self, Error> {
+        Self::with_limit(STEPS_MAX, start_ms, end_ms, step_ms)
     }
 
-    pub(crate) fn of_subquery(start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
-        Self::up_to(SUBQUERY_STEPS_MAX, start_ms, end_ms, every_ms)
+    pub(crate) fn for_subquery(start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Self, Error> {
+        Self::with_limit(SUBQUERY_STEPS_MAX, start_ms, end_ms, step_ms)
     }
 
-    fn up_to(steps_max: i64, start_ms: i64, end_ms: i64, every_ms: i64) -> Result<Self, Error> {
+    fn with_limit(steps_max: i64, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Self, Error> {
         let reason = if !(-MS_MAX..=MS_MAX).contains(&start_ms) || end_ms > MS_MAX {
             "a time is out of range: write Unix seconds"
         } else if end_ms < start_ms {
             "the end must not be before the start"
-        } else if !(1..=MS_MAX).contains(&every_ms) {
+        } else if !(1..=MS_MAX).contains(&step_ms) {
             "the step must be at least a millisecond"
-        } else if (end_ms - start_ms) / every_ms > steps_max {
+        } else if (end_ms - start_ms) / step_ms > steps_max {
             &format!("there are over {steps_max} steps: use a longer step")
         } else {
-            let count = (end_ms - start_ms) / every_ms + 1;
-            return Ok(Self { first_ms: start_ms, every_ms, count });
+            let count = (end_ms - start_ms) / step_ms + 1;
+            return Ok(Self { first_ms: start_ms, step_ms, count });
         };
         Err(Error::Invalid(reason.to_owned()))
     }
@@ -110,18 +110,18 @@ impl Steps {
     /// Returns the time of the last step.
     #[must_use]
     pub const fn last_ms(self) -> i64 {
-        self.first_ms + (self.count - 1) * self.every_ms
+        self.first_ms + (self.count - 1) * self.step_ms
     }
 
     /// Returns the time between two steps, or `None` if there is only one.
     #[must_use]
-    pub fn every_ms(self) -> Option<i64> {
-        (self.count > 1).then_some(self.every_ms)
+    pub fn step_ms(self) -> Option<i64> {
+        (self.count > 1).then_some(self.step_ms)
     }
 
     /// Returns the time of each step.
     pub fn times(self) -> impl Iterator<Item = i64> {
-        (0..self.count).map(move |step| self.first_ms + step * self.every_ms)
+        (0..self.count).map(move |step| self.first_ms + step * self.step_ms)
     }
 
     pub(crate) const fn count(self) -> usize {
@@ -135,38 +135,38 @@ impl Steps {
 
 /// Which samples a query depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum SelectHints {
     /// The last sample before each step.
     Last,
-    /// Enough samples to follow the trend, as for `rate`. A source may leave some out ([`Sample::spacing_ms`]).
+    /// Enough samples to follow the trend, as for `rate`. A querier may omit some ([`Sample::spacing_ms`]).
     Trend,
     /// Every sample, as for `max_over_time`.
     All,
 }
 
-/// The evaluator's request for samples from a [`Source`].
+/// The evaluator's request for samples from a [`Querier`].
 #[derive(Debug, Clone, Copy)]
-pub struct Selection<'a> {
-    /// A series is wanted if it satisfies all of these.
+pub struct SelectRequest<'a> {
+    /// A series is selected if it satisfies all of these.
     pub matchers: &'a [Matcher],
-    /// The times at which the samples are used. No sample after the last step is wanted.
+    /// The times at which the samples are used. No sample after the last step is needed.
     pub steps: Steps,
-    /// The time of the earliest sample that is wanted.
+    /// The time of the earliest sample that is needed.
     pub from_ms: i64,
-    /// Which samples are wanted.
-    pub need: Need,
+    /// Which samples are needed.
+    pub hints: SelectHints,
 }
 
 /// A storage of samples.
-pub trait Source {
-    /// Returns the series that `selection` asks for. The source may return more samples than were asked for. It may
-    /// also return several series with the same labels, which the evaluator then merges.
+pub trait Querier {
+    /// Returns the series that `request` selects. The querier may return more samples than were requested. It may also
+    /// return several series with the same labels, which the evaluator then merges.
     ///
     /// # Errors
     /// The error ends the query.
-    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error>;
+    fn select(&mut self, request: &SelectRequest<'_>) -> Result<Vec<Series>, Error>;
 
-    /// Called for each node and each series that the evaluator computes, so that the source can end a query early.
+    /// Called for each node and each series that the evaluator computes, so that the querier can end a query early.
     ///
     /// # Errors
     /// The error ends the query.
@@ -177,7 +177,7 @@ pub trait Source {
 
 /// A computed series.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Line {
+pub struct ResultSeries {
     /// The labels.
     pub labels: Labels,
     /// The value at each step, if the series has one there.
@@ -188,9 +188,9 @@ pub struct Line {
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryResult {
     /// A number, represented as a series without labels.
-    Scalar(Line),
+    Scalar(ResultSeries),
     /// An instant vector: a set of series. Each of them has a value at one or more time steps.
-    Vector(Vec<Line>),
+    Vector(Vec<ResultSeries>),
     /// A range vector, such as `up[5m]`.
     Range(Vec<Series>),
     /// A string.

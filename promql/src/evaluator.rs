@@ -1,20 +1,22 @@
-//! Evaluates the tree of a query, and limits its memory and work. A *line* is a computed series ([`Line`]).
+//! Evaluates the tree of a query, and limits its memory and work.
 //!
-//! Invariant: in every vector that [`Evaluator::vector`] returns, each line has a value, and no two lines have the same
-//! labels.
+//! Invariant: in every vector that [`Evaluator::vector`] returns, each series has a value, and no two series have the
+//! same labels.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use crate::aggregate;
-use crate::data::{Error, Line, Need, QueryResult, Sample, Selection, Series, Source, Steps};
-use crate::expr::{Aggregation, Binary, Expr, Grouping};
+use crate::ast::{Aggregation, BinaryExpr, Expr, Grouping};
+use crate::data::{
+    Error, Querier, QueryResult, ResultSeries, Sample, SelectHints, SelectRequest, Series, Steps,
+};
 use crate::functions::{self, Function, map, values_at};
 use crate::labels::{Labels, NAME, set};
 use crate::matcher::Matcher;
+use crate::range_functions::{LOOKBACK_MS, RangeFunction, Window, seconds, valid_at};
 use crate::statistics;
 use crate::types::Type;
-use crate::windows::{LOOKBACK_MS, OverTime, Window, seconds, valid_at};
 
 /// The maximum size in bytes of all series that a query computes. It is enough for 1,000 series of 8,000 time steps.
 const BYTES_MAX: usize = 128 << 20;
@@ -27,27 +29,32 @@ const LABEL_BYTES: usize = 96;
 const READS_MAX: usize = 1_000_000_000;
 
 struct Evaluator<'a> {
-    source: &'a mut dyn Source,
+    querier: &'a mut dyn Querier,
     bytes: usize,
     reads: usize,
 }
 
 /// An evaluated range vector, such as `x[5m]`. `ends` holds the time at which the range ends for each step of the
 /// query.
-struct Ranges {
+struct RangeVector {
     series: Vec<Series>,
     ends: Steps,
     range_ms: i64,
 }
 
-pub fn answer(expr: &Expr, steps: Steps, source: &mut dyn Source) -> Result<QueryResult, Error> {
-    let mut evaluator = Evaluator { source, bytes: 0, reads: 0 };
+pub fn evaluate(
+    expr: &Expr,
+    steps: Steps,
+    querier: &mut dyn Querier,
+) -> Result<QueryResult, Error> {
+    let mut evaluator = Evaluator { querier, bytes: 0, reads: 0 };
     Ok(match expr.kind() {
         Type::Text => QueryResult::Text(expr.text().to_owned()),
         Type::Scalar => QueryResult::Scalar(unlabelled(evaluator.scalar(expr, steps)?)),
         Type::Vector => QueryResult::Vector(evaluator.vector(expr, steps)?),
         Type::Range => {
-            let Ranges { mut series, ends, range_ms } = evaluator.ranges(expr, steps, Need::All)?;
+            let RangeVector { mut series, ends, range_ms } =
+                evaluator.ranges(expr, steps, SelectHints::All)?;
             let span = ends.first_ms() - range_ms..=ends.first_ms();
             series.iter_mut().for_each(|it| it.samples.retain(|sample| span.contains(&sample.ms)));
             series.retain(|it| !it.samples.is_empty());
@@ -56,59 +63,61 @@ pub fn answer(expr: &Expr, steps: Steps, source: &mut dyn Source) -> Result<Quer
     })
 }
 
-fn unlabelled(values: Vec<f64>) -> Line {
-    Line { labels: Labels::new(), values: values.into_iter().map(Some).collect() }
+fn unlabelled(values: Vec<f64>) -> ResultSeries {
+    ResultSeries { labels: Labels::new(), values: values.into_iter().map(Some).collect() }
 }
 
 /// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
 /// at the same time step.
-fn distinct(lines: Vec<Line>) -> Result<Vec<Line>, Error> {
+fn distinct(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
     let mut by_labels = BTreeMap::new();
-    for (place, line) in lines.into_iter().enumerate() {
-        if line.values.iter().all(Option::is_none) {
+    for (index, result) in results.into_iter().enumerate() {
+        if result.values.iter().all(Option::is_none) {
             continue;
         }
-        let mut known = match by_labels.entry(line.labels) {
-            Entry::Occupied(known) => known,
+        let mut existing = match by_labels.entry(result.labels) {
+            Entry::Occupied(existing) => existing,
             Entry::Vacant(new) => {
-                new.insert((place, line.values));
+                new.insert((index, result.values));
                 continue;
             }
         };
-        let mut pairs = known.get_mut().1.iter_mut().zip(line.values);
-        if pairs.any(|(known, value)| value.is_some_and(|value| known.replace(value).is_some())) {
+        let mut pairs = existing.get_mut().1.iter_mut().zip(result.values);
+        if pairs
+            .any(|(existing, value)| value.is_some_and(|value| existing.replace(value).is_some()))
+        {
             return Err(Error::Failed(format!(
                 "several series of the result have the labels {:?}: aggregate them, or use group_left or group_right",
-                known.key()
+                existing.key()
             )));
         }
     }
-    let mut lines: Vec<_> = by_labels.into_iter().collect();
-    lines.sort_unstable_by_key(|(_, (place, _))| *place);
-    Ok(lines.into_iter().map(|(labels, (_, values))| Line { labels, values }).collect())
+    let mut results: Vec<_> = by_labels.into_iter().collect();
+    results.sort_unstable_by_key(|(_, (index, _))| *index);
+    Ok(results.into_iter().map(|(labels, (_, values))| ResultSeries { labels, values }).collect())
 }
 
 impl Evaluator<'_> {
     /// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
-    fn admit(&mut self, labels: &Labels, steps: Steps) -> Result<(), Error> {
+    fn charge(&mut self, labels: &Labels, steps: Steps) -> Result<(), Error> {
         let labels = labels.iter().map(|(name, value)| LABEL_BYTES + name.len() + value.len());
         self.bytes += labels.sum::<usize>() + steps.count() * size_of::<Option<f64>>();
         if self.bytes > BYTES_MAX {
             let text = "the query needs too much memory: select fewer series, or use a longer step";
             return Err(Error::Failed(text.to_owned()));
         }
-        self.source.check_time()
+        self.querier.check_time()
     }
 
     fn scalar(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<f64>, Error> {
-        self.admit(&Labels::new(), steps)?;
+        self.charge(&Labels::new(), steps)?;
         Ok(match expr {
             Expr::Number(number) => vec![*number; steps.count()],
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
             Expr::Call(Function::Scalar, args) => {
-                let lines = self.vector(&args[0], steps)?;
+                let results = self.vector(&args[0], steps)?;
                 let only = |step| {
-                    let mut values = values_at(&lines, step);
+                    let mut values = values_at(&results, step);
                     values.next().filter(|_| values.next().is_none()).unwrap_or(f64::NAN)
                 };
                 (0..steps.count()).map(only).collect()
@@ -123,10 +132,10 @@ impl Evaluator<'_> {
         })
     }
 
-    fn vector(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<Line>, Error> {
+    fn vector(&mut self, expr: &Expr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
         // Each node counts as one series, because functions such as `absent` create one.
-        self.admit(&Labels::new(), steps)?;
-        let lines = distinct(match expr {
+        self.charge(&Labels::new(), steps)?;
+        let results = distinct(match expr {
             Expr::Selector { matchers, offset_ms } => {
                 self.instants(matchers, steps.earlier_by(*offset_ms), |sample| sample.value)?
             }
@@ -138,14 +147,14 @@ impl Evaluator<'_> {
             // The parser allows no other node where a vector is needed.
             _ => Vec::new(),
         })?;
-        self.source.check_time()?;
-        Ok(lines)
+        self.querier.check_time()?;
+        Ok(results)
     }
 
     /// Returns the series of a selector, sorted by their labels. Their samples are sorted by time.
-    fn select(&mut self, selection: &Selection<'_>) -> Result<Vec<Series>, Error> {
+    fn select(&mut self, request: &SelectRequest<'_>) -> Result<Vec<Series>, Error> {
         let mut joined = BTreeMap::<_, Vec<_>>::new();
-        for Series { labels, mut samples } in self.source.select(selection)? {
+        for Series { labels, mut samples } in self.querier.select(request)? {
             joined.entry(labels).or_default().append(&mut samples);
         }
         let sorted = |(labels, mut samples): (Labels, Vec<Sample>)| {
@@ -161,53 +170,59 @@ impl Evaluator<'_> {
         matchers: &[Matcher],
         steps: Steps,
         value: fn(&Sample) -> f64,
-    ) -> Result<Vec<Line>, Error> {
+    ) -> Result<Vec<ResultSeries>, Error> {
         let from_ms = steps.first_ms() - LOOKBACK_MS;
-        let series = self.select(&Selection { matchers, steps, from_ms, need: Need::Last })?;
-        let line = |Series { labels, samples }| {
-            self.admit(&labels, steps)?;
+        let series =
+            self.select(&SelectRequest { matchers, steps, from_ms, hints: SelectHints::Last })?;
+        let result = |Series { labels, samples }| {
+            self.charge(&labels, steps)?;
             let values = steps.times().map(|ms| valid_at(&samples, ms).map(value)).collect();
-            Ok(Line { labels, values })
+            Ok(ResultSeries { labels, values })
         };
-        series.into_iter().map(line).collect()
+        series.into_iter().map(result).collect()
     }
 
-    fn ranges(&mut self, expr: &Expr, steps: Steps, need: Need) -> Result<Ranges, Error> {
+    fn ranges(
+        &mut self,
+        expr: &Expr,
+        steps: Steps,
+        hints: SelectHints,
+    ) -> Result<RangeVector, Error> {
         let (Expr::Range { range_ms, offset_ms, .. } | Expr::Subquery { range_ms, offset_ms, .. }) =
             *expr
         else {
-            return Ok(Ranges { series: Vec::new(), ends: steps, range_ms: 1 });
+            return Ok(RangeVector { series: Vec::new(), ends: steps, range_ms: 1 });
         };
         let ends = steps.earlier_by(offset_ms);
         let from_ms = ends.first_ms() - range_ms;
         let mut series = match expr {
             Expr::Range { matchers, .. } => {
-                self.select(&Selection { matchers, steps: ends, from_ms, need })?
+                self.select(&SelectRequest { matchers, steps: ends, from_ms, hints })?
             }
-            Expr::Subquery { inner, every_ms, .. } => {
-                self.subquery(inner, from_ms, ends.last_ms(), *every_ms)?
+            Expr::Subquery { inner, step_ms, .. } => {
+                self.subquery(inner, from_ms, ends.last_ms(), *step_ms)?
             }
             _ => Vec::new(),
         };
-        series.iter_mut().for_each(|it| it.samples.retain(|sample| !sample.is_end));
-        Ok(Ranges { series, ends, range_ms })
+        series.iter_mut().for_each(|it| it.samples.retain(|sample| !sample.is_stale));
+        Ok(RangeVector { series, ends, range_ms })
     }
 
-    /// Evaluates the subquery `inner` at each multiple of `every_ms` from `from_ms` to `to_ms`. Returns the results as
+    /// Evaluates the subquery `inner` at each multiple of `step_ms` from `from_ms` to `to_ms`. Returns the results as
     /// samples.
     fn subquery(
         &mut self,
         inner: &Expr,
         from_ms: i64,
         to_ms: i64,
-        every_ms: i64,
+        step_ms: i64,
     ) -> Result<Vec<Series>, Error> {
-        let first_ms = from_ms + (-from_ms).rem_euclid(every_ms);
+        let first_ms = from_ms + (-from_ms).rem_euclid(step_ms);
         if first_ms > to_ms {
             return Ok(Vec::new());
         }
-        let steps = Steps::of_subquery(first_ms, to_ms, every_ms)?;
-        let series = |Line { labels, values }| {
+        let steps = Steps::for_subquery(first_ms, to_ms, step_ms)?;
+        let series = |ResultSeries { labels, values }| {
             let samples =
                 steps.times().zip(values).filter_map(|(ms, it)| Some(Sample::new(ms, it?)));
             Series { labels, samples: samples.collect() }
@@ -217,18 +232,18 @@ impl Evaluator<'_> {
 
     fn over_time(
         &mut self,
-        function: OverTime,
+        function: RangeFunction,
         args: &[Expr],
         steps: Steps,
-    ) -> Result<Vec<Line>, Error> {
+    ) -> Result<Vec<ResultSeries>, Error> {
         let range = usize::from(args[0].kind() != Type::Range);
         let parameters = self.scalar(args.get(1 - range).unwrap_or(&Expr::Number(0.0)), steps)?;
-        let Ranges { series, ends, range_ms } =
-            self.ranges(&args[range], steps, function.need())?;
-        let mut lines = Vec::new();
+        let RangeVector { series, ends, range_ms } =
+            self.ranges(&args[range], steps, function.hints())?;
+        let mut results = Vec::new();
         for Series { mut labels, samples } in series {
-            self.admit(&labels, steps)?;
-            if !matches!(function, OverTime::Last) {
+            self.charge(&labels, steps)?;
+            if !matches!(function, RangeFunction::Last) {
                 labels.remove(NAME);
             }
             let mut values = Vec::with_capacity(steps.count());
@@ -239,11 +254,11 @@ impl Evaluator<'_> {
                     let text = "the query takes too long: use a shorter range, or a longer step";
                     return Err(Error::Failed(text.to_owned()));
                 }
-                values.push(function.of(&window, *parameter, now_ms));
+                values.push(function.evaluate(&window, *parameter, now_ms));
             }
-            lines.push(Line { labels, values });
+            results.push(ResultSeries { labels, values });
         }
-        Ok(lines)
+        Ok(results)
     }
 
     fn call(
@@ -251,19 +266,19 @@ impl Evaluator<'_> {
         function: Function,
         args: &[Expr],
         steps: Steps,
-    ) -> Result<Vec<Line>, Error> {
+    ) -> Result<Vec<ResultSeries>, Error> {
         let times = || steps.times().map(seconds).collect::<Vec<_>>();
-        let mut lines = match (function, args) {
+        let mut results = match (function, args) {
             (Function::OverTime(function), _) => return self.over_time(function, args, steps),
             (Function::Vector, [scalar]) => {
                 return Ok(vec![unlabelled(self.scalar(scalar, steps)?)]);
             }
             (Function::Timestamp, [Expr::Selector { matchers, offset_ms }]) => {
-                let lines =
+                let results =
                     self.instants(matchers, steps.earlier_by(*offset_ms), |it| seconds(it.ms))?;
-                return Ok(map(lines, |_, time| Some(time)));
+                return Ok(map(results, |_, time| Some(time)));
             }
-            (Function::AbsentOverTime, _) => self.over_time(OverTime::Present, args, steps)?,
+            (Function::AbsentOverTime, _) => self.over_time(RangeFunction::Present, args, steps)?,
             (Function::HistogramQuantile, [_, vector]) | (_, [vector, ..]) => {
                 self.vector(vector, steps)?
             }
@@ -275,33 +290,36 @@ impl Evaluator<'_> {
         let scalar = |nth: usize, step: usize| scalars.get(nth).map_or(1.0, |values| values[step]);
         let texts: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
         match function {
-            Function::Math { of, .. } => {
-                lines = map(lines, |step, value| of(value, &[scalar(0, step), scalar(1, step)]));
+            Function::Math { apply: of, .. } => {
+                results =
+                    map(results, |step, value| of(value, &[scalar(0, step), scalar(1, step)]));
             }
             Function::Round => {
-                lines = map(lines, |step, it| Some(functions::round(it, scalar(0, step))))
+                results = map(results, |step, it| Some(functions::round(it, scalar(0, step))))
             }
-            Function::Date(part) => lines = map(lines, |_, time| Some(functions::date(part, time))),
+            Function::Date(part) => {
+                results = map(results, |_, time| Some(functions::date(part, time)))
+            }
             Function::Timestamp => {
                 let times = times();
-                lines = map(lines, |step, _| Some(times[step]));
+                results = map(results, |step, _| Some(times[step]));
             }
             Function::Absent | Function::AbsentOverTime => {
-                lines = vec![absent(&args[0], &lines, steps)]
+                results = vec![absent(&args[0], &results, steps)]
             }
             Function::HistogramQuantile => {
-                lines = functions::histogram_quantile(&scalars[0], lines)
+                results = functions::histogram_quantile(&scalars[0], results)
             }
             Function::LabelJoin => {
-                functions::label_join(&mut lines, &texts, |it| self.admit(it, steps))?
+                functions::label_join(&mut results, &texts, |it| self.charge(it, steps))?
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut lines, &texts, |it| self.admit(it, steps))?
+                functions::label_replace(&mut results, &texts, |it| self.charge(it, steps))?
             }
-            Function::Sort { is_descending } => aggregate::sort(&mut lines, is_descending),
+            Function::Sort { is_descending } => aggregate::sort(&mut results, is_descending),
             _ => {}
         }
-        Ok(lines)
+        Ok(results)
     }
 
     fn aggregate(
@@ -310,31 +328,31 @@ impl Evaluator<'_> {
         grouping: &Grouping,
         args: &[Expr],
         steps: Steps,
-    ) -> Result<Vec<Line>, Error> {
-        let lines = self.vector(&args[args.len() - 1], steps)?;
+    ) -> Result<Vec<ResultSeries>, Error> {
+        let results = self.vector(&args[args.len() - 1], steps)?;
         Ok(match aggregation {
             Aggregation::Reduce(function) => {
-                aggregate::reduce(lines, grouping, |_, it| function(it))
+                aggregate::reduce(results, grouping, |_, it| function(it))
             }
             Aggregation::Quantile => {
-                let shares = self.scalar(&args[0], steps)?;
-                aggregate::reduce(lines, grouping, |step, it| {
-                    statistics::quantile(shares[step], it)
+                let quantiles = self.scalar(&args[0], steps)?;
+                aggregate::reduce(results, grouping, |step, it| {
+                    statistics::quantile(quantiles[step], it)
                 })
             }
-            Aggregation::Best { is_top } => {
-                aggregate::best(lines, grouping, &self.scalar(&args[0], steps)?, is_top)
+            Aggregation::TopK { is_top } => {
+                aggregate::top_k(results, grouping, &self.scalar(&args[0], steps)?, is_top)
             }
             Aggregation::CountValues => {
-                aggregate::count_values(lines, grouping, args[0].text(), |it| {
-                    self.admit(it, steps)
+                aggregate::count_values(results, grouping, args[0].text(), |it| {
+                    self.charge(it, steps)
                 })?
             }
         })
     }
 
-    fn binary(&mut self, binary: &Binary, steps: Steps) -> Result<Vec<Line>, Error> {
-        let Binary { left, right, .. } = binary;
+    fn binary(&mut self, binary: &BinaryExpr, steps: Steps) -> Result<Vec<ResultSeries>, Error> {
+        let BinaryExpr { left, right, .. } = binary;
         if left.kind() == Type::Scalar {
             return Ok(binary.with_scalar(
                 self.vector(right, steps)?,
@@ -342,17 +360,18 @@ impl Evaluator<'_> {
                 true,
             ));
         }
-        let lines = self.vector(left, steps)?;
+        let results = self.vector(left, steps)?;
         if right.kind() == Type::Scalar {
-            return Ok(binary.with_scalar(lines, &self.scalar(right, steps)?, false));
+            return Ok(binary.with_scalar(results, &self.scalar(right, steps)?, false));
         }
-        binary.of_vectors(lines, self.vector(right, steps)?, |labels| self.admit(labels, steps))
+        binary
+            .with_vectors(results, self.vector(right, steps)?, |labels| self.charge(labels, steps))
     }
 }
 
-/// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `lines` has a value. The
-/// series gets the labels that the selector `expr` tests with `=`.
-fn absent(expr: &Expr, lines: &[Line], steps: Steps) -> Line {
+/// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `results` has a value.
+/// The series gets the labels that the selector `expr` tests with `=`.
+fn absent(expr: &Expr, results: &[ResultSeries], steps: Steps) -> ResultSeries {
     let mut labels = Labels::new();
     if let Expr::Selector { matchers, .. } | Expr::Range { matchers, .. } = expr {
         for matcher in matchers.iter().filter(|it| it.name != NAME) {
@@ -362,6 +381,6 @@ fn absent(expr: &Expr, lines: &[Line], steps: Steps) -> Line {
         }
     }
     let values =
-        (0..steps.count()).map(|step| values_at(lines, step).next().is_none().then_some(1.0));
-    Line { labels, values: values.collect() }
+        (0..steps.count()).map(|step| values_at(results, step).next().is_none().then_some(1.0));
+    ResultSeries { labels, values: values.collect() }
 }

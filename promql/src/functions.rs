@@ -6,12 +6,12 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::data::{Error, Line};
+use crate::data::{Error, ResultSeries};
 use crate::labels::{Labels, NAME, get, set};
 use crate::matcher::anchored;
+use crate::range_functions::RangeFunction;
 use crate::statistics;
 use crate::types::Type;
-use crate::windows::OverTime;
 
 /// The maximum length of a label that a function builds. Nested calls could otherwise double it again and again.
 const LABEL_BYTES_MAX: usize = 16 << 10;
@@ -21,17 +21,17 @@ const LABEL_BYTES_MAX: usize = 16 << 10;
 const MATCH_COST_MAX: usize = 32 << 20;
 
 /// A callback that gets the labels of each new series. It fails if the query has used up its memory or time.
-pub trait Admit: FnMut(&Labels) -> Result<(), Error> {}
+pub trait ChargeFn: FnMut(&Labels) -> Result<(), Error> {}
 
-impl<T: FnMut(&Labels) -> Result<(), Error>> Admit for T {}
+impl<T: FnMut(&Labels) -> Result<(), Error>> ChargeFn for T {}
 
 #[derive(Debug, Clone, Copy)]
 pub enum Function {
-    OverTime(OverTime),
+    OverTime(RangeFunction),
     /// A function that is applied to each value separately, such as `abs` or `clamp`. `scalars` is the number of its
-    /// further arguments. If `of` returns `None`, the value is removed.
+    /// further arguments. If `apply` returns `None`, the value is removed.
     Math {
-        of: fn(f64, &[f64]) -> Option<f64>,
+        apply: fn(f64, &[f64]) -> Option<f64>,
         scalars: usize,
     },
     Round,
@@ -53,8 +53,8 @@ pub enum Function {
 }
 
 impl Function {
-    pub fn named(name: &str) -> Option<Self> {
-        let math = |scalars, of| Self::Math { of, scalars };
+    pub fn from_name(name: &str) -> Option<Self> {
+        let math = |scalars, apply| Self::Math { apply, scalars };
         Some(match name {
             "abs" => math(0, |x, _| Some(x.abs())),
             "ceil" => math(0, |x, _| Some(x.ceil())),
@@ -91,23 +91,23 @@ impl Function {
             "time" => Self::Time,
             "timestamp" => Self::Timestamp,
             "vector" => Self::Vector,
-            _ => Self::OverTime(OverTime::named(name)?),
+            _ => Self::OverTime(RangeFunction::from_name(name)?),
         })
     }
 
-    /// Returns the types of the function's parameters, and how many of them are required. `given` is the number of
+    /// Returns the types of the function's parameters, and how many of them are required. `arg_count` is the number of
     /// arguments in the call. It matters only for `label_join`, which takes any number of labels.
-    pub fn arguments(self, given: usize) -> (Vec<Type>, usize) {
+    pub fn arguments(self, arg_count: usize) -> (Vec<Type>, usize) {
         use Type::{Range, Scalar, Text, Vector};
         let types = match self {
             Self::Round => return (vec![Vector, Scalar], 1),
             Self::Date(_) => return (vec![Vector], 0),
-            Self::OverTime(OverTime::Quantile) => vec![Scalar, Range],
-            Self::OverTime(OverTime::Prediction) => vec![Range, Scalar],
+            Self::OverTime(RangeFunction::Quantile) => vec![Scalar, Range],
+            Self::OverTime(RangeFunction::Prediction) => vec![Range, Scalar],
             Self::OverTime(_) | Self::AbsentOverTime => vec![Range],
             Self::Math { scalars, .. } => [vec![Vector], vec![Scalar; scalars]].concat(),
             Self::HistogramQuantile => vec![Scalar, Vector],
-            Self::LabelJoin => [vec![Vector], vec![Text; given.max(3) - 1]].concat(),
+            Self::LabelJoin => [vec![Vector], vec![Text; arg_count.max(3) - 1]].concat(),
             Self::LabelReplace => vec![Vector, Text, Text, Text, Text],
             Self::Pi | Self::Time => vec![],
             Self::Vector => vec![Scalar],
@@ -140,29 +140,36 @@ pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
 }
 
 /// Replaces each value by the result of `function`, which also gets the number of the step. Removes the metrics' names.
-pub fn map(mut lines: Vec<Line>, function: impl Fn(usize, f64) -> Option<f64>) -> Vec<Line> {
-    for line in &mut lines {
-        line.labels.remove(NAME);
-        for (step, value) in line.values.iter_mut().enumerate() {
+pub fn map(
+    mut vector: Vec<ResultSeries>,
+    function: impl Fn(usize, f64) -> Option<f64>,
+) -> Vec<ResultSeries> {
+    for series in &mut vector {
+        series.labels.remove(NAME);
+        for (step, value) in series.values.iter_mut().enumerate() {
             *value = value.and_then(|value| function(step, value));
         }
     }
-    lines
+    vector
 }
 
-/// Returns the values that the lines have at a step.
-pub fn values_at(lines: &[Line], step: usize) -> impl Iterator<Item = f64> {
-    lines.iter().filter_map(move |line| line.values[step])
+/// Returns the values that the series have at a step.
+pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = f64> {
+    vector.iter().filter_map(move |series| series.values[step])
 }
 
 /// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `texts` holds
 /// the label to set, its new value, the label to read, and the regular expression.
-pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
+pub fn label_replace(
+    vector: &mut [ResultSeries],
+    texts: &[&str],
+    charge: impl ChargeFn,
+) -> Result<(), Error> {
     let [target, replacement, source, regex] = texts[..] else { return Ok(()) };
     let regex_bytes = regex.len();
     let regex = anchored(regex).map_err(Error::Failed)?;
     let groups = replacement.matches('$').count();
-    relabel(lines, target, admit, |labels| {
+    relabel(vector, target, charge, |labels| {
         let text = get(labels, source);
         if regex_bytes * text.len() > MATCH_COST_MAX {
             let reason =
@@ -179,9 +186,13 @@ pub fn label_replace(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> R
 
 /// Evaluates PromQL's `label_join`, which joins the values of several labels into one label. `texts` holds the label to
 /// set, the separator, and the labels to read.
-pub fn label_join(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Result<(), Error> {
+pub fn label_join(
+    vector: &mut [ResultSeries],
+    texts: &[&str],
+    charge: impl ChargeFn,
+) -> Result<(), Error> {
     let [target, separator, sources @ ..] = texts else { return Ok(()) };
-    relabel(lines, target, admit, |labels| {
+    relabel(vector, target, charge, |labels| {
         let parts: Vec<_> = sources.iter().map(|name| get(labels, name)).collect();
         check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
         Ok(Some(parts.join(separator)))
@@ -189,17 +200,17 @@ pub fn label_join(lines: &mut [Line], texts: &[&str], admit: impl Admit) -> Resu
 }
 
 fn relabel(
-    lines: &mut [Line],
+    vector: &mut [ResultSeries],
     target: &str,
-    mut admit: impl Admit,
+    mut charge: impl ChargeFn,
     value: impl Fn(&Labels) -> Result<Option<String>, Error>,
 ) -> Result<(), Error> {
     check_label(target)?;
-    for line in lines {
-        if let Some(value) = value(&line.labels)? {
-            set(&mut line.labels, target, &value);
+    for series in vector {
+        if let Some(value) = value(&series.labels)? {
+            set(&mut series.labels, target, &value);
         }
-        admit(&line.labels)?;
+        charge(&series.labels)?;
     }
     Ok(())
 }
@@ -223,23 +234,23 @@ pub fn check_label(name: &str) -> Result<(), Error> {
 }
 
 /// Evaluates PromQL's `histogram_quantile`. Each input series is a bucket whose upper bound is in the label `le`.
-/// Series without a valid `le` are ignored. `shares` holds the wanted quantile (0 to 1) for each time step.
-pub fn histogram_quantile(shares: &[f64], lines: Vec<Line>) -> Vec<Line> {
+/// Series without a valid `le` are ignored. `quantiles` holds the requested quantile (0 to 1) for each time step.
+pub fn histogram_quantile(quantiles: &[f64], vector: Vec<ResultSeries>) -> Vec<ResultSeries> {
     let mut histograms = BTreeMap::<_, Vec<_>>::new();
-    for Line { mut labels, values } in lines {
+    for ResultSeries { mut labels, values } in vector {
         if let Some(bound) = labels.remove("le").and_then(|bound| bound.parse::<f64>().ok()) {
             histograms.entry(labels).or_default().push((bound, values));
         }
     }
-    let lines = histograms.into_iter().map(|(mut labels, buckets)| {
+    let vector = histograms.into_iter().map(|(mut labels, buckets)| {
         labels.remove(NAME);
-        let value = |(step, share): (usize, &f64)| {
+        let value = |(step, quantile): (usize, &f64)| {
             let present =
                 buckets.iter().filter_map(|(bound, counts)| Some((*bound, counts[step]?)));
             let mut present: Vec<_> = present.collect();
-            (!present.is_empty()).then(|| statistics::histogram_quantile(*share, &mut present))
+            (!present.is_empty()).then(|| statistics::histogram_quantile(*quantile, &mut present))
         };
-        Line { labels, values: shares.iter().enumerate().map(value).collect() }
+        ResultSeries { labels, values: quantiles.iter().enumerate().map(value).collect() }
     });
-    lines.collect()
+    vector.collect()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// The label that holds the name of a metric.
 pub const NAME: &str = "__name__";
 
-/// The names and the values of labels. No value is empty: such a label is left out.
+/// The names and the values of labels. No value is empty: such a label is omitted.
 pub type Labels = BTreeMap<String, String>;
 
 /// Sets a label, or removes it if the value is empty.

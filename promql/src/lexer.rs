@@ -3,7 +3,7 @@
 use crate::data::MS_MAX;
 
 /// The operators and punctuation marks. Longer ones come first, so that `<=` is not read as `<`.
-const SIGNS: [&str; 24] = [
+const SYMBOLS: [&str; 24] = [
     "==", "!=", "<=", ">=", "=~", "!~", "<", ">", "=", "+", "-", "*", "/", "%", "^", "(", ")", "{",
     "}", "[", "]", ",", ":", "@",
 ];
@@ -22,12 +22,12 @@ const UNITS: [(&str, i64); 7] = [
 #[derive(Debug, Clone, PartialEq)]
 pub enum Token<'a> {
     /// A name or a keyword.
-    Word(&'a str),
+    Identifier(&'a str),
     Number(f64),
     /// A duration such as `5m`, converted to milliseconds.
     Duration(i64),
     Text(String),
-    Sign(&'static str),
+    Symbol(&'static str),
     End,
 }
 
@@ -44,19 +44,21 @@ pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
                 rest = rest.split_once('\n').map_or("", |(_, next_line)| next_line);
                 continue;
             }
-            Some(quote @ ('"' | '\'' | '`')) => quoted(rest, quote).map_err(|why| (at, why))?,
-            Some('0'..='9' | '.') => number(rest).map_err(|why| (at, why))?,
-            // In `[5m:1m]` the colon is punctuation. Elsewhere it is a part of a name.
-            Some(first) if is_of_word(first) && !(first == ':' && in_brackets) => {
-                let length = rest.find(|c| !is_of_word(c)).unwrap_or(rest.len());
-                (Token::Word(&rest[..length]), length)
+            Some(quote @ ('"' | '\'' | '`')) => {
+                quoted(rest, quote).map_err(|reason| (at, reason))?
             }
-            Some(other) => match SIGNS.into_iter().find(|sign| rest.starts_with(sign)) {
-                Some(sign) => (Token::Sign(sign), sign.len()),
+            Some('0'..='9' | '.') => number(rest).map_err(|reason| (at, reason))?,
+            // In `[5m:1m]` the colon is punctuation. Elsewhere it is a part of a name.
+            Some(first) if is_identifier_char(first) && !(first == ':' && in_brackets) => {
+                let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
+                (Token::Identifier(&rest[..length]), length)
+            }
+            Some(other) => match SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
+                Some(symbol) => (Token::Symbol(symbol), symbol.len()),
                 None => return Err((at, format!("unexpected character {other:?}"))),
             },
         };
-        in_brackets = (in_brackets || token == Token::Sign("[")) && token != Token::Sign("]");
+        in_brackets = (in_brackets || token == Token::Symbol("[")) && token != Token::Symbol("]");
         tokens.push((at, token));
         if length == 0 {
             return Ok(tokens);
@@ -65,7 +67,7 @@ pub fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
     }
 }
 
-fn is_of_word(c: char) -> bool {
+fn is_identifier_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || c == ':'
 }
 

@@ -18,26 +18,30 @@ const GROUPS_MAX: usize = 16;
 pub struct Matcher {
     /// The name of the label.
     pub name: String,
-    test: Test,
+    test: MatchKind,
     is_negated: bool,
     is_written_as_regex: bool,
 }
 
 #[derive(Debug, Clone)]
-enum Test {
+enum MatchKind {
     Equals(String),
     Matches(Regex),
 }
 
 impl Matcher {
-    /// Creates a matcher. `sign` is `=`, `!=`, `=~` or `!~`.
-    pub(crate) fn new(name: &str, sign: &str, value: &str) -> Result<Self, String> {
-        // A regular expression without special characters becomes an equality test, which lets the source read less.
+    /// Creates a matcher. `operator` is `=`, `!=`, `=~` or `!~`.
+    pub(crate) fn new(name: &str, operator: &str, value: &str) -> Result<Self, String> {
+        // A regular expression without special characters becomes an equality test, which lets the querier read less.
         // Grafana writes `=~` even for a single value.
-        let (is_negated, is_written_as_regex) = (sign.starts_with('!'), sign.ends_with('~'));
+        let (is_negated, is_written_as_regex) =
+            (operator.starts_with('!'), operator.ends_with('~'));
         let is_plain = !is_written_as_regex || regex_lite::escape(value) == value;
-        let test =
-            if is_plain { Test::Equals(value.to_owned()) } else { Test::Matches(anchored(value)?) };
+        let test = if is_plain {
+            MatchKind::Equals(value.to_owned())
+        } else {
+            MatchKind::Matches(anchored(value)?)
+        };
         Ok(Self { name: name.to_owned(), test, is_negated, is_written_as_regex })
     }
 
@@ -45,7 +49,7 @@ impl Matcher {
     #[must_use]
     pub fn only_value(&self) -> Option<&str> {
         match &self.test {
-            Test::Equals(value) if !self.is_negated => Some(value),
+            MatchKind::Equals(value) if !self.is_negated => Some(value),
             _ => None,
         }
     }
@@ -58,11 +62,11 @@ impl Matcher {
     /// Whether the label may have this value.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
-        let holds = match &self.test {
-            Test::Equals(wanted) => wanted == value,
-            Test::Matches(regex) => regex.is_match(value),
+        let is_match = match &self.test {
+            MatchKind::Equals(expected) => expected == value,
+            MatchKind::Matches(regex) => regex.is_match(value),
         };
-        holds != self.is_negated
+        is_match != self.is_negated
     }
 
     /// Whether a series with these labels satisfies the condition.

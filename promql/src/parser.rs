@@ -1,7 +1,7 @@
 //! Builds the tree of a query by precedence climbing, and checks its types.
 
+use crate::ast::{Aggregation, BinaryExpr, Expr, GroupModifier, Grouping, Operator};
 use crate::data::Error;
-use crate::expr::{Aggregation, Binary, Expr, Grouping, Many, Operator};
 use crate::functions::Function;
 use crate::labels::NAME;
 use crate::lexer::{Token, tokens};
@@ -35,7 +35,7 @@ struct Parser<'a> {
 }
 
 pub fn parse(text: &str) -> Result<Expr, Error> {
-    let tokens = tokens(text).map_err(|(at, why)| invalid(text, at, &why))?;
+    let tokens = tokens(text).map_err(|(at, reason)| invalid(text, at, &reason))?;
     let mut parser = Parser { text, tokens, next: 0, operands: 0, matchers: 0 };
     let expr = parser.expression(0)?;
     match parser.peek() {
@@ -45,16 +45,16 @@ pub fn parse(text: &str) -> Result<Expr, Error> {
 }
 
 /// Returns an error that begins with the line and the column, as Grafana's editor expects.
-fn invalid(text: &str, at: usize, why: &str) -> Error {
+fn invalid(text: &str, at: usize, reason: &str) -> Error {
     let line = text[..at].matches('\n').count() + 1;
     let column = text[..at].chars().rev().take_while(|c| *c != '\n').count() + 1;
-    Error::Invalid(format!("{line}:{column}: parse error: {why}"))
+    Error::Invalid(format!("{line}:{column}: parse error: {reason}"))
 }
 
 /// Returns the operator that a token stands for, with its precedence.
 fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
     use Operator::{And, Arithmetic, Comparison, Or, Unless};
-    let (Token::Sign(text) | Token::Word(text)) = token else { return None };
+    let (Token::Symbol(text) | Token::Identifier(text)) = token else { return None };
     Some(match text.to_ascii_lowercase().as_str() {
         "or" => (Or, 1),
         "and" => (And, 2),
@@ -79,12 +79,12 @@ fn operator(token: &Token<'_>) -> Option<(Operator, u8)> {
 fn aggregation(name: &str) -> Option<(Aggregation, &'static [Type])> {
     use Type::{Scalar, Text, Vector};
     Some(match name.to_ascii_lowercase().as_str() {
-        "topk" => (Aggregation::Best { is_top: true }, &[Scalar, Vector]),
-        "bottomk" => (Aggregation::Best { is_top: false }, &[Scalar, Vector]),
+        "topk" => (Aggregation::TopK { is_top: true }, &[Scalar, Vector]),
+        "bottomk" => (Aggregation::TopK { is_top: false }, &[Scalar, Vector]),
         "quantile" => (Aggregation::Quantile, &[Scalar, Vector]),
         "count_values" => (Aggregation::CountValues, &[Text, Vector]),
         "group" => (Aggregation::Reduce(|_| 1.0), &[Vector]),
-        name => (Aggregation::Reduce(statistics::named(name)?), &[Vector]),
+        name => (Aggregation::Reduce(statistics::from_name(name)?), &[Vector]),
     })
 }
 
@@ -94,14 +94,14 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips the next token if it is this symbol or keyword.
-    fn eat(&mut self, wanted: &str) -> bool {
-        let is_next = self.sees(wanted);
-        self.next += usize::from(is_next);
-        is_next
+    fn eat(&mut self, text_to_match: &str) -> bool {
+        let found = self.is_next(text_to_match);
+        self.next += usize::from(found);
+        found
     }
 
-    fn sees(&self, wanted: &str) -> bool {
-        matches!(self.peek(), Token::Sign(text) | Token::Word(text) if text.eq_ignore_ascii_case(wanted))
+    fn is_next(&self, text_to_match: &str) -> bool {
+        matches!(self.peek(), Token::Symbol(text) | Token::Identifier(text) if text.eq_ignore_ascii_case(text_to_match))
     }
 
     fn expect(&mut self, sign: &str) -> Result<(), Error> {
@@ -112,39 +112,41 @@ impl<'a> Parser<'a> {
         self.fail(self.next, &format!("expected {what}"))
     }
 
-    fn fail<T>(&self, token: usize, why: &str) -> Result<T, Error> {
-        Err(invalid(self.text, self.tokens[token].0, why))
+    fn fail<T>(&self, token: usize, reason: &str) -> Result<T, Error> {
+        Err(invalid(self.text, self.tokens[token].0, reason))
     }
 
     /// Parses operands that are joined by operators of at least this precedence.
     fn expression(&mut self, lowest: u8) -> Result<Expr, Error> {
         let mut left = self.operand()?;
-        while let Some((operator, rank)) = operator(self.peek()).filter(|(_, rank)| *rank >= lowest)
+        while let Some((operator, precedence)) =
+            operator(self.peek()).filter(|(_, precedence)| *precedence >= lowest)
         {
             let at = self.next;
             self.next += 1;
             let is_bool = self.eat("bool");
             let matching = self.grouping("on", "ignoring")?;
-            let many = if matching.is_some() { self.many()? } else { None };
-            let right = self.expression(if rank == POWER { rank } else { rank + 1 })?;
+            let group_modifier = if matching.is_some() { self.group_modifier()? } else { None };
+            let right =
+                self.expression(if precedence == POWER { precedence } else { precedence + 1 })?;
             let has_matching = matching.is_some();
             let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
-            let binary = Binary { operator, left, right, is_bool, matching, many };
-            if let Some(why) = mistake(&binary, has_matching) {
-                return self.fail(at, why);
+            let binary = BinaryExpr { operator, left, right, is_bool, matching, group_modifier };
+            if let Some(reason) = type_error(&binary, has_matching) {
+                return self.fail(at, reason);
             }
             left = Expr::Binary(Box::new(binary));
         }
         Ok(left)
     }
 
-    fn many(&mut self) -> Result<Option<Many>, Error> {
+    fn group_modifier(&mut self) -> Result<Option<GroupModifier>, Error> {
         let is_left = self.eat("group_left");
         if !is_left && !self.eat("group_right") {
             return Ok(None);
         }
-        let copied = if self.sees("(") { self.names()? } else { Vec::new() };
-        Ok(Some(Many { is_left, copied }))
+        let copied = if self.is_next("(") { self.names()? } else { Vec::new() };
+        Ok(Some(GroupModifier { is_left, copied }))
     }
 
     fn grouping(&mut self, only: &str, without: &str) -> Result<Option<Grouping>, Error> {
@@ -167,7 +169,9 @@ impl<'a> Parser<'a> {
     }
 
     fn label(&mut self) -> Result<&'a str, Error> {
-        let Token::Word(name) = *self.peek() else { return self.expected("the name of a label") };
+        let Token::Identifier(name) = *self.peek() else {
+            return self.expected("the name of a label");
+        };
         self.next += 1;
         Ok(name)
     }
@@ -193,18 +197,18 @@ impl<'a> Parser<'a> {
         let at = self.next;
         self.count_operand()?;
         let token = self.peek().clone();
-        self.next += usize::from(!matches!(token, Token::End | Token::Sign("{")));
+        self.next += usize::from(!matches!(token, Token::End | Token::Symbol("{")));
         let expr = match token {
-            Token::Sign(sign @ ("+" | "-")) => return self.signed(at, sign == "-"),
-            Token::Sign("(") => {
+            Token::Symbol(sign @ ("+" | "-")) => return self.signed(at, sign == "-"),
+            Token::Symbol("(") => {
                 let inner = self.expression(0)?;
                 self.expect(")")?;
                 inner
             }
-            Token::Sign("{") => self.selector(at, None)?,
+            Token::Symbol("{") => self.selector(at, None)?,
             Token::Number(number) => Expr::Number(number),
             Token::Text(text) => Expr::Text(text),
-            Token::Word(word) => self.named(at, word)?,
+            Token::Identifier(word) => self.identifier_operand(at, word)?,
             _ => return self.fail(at, "expected a number, a metric or a function"),
         };
         self.suffixes(expr)
@@ -227,16 +231,23 @@ impl<'a> Parser<'a> {
             return Ok(right);
         }
         let (operator, left) = (Operator::Arithmetic(|_, value| -value), Expr::Number(0.0));
-        let (is_bool, matching, many) = (false, Grouping::Without(Vec::new()), None);
-        Ok(Expr::Binary(Box::new(Binary { operator, left, right, is_bool, matching, many })))
+        let (is_bool, matching, group_modifier) = (false, Grouping::Without(Vec::new()), None);
+        Ok(Expr::Binary(Box::new(BinaryExpr {
+            operator,
+            left,
+            right,
+            is_bool,
+            matching,
+            group_modifier,
+        })))
     }
 
     /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
-    fn named(&mut self, at: usize, word: &str) -> Result<Expr, Error> {
+    fn identifier_operand(&mut self, at: usize, word: &str) -> Result<Expr, Error> {
         if word.eq_ignore_ascii_case("inf") || word.eq_ignore_ascii_case("nan") {
             return Ok(Expr::Number(word.parse().unwrap_or(f64::NAN)));
         }
-        let is_applied = ["(", "by", "without"].iter().any(|next| self.sees(next));
+        let is_applied = ["(", "by", "without"].iter().any(|next| self.is_next(next));
         if let Some((aggregation, types)) = aggregation(word).filter(|_| is_applied) {
             let before = self.grouping("by", "without")?;
             let args = self.list(["(", ")"], |parser| parser.expression(0))?;
@@ -245,10 +256,10 @@ impl<'a> Parser<'a> {
             let grouping = grouping.unwrap_or(Grouping::Only(Vec::new()));
             return Ok(Expr::Aggregate(aggregation, grouping, args));
         }
-        if !self.sees("(") {
+        if !self.is_next("(") {
             return self.selector(at, Some(word));
         }
-        let Some(function) = Function::named(word) else {
+        let Some(function) = Function::from_name(word) else {
             return self
                 .fail(at, &format!("the function {word} is unknown, or AKLight does not have it"));
         };
@@ -277,7 +288,7 @@ impl<'a> Parser<'a> {
 
     fn selector(&mut self, at: usize, name: Option<&str>) -> Result<Expr, Error> {
         let mut matchers =
-            if self.sees("{") { self.list(["{", "}"], Self::matcher)? } else { Vec::new() };
+            if self.is_next("{") { self.list(["{", "}"], Self::matcher)? } else { Vec::new() };
         matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
             return self.fail(at, "a selector needs a name, or a label that must not be empty");
@@ -295,7 +306,8 @@ impl<'a> Parser<'a> {
             return self.expected("=, !=, =~ or !~");
         };
         let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
-        let matcher = Matcher::new(name, sign, value).or_else(|why| self.fail(self.next, &why))?;
+        let matcher =
+            Matcher::new(name, sign, value).or_else(|reason| self.fail(self.next, &reason))?;
         self.next += 1;
         Ok(matcher)
     }
@@ -314,7 +326,7 @@ impl<'a> Parser<'a> {
                     return self.fail(at, "offset must follow a selector or a range");
                 };
                 *offset_ms = if self.eat("-") { -self.duration(0)? } else { self.duration(0)? };
-            } else if self.sees("@") {
+            } else if self.is_next("@") {
                 return self.fail(at, "AKLight does not have the @ modifier: use offset");
             } else {
                 return Ok(expr);
@@ -324,26 +336,26 @@ impl<'a> Parser<'a> {
 
     fn range(&mut self, at: usize, expr: Expr) -> Result<Expr, Error> {
         let range_ms = self.duration(1)?;
-        let every_ms = match self.eat(":") {
-            true if self.sees("]") => Some(SUBQUERY_MS),
+        let step_ms = match self.eat(":") {
+            true if self.is_next("]") => Some(SUBQUERY_MS),
             true => Some(self.duration(1)?),
             false => None,
         };
         self.expect("]")?;
-        match (expr, every_ms) {
+        match (expr, step_ms) {
             (Expr::Selector { matchers, offset_ms: 0 }, None) => {
                 Ok(Expr::Range { matchers, range_ms, offset_ms: 0 })
             }
-            (inner, Some(every_ms)) if inner.kind() == Type::Vector => {
-                Ok(Expr::Subquery { inner: Box::new(inner), range_ms, every_ms, offset_ms: 0 })
+            (inner, Some(step_ms)) if inner.kind() == Type::Vector => {
+                Ok(Expr::Subquery { inner: Box::new(inner), range_ms, step_ms, offset_ms: 0 })
             }
             _ => self.fail(at, "[5m] must follow a selector, and [5m:1m] an instant vector"),
         }
     }
 
-    fn duration(&mut self, least_ms: i64) -> Result<i64, Error> {
+    fn duration(&mut self, min_ms: i64) -> Result<i64, Error> {
         match *self.peek() {
-            Token::Duration(ms) if ms >= least_ms => {
+            Token::Duration(ms) if ms >= min_ms => {
                 self.next += 1;
                 Ok(ms)
             }
@@ -352,8 +364,8 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Returns what is wrong with the types or the modifiers of an operation.
-fn mistake(binary: &Binary, has_matching: bool) -> Option<&'static str> {
+/// Returns the error in the types or the modifiers of an operation.
+fn type_error(binary: &BinaryExpr, has_matching: bool) -> Option<&'static str> {
     let kinds = [binary.left.kind(), binary.right.kind()];
     let is_comparison = matches!(binary.operator, Operator::Comparison(_));
     let is_set = matches!(binary.operator, Operator::And | Operator::Or | Operator::Unless);
@@ -365,7 +377,7 @@ fn mistake(binary: &Binary, has_matching: bool) -> Option<&'static str> {
         "a comparison of two scalars needs bool, as in 1 > bool 2"
     } else if (is_set || has_matching) && kinds != [Type::Vector; 2] {
         "and, or, unless, on and ignoring need instant vectors on both sides"
-    } else if is_set && binary.many.is_some() {
+    } else if is_set && binary.group_modifier.is_some() {
         "and, or and unless take no group_left or group_right"
     } else {
         return None;

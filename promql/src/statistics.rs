@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 /// Looks up a statistic by name. For example, `sum` gives the function that both `sum(…)` and `sum_over_time(…)` use.
-pub fn named(name: &str) -> Option<fn(&[f64]) -> f64> {
+pub fn from_name(name: &str) -> Option<fn(&[f64]) -> f64> {
     Some(match name {
         "sum" => sum,
         "avg" => mean,
@@ -46,17 +46,17 @@ pub fn ranking(a: f64, b: f64, is_descending: bool) -> Ordering {
     if is_descending { ascending(b, a) } else { ascending(-b, -a) }
 }
 
-/// Returns PromQL's result for an invalid quantile `share`: -Inf below 0, +Inf above 1, and NaN for NaN. Returns `None`
-/// if `share` is valid.
-fn out_of_range(share: f64) -> Option<f64> {
-    (!(0.0..=1.0).contains(&share)).then_some(share * f64::INFINITY)
+/// Returns PromQL's result for an invalid quantile `phi`: -Inf below 0, +Inf above 1, and NaN for NaN. Returns `None`
+/// if `phi` is valid.
+fn out_of_range(phi: f64) -> Option<f64> {
+    (!(0.0..=1.0).contains(&phi)).then_some(phi * f64::INFINITY)
 }
 
 /// Returns the quantile, interpolated between the two nearest values.
-pub fn quantile(share: f64, values: &mut [f64]) -> f64 {
-    out_of_range(share).unwrap_or_else(|| {
+pub fn quantile(phi: f64, values: &mut [f64]) -> f64 {
+    out_of_range(phi).unwrap_or_else(|| {
         values.sort_unstable_by(|a, b| ascending(*a, *b));
-        let rank = share * (values.len() - 1) as f64;
+        let rank = phi * (values.len() - 1) as f64;
         let (below, weight) = (rank as usize, rank.fract());
         values[below] * (1.0 - weight) + values[(below + 1).min(values.len() - 1)] * weight
     })
@@ -64,19 +64,19 @@ pub fn quantile(share: f64, values: &mut [f64]) -> f64 {
 
 /// Estimates a quantile of a histogram. Each bucket is its upper bound, and the count of all observations up to that
 /// bound. Observations are assumed to be spread evenly within a bucket.
-pub fn histogram_quantile(share: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
-    if let Some(result) = out_of_range(share) {
+pub fn histogram_quantile(phi: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
+    if let Some(result) = out_of_range(phi) {
         return result;
     }
     buckets.sort_unstable_by(|a, b| ascending(a.0, b.0));
     // `le="1"` and `le="1.0"` are the same bucket.
-    buckets.dedup_by(|next, kept| {
-        let is_same = next.0 == kept.0;
-        kept.1 += if is_same { next.1 } else { 0.0 };
+    buckets.dedup_by(|next, previous| {
+        let is_same = next.0 == previous.0;
+        previous.1 += if is_same { next.1 } else { 0.0 };
         is_same
     });
     // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
-    // counts were read at different moments, and is then raised.
+    // counts were read at different times, and is then raised.
     for at in 1..buckets.len() {
         if buckets[at].1 < buckets[at - 1].1 {
             buckets[at].1 = buckets[at - 1].1;
@@ -86,7 +86,7 @@ pub fn histogram_quantile(share: f64, buckets: &mut Vec<(f64, f64)>) -> f64 {
     if total == 0.0 {
         return f64::NAN;
     }
-    let (rank, finite) = (share * total, &buckets[..buckets.len() - 1]);
+    let (rank, finite) = (phi * total, &buckets[..buckets.len() - 1]);
     let Some(at) = finite.iter().position(|(_, count)| *count >= rank) else { return highest };
     let (upper, count) = finite[at];
     let (lower, below) = match at.checked_sub(1) {

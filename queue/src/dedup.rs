@@ -11,46 +11,46 @@ use crate::message::hash;
 
 /// Identifies a deduplication id within a partition. It consists of the offset of the record that created the queue,
 /// which identifies the queue, and the hash of the id.
-type Key = (u64, u128);
+type DedupKey = (u64, u128);
 
 /// The first use of a deduplication id: the key, the time of the use in Unix milliseconds, and the id of the message.
-pub(crate) type Use = (Key, u64, u64);
+pub(crate) type DedupEntry = (DedupKey, u64, u64);
 
 /// The recent deduplication ids of a partition.
 #[derive(Debug, Default)]
-pub(crate) struct Dedup {
+pub(crate) struct DedupWindow {
     /// The first use of each deduplication id, oldest first.
-    pub uses: VecDeque<Use>,
-    ids: HashMap<Key, u64>,
+    pub entries: VecDeque<DedupEntry>,
+    ids: HashMap<DedupKey, u64>,
 }
 
-impl Dedup {
-    pub fn new(uses: VecDeque<Use>) -> Self {
-        Self { ids: uses.iter().map(|(key, _, id)| (*key, *id)).collect(), uses }
+impl DedupWindow {
+    pub fn new(entries: VecDeque<DedupEntry>) -> Self {
+        Self { ids: entries.iter().map(|(key, _, id)| (*key, *id)).collect(), entries }
     }
 
     /// Records that the message `id` uses the deduplication id `dedup`. Returns false if the message is a duplicate.
-    pub fn admit(&mut self, queue: u64, dedup: &[u8], time_ms: u64, id: u64) -> bool {
+    pub fn try_insert(&mut self, queue: u64, dedup: &[u8], time_ms: u64, id: u64) -> bool {
         let key = (queue, hash(dedup));
         let is_new = *self.ids.entry(key).or_insert(id) == id;
         if is_new {
-            self.uses.push_back((key, time_ms, id));
+            self.entries.push_back((key, time_ms, id));
         }
         is_new
     }
 
     /// Returns the id of the message that used a deduplication id first.
-    pub fn first(&self, queue: u64, dedup: &[u8]) -> Option<u64> {
+    pub fn first_message(&self, queue: u64, dedup: &[u8]) -> Option<u64> {
         self.ids.get(&(queue, hash(dedup))).copied()
     }
 
     /// Returns the number of ids that have not expired at `time_ms`.
     pub fn recent(&self, time_ms: u64) -> usize {
-        self.uses.len() - self.uses.partition_point(|used| is_old(used, time_ms))
+        self.entries.len() - self.entries.partition_point(|entry| is_expired(entry, time_ms))
     }
 
-    pub fn forget_old(&mut self, time_ms: u64) {
-        while let Some((key, ..)) = self.uses.pop_front_if(|used| is_old(used, time_ms)) {
+    pub fn evict_expired(&mut self, time_ms: u64) {
+        while let Some((key, ..)) = self.entries.pop_front_if(|entry| is_expired(entry, time_ms)) {
             self.ids.remove(&key);
         }
     }
@@ -58,6 +58,6 @@ impl Dedup {
 
 /// Whether a deduplication id has expired at `time_ms`. An id that was used far in the future expires too, because
 /// such a time means that the clock was set back.
-fn is_old((_, used_ms, _): &Use, time_ms: u64) -> bool {
+fn is_expired((_, used_ms, _): &DedupEntry, time_ms: u64) -> bool {
     used_ms.abs_diff(time_ms) >= DEDUP_MS
 }

@@ -1,40 +1,41 @@
-//! The state of work queues: which messages are waiting, which are held by a worker ("in hand"), and which are moving
-//! to another queue. This crate has no log, no clock and no protocol.
+//! The state of work queues: which messages are ready, which are in flight, and which are moving to another queue. This
+//! crate has no log, no clock and no protocol.
 //!
 //! ```text
-//!              take                 done
-//!   waiting ─────────▶ in hand ─────────────────────────────▶ done
+//!             assign                 ack
+//!    ready ──────────▶ in flight ───────────────────────────▶ done
 //!    ▲   ▲              │   │                                  ▲
-//!    │   └──── back, ───┘   └─ last attempt ─▶ moving ─ remove ┘
+//!    │   └──── nack ────┘   └─ last attempt ─▶ moving ─ remove ┘
 //! delayed   or a timeout         (`move`)
 //! ```
 //!
-//! Every replica of a partition passes its committed records to a [`Table`]. A record is a message, a state change (a
-//! [`Fact`]), or a *carried* message: a new copy of an unfinished message, made because retention is about to delete
-//! the old record. The leader asks the table which facts to write next ([`Offers`], [`Queue::chores`], [`Arrivals`]).
-//! These queries do not change the state; only committed records change it.
+//! Every replica of a partition passes its committed records to a [`QueueTable`]. A record is a message, a state change
+//! (a [`QueueEvent`]), or a *carried* message: an unacknowledged message that was written again because retention is
+//! about to delete the old record. The leader queries the table for the events to write next ([`MessageSelector`],
+//! [`Queue::maintenance_events`], [`EarlyAssigner`]). These queries do not change the state; only committed records
+//! change it.
 //!
 //! Timers are the only part of the state that is not replicated. Each replica runs them on its own monotonic clock, and
 //! only the leader's timers have an effect.
 
-mod arrivals;
 mod dedup;
-mod fact;
-mod history;
+mod early_assign;
+mod event;
+mod failures;
 mod message;
-mod offers;
 mod queue;
-mod run;
-mod runs;
+mod range;
+mod range_index;
+mod select;
 mod table;
 
-pub use arrivals::Arrivals;
-pub use fact::{Fact, Ids, Removal};
-pub use message::{Options, Topic, carried_headers, moved_headers, original, size};
-pub use offers::Offers;
-pub use queue::{Piece, Queue};
-pub use run::{Moment, Move};
-pub use table::Table;
+pub use early_assign::EarlyAssigner;
+pub use event::{IdRange, QueueEvent, RemovalReason};
+pub use message::{QueueTopic, SendOptions, carried_headers, moved_headers, original, size};
+pub use queue::{MessageSlice, Queue};
+pub use range::{ClockReading, Move};
+pub use select::MessageSelector;
+pub use table::QueueTable;
 
 #[cfg(test)]
 mod tests;

@@ -3,31 +3,31 @@
 use aklight_common::queue::{
     DEDUP_BYTES_MAX, DELAY_MS_MAX, QueueError, QueueName, TOPIC_PREFIX, header,
 };
-use aklight_common::record::{Extras, ExtrasBuf, Record};
+use aklight_common::record::{Record, RecordAttributes, RecordAttributesBuf};
 
 /// A message's size is counted as its key, payload and headers plus this many bytes. These bytes cover the framing of
-/// the record, including the two headers that a carried copy gets (see [`Topic::Carried`]).
+/// the record, including the two headers that a carried record gets (see [`QueueTopic::Carried`]).
 const OVERHEAD_BYTES: usize = 64;
 
-/// The first header of a record in [`Topic::Carried`]: the id of the message.
+/// The first header of a record in [`QueueTopic::Carried`]: the id of the message.
 const ID: &str = "$id";
 
-/// The second header of a record in [`Topic::Carried`]: when the message was sent, in Unix microseconds.
+/// The second header of a record in [`QueueTopic::Carried`]: when the message was sent, in Unix microseconds.
 const SENT: &str = "$sent";
 
 /// The kinds of topics that a queue has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
+pub enum QueueTopic {
     /// `$queue/NAME`: messages. Clients may write only to this topic.
     Messages,
-    /// `$queue/NAME/state`: the changes to the queue's state (facts).
+    /// `$queue/NAME/state`: the changes to the queue's state (events).
     State,
-    /// `$queue/NAME/carried`: unfinished messages that were written again before retention deleted their records.
+    /// `$queue/NAME/carried`: unacknowledged messages that were written again before retention deleted their records.
     Carried,
 }
 
-impl Topic {
-    const fn ending(self) -> &'static str {
+impl QueueTopic {
+    const fn suffix(self) -> &'static str {
         match self {
             Self::Messages => "",
             Self::State => "/state",
@@ -37,45 +37,45 @@ impl Topic {
 
     /// Returns the name of this topic for a queue.
     #[must_use]
-    pub fn of(self, queue: &QueueName) -> String {
-        queue.topic() + self.ending()
+    pub fn name_for(self, queue: &QueueName) -> String {
+        queue.topic() + self.suffix()
     }
 
     /// Returns the queue and the kind of a topic, or `None` if it is not the topic of a queue. The queue's name is not
     /// checked.
     #[must_use]
-    pub fn read(topic: &str) -> Option<(&str, Self)> {
+    pub fn parse(topic: &str) -> Option<(&str, Self)> {
         let rest = topic.strip_prefix(TOPIC_PREFIX)?;
-        let (queue, ending) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (queue, suffix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let mut kinds = [Self::Messages, Self::State, Self::Carried].into_iter();
-        Some((queue, kinds.find(|kind| kind.ending() == ending)?))
+        Some((queue, kinds.find(|kind| kind.suffix() == suffix)?))
     }
 }
 
 /// The options that the sender of a message has set in the message's headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Options<'a> {
+pub struct SendOptions<'a> {
     pub(crate) delay_ms: Option<u32>,
     pub(crate) ttl_ms: Option<u64>,
     /// The deduplication id.
     pub dedup: Option<&'a [u8]>,
 }
 
-impl<'a> Options<'a> {
+impl<'a> SendOptions<'a> {
     /// Checks the headers of a message that a client sends.
     ///
     /// # Errors
     /// When a value is not valid, or a header is reserved for the broker.
-    pub fn check(extras: Extras<'a>) -> Result<(), QueueError> {
+    pub fn check(record_attributes: RecordAttributes<'a>) -> Result<(), QueueError> {
         let mut options = Self::default();
-        extras.headers().try_for_each(|(name, value)| options.set(name, value))
+        record_attributes.headers().try_for_each(|(name, value)| options.set(name, value))
     }
 
     /// Reads the headers of a stored message.
     #[must_use]
-    pub fn of(extras: Extras<'a>) -> Self {
+    pub fn from_attributes(record_attributes: RecordAttributes<'a>) -> Self {
         let mut options = Self::default();
-        for (name, value) in extras.headers() {
+        for (name, value) in record_attributes.headers() {
             // Errors are ignored, because a stored message may have headers that are reserved for the broker.
             let _ = options.set(name, value);
         }
@@ -83,22 +83,22 @@ impl<'a> Options<'a> {
     }
 
     fn set(&mut self, name: &str, value: &'a [u8]) -> Result<(), QueueError> {
-        let wrong = |rule: String| Err(QueueError(format!("the header {name} {rule}")));
+        let invalid = |rule: String| Err(QueueError(format!("the header {name} {rule}")));
         match name {
             header::DELAY => match number(value).and_then(|ms| u32::try_from(ms).ok()) {
                 Some(ms @ ..=DELAY_MS_MAX) => self.delay_ms = Some(ms),
-                _ => return wrong(format!("is a number of milliseconds up to {DELAY_MS_MAX}")),
+                _ => return invalid(format!("is a number of milliseconds up to {DELAY_MS_MAX}")),
             },
             header::TTL => match number(value) {
                 Some(ms @ 1..) => self.ttl_ms = Some(ms),
-                _ => return wrong("is a number of milliseconds, at least 1".to_owned()),
+                _ => return invalid("is a number of milliseconds, at least 1".to_owned()),
             },
             header::DEDUP => match value.len() {
                 1..=DEDUP_BYTES_MAX => self.dedup = Some(value),
-                _ => return wrong(format!("has 1 to {DEDUP_BYTES_MAX} bytes")),
+                _ => return invalid(format!("has 1 to {DEDUP_BYTES_MAX} bytes")),
             },
             _ if name.starts_with('$') => {
-                return wrong("is reserved: senders set only $delay, $ttl and $dedup".to_owned());
+                return invalid("is reserved: senders set only $delay, $ttl and $dedup".to_owned());
             }
             _ => {}
         }
@@ -109,47 +109,53 @@ impl<'a> Options<'a> {
 /// Returns the size of a message in bytes, as it is counted against the limits of its queue.
 #[must_use]
 pub fn size(record: &Record<'_>) -> u32 {
-    let headers = record.extras.headers().map(|(name, value)| name.len() + value.len());
+    let headers = record.attributes.headers().map(|(name, value)| name.len() + value.len());
     let bytes = OVERHEAD_BYTES + record.key.len() + record.payload.len() + headers.sum::<usize>();
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// Returns the headers with which a message is written to [`Topic::Carried`].
+/// Returns the headers with which a message is written to [`QueueTopic::Carried`].
 #[must_use]
-pub fn carried_headers(id: u64, message: &Record<'_>) -> ExtrasBuf {
+pub fn carried_headers(id: u64, message: &Record<'_>) -> RecordAttributesBuf {
     let (id, sent) = (id.to_string(), message.time_us.to_string());
     let own = [(ID, id.as_bytes()), (SENT, sent.as_bytes())];
-    rebuild(message.extras, own.into_iter().chain(message.extras.headers()))
+    rebuild(message.attributes, own.into_iter().chain(message.attributes.headers()))
 }
 
-/// Returns the id of the message in a record of [`Topic::Carried`].
+/// Returns the id of the message in a record of [`QueueTopic::Carried`].
 pub(crate) fn carried_id(record: &Record<'_>) -> Option<u64> {
-    number(record.extras.headers().next().filter(|(name, _)| *name == ID)?.1)
+    number(record.attributes.headers().next().filter(|(name, _)| *name == ID)?.1)
 }
 
-/// Returns the original time and headers of a message in [`Topic::Carried`]. Returns `None` for other records.
+/// Returns the original time and headers of a message in [`QueueTopic::Carried`]. Returns `None` for other records.
 #[must_use]
-pub fn original(record: &Record<'_>) -> Option<(u64, ExtrasBuf)> {
+pub fn original(record: &Record<'_>) -> Option<(u64, RecordAttributesBuf)> {
     carried_id(record)?;
-    let mut headers = record.extras.headers().skip(1);
+    let mut headers = record.attributes.headers().skip(1);
     let sent_us = number(headers.next()?.1)?;
-    Some((sent_us, rebuild(record.extras, headers)))
+    Some((sent_us, rebuild(record.attributes, headers)))
 }
 
 /// Returns the headers for a message that moves to another queue. Headers whose names begin with `$` are dropped, and
 /// the headers in `added` are appended.
 #[must_use]
-pub fn moved_headers(extras: Extras<'_>, added: &[(&str, String)]) -> ExtrasBuf {
-    let attributes = extras.headers().filter(|(name, _)| !name.starts_with('$'));
+pub fn moved_headers(
+    record_attributes: RecordAttributes<'_>,
+    added: &[(&str, String)],
+) -> RecordAttributesBuf {
+    let attributes = record_attributes.headers().filter(|(name, _)| !name.starts_with('$'));
     let added = added.iter().map(|(name, value)| (*name, value.as_bytes()));
-    rebuild(extras, attributes.chain(added))
+    rebuild(record_attributes, attributes.chain(added))
 }
 
-fn rebuild<'a>(nulls: Extras<'_>, headers: impl Iterator<Item = (&'a str, &'a [u8])>) -> ExtrasBuf {
-    let mut extras = ExtrasBuf::default();
-    extras.set_nulls(nulls.has_null_key(), nulls.has_null_payload());
-    headers.for_each(|(name, value)| extras.push(name, value));
-    extras
+fn rebuild<'a>(
+    nulls: RecordAttributes<'_>,
+    headers: impl Iterator<Item = (&'a str, &'a [u8])>,
+) -> RecordAttributesBuf {
+    let mut record_attributes = RecordAttributesBuf::default();
+    record_attributes.set_nulls(nulls.has_null_key(), nulls.has_null_payload());
+    headers.for_each(|(name, value)| record_attributes.push(name, value));
+    record_attributes
 }
 
 fn number(text: &[u8]) -> Option<u64> {

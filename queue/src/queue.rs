@@ -1,37 +1,38 @@
-//! One queue: applies its records, and answers questions about its messages.
+//! One queue: applies its records, and serves queries about its messages.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_common::PartitionId;
-use aklight_common::queue::{Counts, QueueName, QueueView, Receipt, Settings};
+use aklight_common::queue::{QueueCounts, QueueName, QueueSettings, QueueView, Receipt};
 use aklight_common::record::Record;
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{Fact, Ids, Removal};
-use crate::history::Histories;
-use crate::message::{Options, group_of, size};
-use crate::run::{Each, MessageState, Moment, Move, Run, Turn, size_class};
-use crate::runs::{Limits, Runs};
+use crate::event::{IdRange, QueueEvent, RemovalReason};
+use crate::failures::FailureLog;
+use crate::message::{SendOptions, group_of, size};
+use crate::range::{
+    ClockReading, MessageMeta, MessageRange, MessageState, Move, Visibility, size_class,
+};
+use crate::range_index::{QueueLimits, RangeIndex};
 
-/// The leader puts at most this many runs (consecutive messages in the same state) into one state record (`Fact`).
-/// Further runs go into the next record.
-const RUNS_MAX: usize = 4096;
+/// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
+const RANGES_MAX: usize = 4096;
 
 const TIMED_OUT: &str = "the visibility timeout passed";
 
-/// A queue and its unfinished messages.
+/// A queue and its unacknowledged messages.
 #[derive(Debug)]
 pub struct Queue {
     name: QueueName,
-    settings: Arc<Settings>,
-    head: Head,
-    pub(crate) runs: Runs,
-    pub(crate) histories: Histories,
+    settings: Arc<QueueSettings>,
+    head: QueueMeta,
+    pub(crate) ranges: RangeIndex,
+    pub(crate) failures: FailureLog,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Head {
+struct QueueMeta {
     /// The offset of the record that created the queue. It distinguishes the queue from earlier ones of the same name.
     created: u64,
     created_ms: u64,
@@ -45,17 +46,17 @@ struct Head {
 
 /// A queue in a checkpoint. The settings are JSON, so that a later release can add to them.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct SavedQueue<R>(QueueName, Vec<u8>, Head, Histories, Vec<(u64, R)>);
+pub(crate) struct QueueCheckpoint<R>(QueueName, Vec<u8>, QueueMeta, FailureLog, Vec<(u64, R)>);
 
 /// A range of messages with consecutive ids, and the location of their records in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Piece {
+pub struct MessageSlice {
     /// The ids of the messages, and the number of delivery attempts so far, which may be 0.
     pub receipt: Receipt,
     /// The offset of the first record.
-    pub at: u64,
+    pub offset: u64,
     /// The time of the first delivery attempt in Unix milliseconds, or 0 if there has been none.
-    pub first_taken_ms: u64,
+    pub first_delivered_ms: u64,
     /// The details of the move, if the messages are moving to another queue.
     pub moving: Option<Arc<Move>>,
 }
@@ -63,31 +64,41 @@ pub struct Piece {
 impl Queue {
     pub(crate) fn new(name: QueueName, offset: u64, time_ms: u64) -> Self {
         let (created, changed, created_ms, changed_ms) = (offset, offset, time_ms, time_ms);
-        let head = Head { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
-        let (runs, histories) = Default::default();
-        let mut queue = Self { name, settings: Arc::default(), head, runs, histories };
-        queue.runs.limits = queue.limits();
+        let head = QueueMeta { created, created_ms, changed, changed_ms, sent: 0, moves: 0 };
+        let (ranges, failures) = Default::default();
+        let mut queue = Self { name, settings: Arc::default(), head, ranges, failures };
+        queue.ranges.limits = queue.limits();
         queue
     }
 
-    pub(crate) fn save(&self) -> SavedQueue<&Run> {
+    pub(crate) fn save(&self) -> QueueCheckpoint<&MessageRange> {
         let settings = serde_json::to_vec(&self.settings).unwrap_or_default();
-        let runs = self.runs.by_id.iter().map(|(id, run)| (*id, run)).collect();
-        SavedQueue(self.name.clone(), settings, self.head.clone(), self.histories.clone(), runs)
+        let ranges = self.ranges.by_id.iter().map(|(id, range)| (*id, range)).collect();
+        QueueCheckpoint(
+            self.name.clone(),
+            settings,
+            self.head.clone(),
+            self.failures.clone(),
+            ranges,
+        )
     }
 
-    pub(crate) fn restore(saved: SavedQueue<Run>, now: Moment) -> serde_json::Result<Self> {
-        let SavedQueue(name, settings, head, histories, mut runs) = saved;
+    pub(crate) fn restore(
+        saved: QueueCheckpoint<MessageRange>,
+        now: ClockReading,
+    ) -> serde_json::Result<Self> {
+        let QueueCheckpoint(name, settings, head, failures, mut ranges) = saved;
         let settings = serde_json::from_slice(&settings)?;
-        let mut queue = Self { name, settings, head, runs: Runs::default(), histories };
-        runs.iter_mut().for_each(|(_, run)| run.each.start_timer(now));
-        queue.runs = Runs::new(queue.limits(), runs);
+        let mut queue = Self { name, settings, head, ranges: RangeIndex::default(), failures };
+        ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
+        queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
     }
 
-    fn limits(&self) -> Limits {
-        let attempts = self.settings.dead_of(&self.name).and(self.settings.attempts);
-        Limits { attempts, ttl_ms: self.settings.ttl_ms }
+    fn limits(&self) -> QueueLimits {
+        let attempts =
+            self.settings.dead_letter_queue_for(&self.name).and(self.settings.max_attempts);
+        QueueLimits { attempts, ttl_ms: self.settings.ttl_ms }
     }
 
     /// Returns the name.
@@ -98,7 +109,7 @@ impl Queue {
 
     /// Returns the settings.
     #[must_use]
-    pub const fn settings(&self) -> &Arc<Settings> {
+    pub const fn settings(&self) -> &Arc<QueueSettings> {
         &self.settings
     }
 
@@ -117,185 +128,230 @@ impl Queue {
     /// Returns a summary of the queue for display to users.
     #[must_use]
     pub fn view(&self, partition: PartitionId) -> QueueView {
-        let Counts { waiting, delayed, in_hand, moving, .. } = self.runs.counts;
-        let Head { sent, created_ms, changed_ms, .. } = self.head;
-        let done = sent - (waiting + delayed + in_hand + moving);
+        let QueueCounts { ready, delayed, in_flight, moving, .. } = self.ranges.counts;
+        let QueueMeta { sent, created_ms, changed_ms, .. } = self.head;
+        let done = sent - (ready + delayed + in_flight + moving);
         QueueView {
             name: self.name.clone(),
             partition: partition.0,
-            settings: Settings::clone(&self.settings),
+            settings: QueueSettings::clone(&self.settings),
             created_ms,
             changed_ms,
-            counts: Counts { sent, waiting, delayed, in_hand, moving, done },
-            bytes: self.runs.bytes,
-            oldest_ms: self.runs.by_id.values().next().map(|run| run.each.sent_s * 1000),
+            counts: QueueCounts { sent, ready, delayed, in_flight, moving, done },
+            bytes: self.ranges.bytes,
+            oldest_ms: self.ranges.by_id.values().next().map(|range| range.meta.sent_s * 1000),
         }
     }
 
-    pub(crate) fn add(&mut self, id: u64, record: &Record<'_>, options: Options<'_>, now: Moment) {
+    pub(crate) fn add(
+        &mut self,
+        id: u64,
+        record: &Record<'_>,
+        options: SendOptions<'_>,
+        now: ClockReading,
+    ) {
         let (time_ms, bytes) = (record.time_us / 1000, size(record));
-        let mut each = Each {
+        let mut meta = MessageMeta {
             size_class: size_class(bytes),
             sent_s: time_ms / 1000,
             group: group_of(record.key),
             expires_ms: options.ttl_ms.map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
-            ..Each::default()
+            ..MessageMeta::default()
         };
-        each.delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
-        each.start_timer(now);
+        meta.delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
+        meta.start_timer(now);
         self.head.sent += 1;
-        self.runs.put(id, Run { at: id, count: 1, bytes, each });
+        self.ranges.insert(id, MessageRange { offset: id, count: 1, bytes, meta });
     }
 
-    /// Notes that the record of a message was written again at offset `at`.
-    pub(crate) fn relocate(&mut self, id: u64, at: u64) {
-        for (id, run) in self.runs.cut(Ids(id, 1).range(), |_| true) {
-            self.runs.put(id, Run { at, ..run });
+    /// Records that the record of a message was written again at offset `at`.
+    pub(crate) fn relocate(&mut self, id: u64, offset: u64) {
+        for (id, range) in self.ranges.extract(IdRange(id, 1).range(), |_| true) {
+            self.ranges.insert(id, MessageRange { offset, ..range });
         }
     }
 
-    pub(crate) fn configure(&mut self, settings: Settings, offset: u64, time_ms: u64) {
+    pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
         self.settings = Arc::new(settings);
         (self.head.changed, self.head.changed_ms) = (offset, time_ms);
-        if self.limits() != self.runs.limits {
-            self.runs = Runs::new(self.limits(), std::mem::take(&mut self.runs.by_id));
+        if self.limits() != self.ranges.limits {
+            self.ranges = RangeIndex::new(self.limits(), std::mem::take(&mut self.ranges.by_id));
         }
     }
 
-    /// Applies a fact about messages. `offset` and `time_ms` are the offset and the time of the fact's record.
-    pub(crate) fn apply(&mut self, fact: Fact, offset: u64, time_ms: u64, now: Moment) {
-        match fact {
-            Fact::Take { messages, hold_ms, .. } => {
-                messages.into_iter().for_each(|taken| self.take(taken, hold_ms, time_ms, now));
+    /// Applies an event about messages. `offset` and `time_ms` are the offset and the time of the event's record.
+    pub(crate) fn apply(
+        &mut self,
+        event: QueueEvent,
+        offset: u64,
+        time_ms: u64,
+        now: ClockReading,
+    ) {
+        match event {
+            QueueEvent::Assign { messages, visibility_timeout_ms, .. } => {
+                messages
+                    .into_iter()
+                    .for_each(|receipt| self.assign(receipt, visibility_timeout_ms, time_ms, now));
             }
-            Fact::TakeNew { before, hold_ms, .. } => {
-                for Ids(distance, count) in before {
-                    let taken = Receipt { id: offset.saturating_sub(distance), count, attempt: 1 };
-                    self.take(taken, hold_ms, time_ms, now);
+            QueueEvent::AssignNew { before, visibility_timeout_ms, .. } => {
+                for IdRange(distance, count) in before {
+                    let receipt =
+                        Receipt { id: offset.saturating_sub(distance), count, attempt: 1 };
+                    self.assign(receipt, visibility_timeout_ms, time_ms, now);
                 }
             }
-            Fact::Done(messages) => {
-                for done in messages {
-                    self.remove(done.ids(), |e| e.attempts >= done.attempt && !e.is_moving());
+            QueueEvent::Ack(messages) => {
+                for receipt in messages {
+                    self.remove(receipt.ids(), |e| e.attempts >= receipt.attempt && !e.is_moving());
                 }
             }
-            Fact::Back { messages, delay_ms, reason } => {
+            QueueEvent::Nack { messages, delay_ms, reason } => {
                 let reason = if reason.is_empty() { "returned" } else { &reason };
-                for back in messages {
-                    self.change(back.ids(), holds(back), now, |this, ids, each| {
-                        this.histories.add(ids, back.attempt, time_ms, reason);
-                        each.state = MessageState::Waiting;
-                        each.delay(time_ms, delay_ms);
-                    });
-                }
-            }
-            Fact::Hold { messages, hold_ms, any_attempt } => {
-                for held in messages {
+                for receipt in messages {
                     self.change(
-                        held.ids(),
-                        may_hold(held, hold_ms, any_attempt),
+                        receipt.ids(),
+                        is_in_flight_for(receipt),
                         now,
-                        |_, _, each| {
-                            each.state = MessageState::InHand { hold_ms };
+                        |this, ids, meta| {
+                            this.failures.add(ids, receipt.attempt, time_ms, reason);
+                            meta.state = MessageState::Waiting;
+                            meta.delay(time_ms, delay_ms);
                         },
                     );
                 }
             }
-            Fact::Move { messages, to, dead } => {
-                for ids in messages {
-                    self.start_move(ids, to.as_ref(), dead, time_ms, now);
+            QueueEvent::ChangeVisibility { messages, visibility_timeout_ms, any_attempt } => {
+                for receipt in messages {
+                    self.change(
+                        receipt.ids(),
+                        can_change_visibility(receipt, visibility_timeout_ms, any_attempt),
+                        now,
+                        |_, _, meta| {
+                            meta.state = MessageState::InFlight { visibility_timeout_ms };
+                        },
+                    );
                 }
             }
-            Fact::Remove { messages, .. } => {
+            QueueEvent::Move { messages, to, is_dead_letter } => {
+                for ids in messages {
+                    self.start_move(ids, to.as_ref(), is_dead_letter, time_ms, now);
+                }
+            }
+            QueueEvent::Remove { messages, .. } => {
                 messages.into_iter().for_each(|ids| self.remove(ids.range(), |_| true));
             }
-            Fact::Purge {} => {
-                (self.runs, self.histories) = (Runs::new(self.limits(), []), Histories::default());
+            QueueEvent::Purge {} => {
+                (self.ranges, self.failures) =
+                    (RangeIndex::new(self.limits(), []), FailureLog::default());
             }
-            // `Table::apply` handles these two facts, because they create and delete queues.
-            Fact::Settings { .. } | Fact::Delete {} => {}
+            // `QueueTable::apply` handles these two events, because they create and delete queues.
+            QueueEvent::Settings { .. } | QueueEvent::Delete {} => {}
         }
     }
 
-    fn take(&mut self, taken: Receipt, hold_ms: u32, time_ms: u64, now: Moment) {
+    fn assign(
+        &mut self,
+        receipt: Receipt,
+        visibility_timeout_ms: u32,
+        time_ms: u64,
+        now: ClockReading,
+    ) {
         // Two `take` records can have the same attempt number. This happens if the leader gave up waiting for the
         // commit of the first one. Only the second record then delivers the messages to a worker, so its timeout
         // applies.
-        let test = |e: &Each| e.attempts < taken.attempt && !e.is_moving() || holds(taken)(e);
-        self.change(taken.ids(), test, now, |this, ids, each| {
-            if each.is_in_hand() && each.attempts < taken.attempt {
-                this.histories.add(ids, each.attempts, time_ms, TIMED_OUT);
+        let predicate = |e: &MessageMeta| {
+            e.attempts < receipt.attempt && !e.is_moving() || is_in_flight_for(receipt)(e)
+        };
+        self.change(receipt.ids(), predicate, now, |this, ids, meta| {
+            if meta.is_in_flight() && meta.attempts < receipt.attempt {
+                this.failures.add(ids, meta.attempts, time_ms, TIMED_OUT);
             }
-            if each.attempts == 0 {
-                each.first_taken_ms = time_ms;
+            if meta.attempts == 0 {
+                meta.first_delivered_ms = time_ms;
             }
-            (each.state, each.attempts) = (MessageState::InHand { hold_ms }, taken.attempt);
-            each.delay(time_ms, 0);
+            (meta.state, meta.attempts) =
+                (MessageState::InFlight { visibility_timeout_ms }, receipt.attempt);
+            meta.delay(time_ms, 0);
         });
     }
 
-    fn start_move(&mut self, ids: Ids, to: Option<&QueueName>, dead: bool, ms: u64, now: Moment) {
-        let test = |each: &Each| !each.is_moving();
-        self.change(ids.range(), test, now, |this, ids, each| {
+    fn start_move(
+        &mut self,
+        ids: IdRange,
+        to: Option<&QueueName>,
+        is_dead_letter: bool,
+        ms: u64,
+        now: ClockReading,
+    ) {
+        let predicate = |meta: &MessageMeta| !meta.is_moving();
+        self.change(ids.range(), predicate, now, |this, ids, meta| {
             let (first_id, first_sequence) = (ids.start, this.head.moves + 1);
             this.head.moves += ids.end - ids.start;
-            if each.is_in_hand() {
-                this.histories.add(ids, each.attempts, ms, TIMED_OUT);
+            if meta.is_in_flight() {
+                this.failures.add(ids, meta.attempts, ms, TIMED_OUT);
             }
-            let moving = Move { first_id, first_sequence, to: to.cloned(), dead };
-            each.state = MessageState::Moving(Arc::new(moving));
+            let moving = Move { first_id, first_sequence, to: to.cloned(), is_dead_letter };
+            meta.state = MessageState::Moving(Arc::new(moving));
         });
     }
 
     fn change(
         &mut self,
         ids: Range<u64>,
-        test: impl Fn(&Each) -> bool,
-        now: Moment,
-        mut edit: impl FnMut(&mut Self, Range<u64>, &mut Each),
+        predicate: impl Fn(&MessageMeta) -> bool,
+        now: ClockReading,
+        mut edit: impl FnMut(&mut Self, Range<u64>, &mut MessageMeta),
     ) {
-        for (id, mut run) in self.runs.cut(ids, test) {
-            edit(self, Ids(id, run.count).range(), &mut run.each);
-            run.each.start_timer(now);
-            self.runs.put(id, run);
+        for (id, mut range) in self.ranges.extract(ids, predicate) {
+            edit(self, IdRange(id, range.count).range(), &mut range.meta);
+            range.meta.start_timer(now);
+            self.ranges.insert(id, range);
         }
     }
 
-    fn remove(&mut self, ids: Range<u64>, test: impl Fn(&Each) -> bool) {
-        for (id, run) in self.runs.cut(ids, test) {
-            self.histories.forget(Ids(id, run.count).range());
+    fn remove(&mut self, ids: Range<u64>, predicate: impl Fn(&MessageMeta) -> bool) {
+        for (id, range) in self.ranges.extract(ids, predicate) {
+            self.failures.remove(IdRange(id, range.count).range());
         }
     }
 
-    /// Checks the effect of a fact that was just applied. Returns one flag per receipt, which is true if all messages
-    /// of the receipt are in the state that the fact requested.
-    pub(crate) fn confirms(&self, fact: &Fact) -> Vec<bool> {
-        let count = |receipt: &Receipt, test: &dyn Fn(&Each) -> bool| {
-            self.pieces(receipt.ids(), test).map(|piece| piece.receipt.count).sum::<u32>()
+    /// Checks the effect of an event that was just applied. Returns one flag per receipt, which is true if all messages
+    /// of the receipt are in the state that the event requested.
+    pub(crate) fn confirms(&self, event: &QueueEvent) -> Vec<bool> {
+        let count = |receipt: &Receipt, predicate: &dyn Fn(&MessageMeta) -> bool| {
+            self.slices(receipt.ids(), predicate).map(|slice| slice.receipt.count).sum::<u32>()
         };
-        match fact {
-            Fact::Done(messages) => messages.iter().map(|r| count(r, &|_| true) == 0).collect(),
-            Fact::Back { messages, .. } => {
+        match event {
+            QueueEvent::Ack(messages) => {
+                messages.iter().map(|r| count(r, &|_| true) == 0).collect()
+            }
+            QueueEvent::Nack { messages, .. } => {
                 messages.iter().map(|r| count(r, &|e| e.attempts == r.attempt) == r.count).collect()
             }
-            Fact::Hold { messages, hold_ms, any_attempt } => {
-                let test = |receipt| may_hold(receipt, *hold_ms, *any_attempt);
-                messages.iter().map(|r| count(r, &test(*r)) == r.count).collect()
+            QueueEvent::ChangeVisibility { messages, visibility_timeout_ms, any_attempt } => {
+                let predicate =
+                    |receipt| can_change_visibility(receipt, *visibility_timeout_ms, *any_attempt);
+                messages.iter().map(|r| count(r, &predicate(*r)) == r.count).collect()
             }
-            Fact::Settings { settings, .. } => vec![*settings == *self.settings],
+            QueueEvent::Settings { settings, .. } => vec![*settings == *self.settings],
             _ => Vec::new(),
         }
     }
 
-    fn pieces(&self, ids: Range<u64>, test: impl Fn(&Each) -> bool) -> impl Iterator<Item = Piece> {
-        let found = self.runs.overlapping(ids.clone()).filter(move |(_, run)| test(&run.each));
-        found.map(move |(first, run)| {
-            let (id, end) = (first.max(ids.start), (first + u64::from(run.count)).min(ids.end));
-            Piece {
-                receipt: Receipt { id, count: (end - id) as u32, attempt: run.each.attempts },
-                at: run.at + (id - first),
-                first_taken_ms: run.each.first_taken_ms,
-                moving: match &run.each.state {
+    fn slices(
+        &self,
+        ids: Range<u64>,
+        predicate: impl Fn(&MessageMeta) -> bool,
+    ) -> impl Iterator<Item = MessageSlice> {
+        let found =
+            self.ranges.overlapping(ids.clone()).filter(move |(_, range)| predicate(&range.meta));
+        found.map(move |(first, range)| {
+            let (id, end) = (first.max(ids.start), (first + u64::from(range.count)).min(ids.end));
+            MessageSlice {
+                receipt: Receipt { id, count: (end - id) as u32, attempt: range.meta.attempts },
+                offset: range.offset + (id - first),
+                first_delivered_ms: range.meta.first_delivered_ms,
+                moving: match &range.meta.state {
                     MessageState::Moving(moving) => Some(moving.clone()),
                     _ => None,
                 },
@@ -303,101 +359,134 @@ impl Queue {
         })
     }
 
-    /// Returns the messages of `receipts` that a worker still holds, with the same attempt number as in the receipt.
+    /// Returns the messages of `receipts` that are still in flight, with the same attempt number as in the receipt.
     #[must_use]
-    pub fn held(&self, receipts: &[Receipt]) -> Vec<Piece> {
-        receipts.iter().flat_map(|receipt| self.pieces(receipt.ids(), holds(*receipt))).collect()
+    pub fn in_flight(&self, receipts: &[Receipt]) -> Vec<MessageSlice> {
+        receipts
+            .iter()
+            .flat_map(|receipt| self.slices(receipt.ids(), is_in_flight_for(*receipt)))
+            .collect()
     }
 
-    /// Returns the offset of the record of an unfinished message.
+    /// Returns the offset of the record of an unacknowledged message.
     #[must_use]
-    pub fn place_of(&self, id: u64) -> Option<u64> {
-        self.pieces(Ids(id, 1).range(), |_| true).next().map(|piece| piece.at)
+    pub fn offset_of(&self, id: u64) -> Option<u64> {
+        self.slices(IdRange(id, 1).range(), |_| true).next().map(|slice| slice.offset)
     }
 
     /// Returns messages whose records are before the offset `below`, up to about `bytes_max` bytes.
     #[must_use]
-    pub fn before(&self, below: u64, bytes_max: u64) -> Vec<Piece> {
-        let old = self.runs.by_id.range(..below).filter(|(_, run)| run.at < below);
-        self.some(old.map(|(id, _)| *id), bytes_max)
+    pub fn older_than(&self, below: u64, bytes_max: u64) -> Vec<MessageSlice> {
+        let old = self.ranges.by_id.range(..below).filter(|(_, range)| range.offset < below);
+        self.slices_up_to(old.map(|(id, _)| *id), bytes_max)
     }
 
     /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.
     #[must_use]
-    pub fn moving(&self, bytes_max: u64) -> Vec<Piece> {
-        self.some(self.runs.moving.iter().map(|(_, id)| *id), bytes_max)
+    pub fn moving(&self, bytes_max: u64) -> Vec<MessageSlice> {
+        self.slices_up_to(self.ranges.moving.iter().map(|(_, id)| *id), bytes_max)
     }
 
-    fn some(&self, runs: impl Iterator<Item = u64>, mut bytes_left: u64) -> Vec<Piece> {
-        let mut pieces = Vec::new();
-        for id in runs {
-            let run = &self.runs.by_id[&id];
-            let fit = bytes_left.div_ceil(run.bytes_of(1).max(1).into());
-            let count = fit.min(run.count.into()) as u32;
+    fn slices_up_to(
+        &self,
+        ranges: impl Iterator<Item = u64>,
+        mut bytes_left: u64,
+    ) -> Vec<MessageSlice> {
+        let mut slices = Vec::new();
+        for id in ranges {
+            let range = &self.ranges.by_id[&id];
+            let fit = bytes_left.div_ceil(range.bytes_of(1).max(1).into());
+            let count = fit.min(range.count.into()) as u32;
             if count == 0 {
                 break;
             }
-            bytes_left = bytes_left.saturating_sub(run.bytes_of(count).into());
-            pieces.extend(self.pieces(Ids(id, count).range(), |_| true));
-            if count < run.count {
+            bytes_left = bytes_left.saturating_sub(range.bytes_of(count).into());
+            slices.extend(self.slices(IdRange(id, count).range(), |_| true));
+            if count < range.count {
                 break;
             }
         }
-        pieces
+        slices
     }
 
     /// Returns the failed attempts of a message, one line per attempt, and the reason for the last failure.
     #[must_use]
     pub fn history(&self, id: u64) -> Option<(&str, &str)> {
-        self.histories.of(id)
+        self.failures.get(id)
     }
 
-    /// Returns the facts that the leader must write without a client's request. They remove expired messages, and move
+    /// Returns the events that the leader must write without a client's request. They remove expired messages, and move
     /// messages that have used up their attempts to the dead-letter queue.
-    pub fn chores(&self, now: Moment) -> impl Iterator<Item = Fact> + use<> {
-        let expired = self.runs.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
+    pub fn maintenance_events(
+        &self,
+        now: ClockReading,
+    ) -> impl Iterator<Item = QueueEvent> + use<> {
+        let expired = self.ranges.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
         let expired = self.ids(expired);
-        let remove = expired.map(|messages| Fact::Remove { messages, why: Removal::Expired });
-        let spent = self.ids(self.runs.spent.iter().copied()).map(|messages| Fact::Move {
-            messages,
-            to: self.settings.dead_of(&self.name),
-            dead: true,
-        });
-        remove.into_iter().chain(spent)
+        let remove =
+            expired.map(|messages| QueueEvent::Remove { messages, reason: RemovalReason::Expired });
+        let exhausted =
+            self.ids(self.ranges.exhausted.iter().copied()).map(|messages| QueueEvent::Move {
+                messages,
+                to: self.settings.dead_letter_queue_for(&self.name),
+                is_dead_letter: true,
+            });
+        remove.into_iter().chain(exhausted)
     }
 
-    /// Returns the next messages for a redrive, which moves dead letters out of this queue. These are the waiting or
+    /// Returns the next messages for a redrive, which moves dead letters out of this queue. These are the ready or
     /// delayed messages with an id below `below`.
     #[must_use]
-    pub fn free(&self, below: u64) -> Option<Vec<Ids>> {
-        let is_free = |run: &Run| matches!(run.each.turn, Turn::Ready | Turn::DelayedUntil(_));
-        self.ids(self.runs.by_id.range(..below).filter(|(_, run)| is_free(run)).map(|(id, _)| *id))
+    pub fn redrivable(&self, below: u64) -> Option<Vec<IdRange>> {
+        let is_redrivable = |range: &MessageRange| {
+            matches!(range.meta.visibility, Visibility::Ready | Visibility::DelayedUntil(_))
+        };
+        self.ids(
+            self.ranges
+                .by_id
+                .range(..below)
+                .filter(|(_, range)| is_redrivable(range))
+                .map(|(id, _)| *id),
+        )
     }
 
-    fn ids(&self, runs: impl Iterator<Item = u64>) -> Option<Vec<Ids>> {
+    fn ids(&self, ranges: impl Iterator<Item = u64>) -> Option<Vec<IdRange>> {
         let mut list = Vec::new();
-        runs.take(RUNS_MAX).for_each(|id| Ids(id, self.runs.by_id[&id].count).add_to(&mut list));
+        ranges
+            .take(RANGES_MAX)
+            .for_each(|id| IdRange(id, self.ranges.by_id[&id].count).add_to(&mut list));
         (!list.is_empty()).then_some(list)
     }
 
     /// Returns the milliseconds until the next delay, timeout or time to live ends.
     #[must_use]
-    pub fn next_change_ms(&self, now: Moment) -> Option<u64> {
-        let timer = self.runs.timers.first().map(|(at, _)| at.saturating_sub(now.steady_ms));
-        let expiry = self.runs.expiries.first().map(|(at, _)| at.saturating_sub(now.log_ms));
+    pub fn next_change_ms(&self, now: ClockReading) -> Option<u64> {
+        let timer = self
+            .ranges
+            .timers
+            .first()
+            .map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
+        let expiry =
+            self.ranges.expiries.first().map(|(deadline, _)| deadline.saturating_sub(now.log_ms));
         timer.into_iter().chain(expiry).min()
     }
 }
 
-/// Returns a predicate that matches messages that a worker holds with the attempt number of this receipt.
-fn holds(receipt: Receipt) -> impl Fn(&Each) -> bool {
-    move |each| each.is_in_hand() && each.attempts == receipt.attempt
+/// Returns a predicate that matches in-flight messages with the attempt number of this receipt.
+fn is_in_flight_for(receipt: Receipt) -> impl Fn(&MessageMeta) -> bool {
+    move |meta| meta.is_in_flight() && meta.attempts == receipt.attempt
 }
 
-/// Returns a predicate that matches messages whose timeout this receipt may set to `new_ms`. See [`Fact::Hold`].
-fn may_hold(receipt: Receipt, new_ms: u32, any_attempt: bool) -> impl Fn(&Each) -> bool {
-    move |each| {
-        let is_longer = matches!(each.state, MessageState::InHand { hold_ms } if hold_ms <= new_ms);
-        holds(receipt)(each) || any_attempt && each.attempts > receipt.attempt && is_longer
+/// Returns a predicate that matches messages whose timeout this receipt may set to `new_ms`. See
+/// [`QueueEvent::ChangeVisibility`].
+fn can_change_visibility(
+    receipt: Receipt,
+    new_ms: u32,
+    any_attempt: bool,
+) -> impl Fn(&MessageMeta) -> bool {
+    move |meta| {
+        let is_longer = matches!(meta.state, MessageState::InFlight { visibility_timeout_ms } if visibility_timeout_ms <= new_ms);
+        is_in_flight_for(receipt)(meta)
+            || any_attempt && meta.attempts > receipt.attempt && is_longer
     }
 }

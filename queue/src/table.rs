@@ -9,76 +9,77 @@ use std::io;
 use aklight_common::queue::QueueName;
 use aklight_common::record::Record;
 
-use crate::dedup::{Dedup, Use};
-use crate::fact::Fact;
-use crate::message::{Options, Topic, carried_id};
-use crate::queue::{Queue, SavedQueue};
-use crate::run::{Moment, Run};
+use crate::dedup::{DedupEntry, DedupWindow};
+use crate::event::QueueEvent;
+use crate::message::{QueueTopic, SendOptions, carried_id};
+use crate::queue::{Queue, QueueCheckpoint};
+use crate::range::{ClockReading, MessageRange};
 
-/// The maximum number of queues in a partition. The leader looks at each of them before it writes facts.
+/// The maximum number of queues in a partition. The leader checks each of them before it writes events.
 const QUEUES_MAX: usize = 4096;
 
-/// Sending is refused when a snapshot of the table would have about this many bytes. A snapshot must fit into one
+/// Sending is rejected when a snapshot of the table would have about this many bytes. A snapshot must fit into one
 /// message between brokers, which has at most 72 MiB.
-const SAVED_BYTES_MAX: usize = 52 << 20;
+const CHECKPOINT_BYTES_MAX: usize = 52 << 20;
 
-/// The estimated size in bytes of a run of messages in a snapshot. The real size is 25 to 60 bytes.
-const RUN_BYTES: usize = 48;
+/// The estimated size in bytes of a range of messages in a snapshot. The real size is 25 to 60 bytes.
+const RANGE_BYTES: usize = 48;
 
 /// The size in bytes of a deduplication id in a snapshot.
 const DEDUP_BYTES: usize = 36;
 
 /// The queues of one partition, by name.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct QueueTable {
     queues: BTreeMap<QueueName, Queue>,
-    dedup: Dedup,
+    dedup: DedupWindow,
     /// The offset after the last applied record. Only records in the topics of queues advance it.
     end: u64,
 }
 
-impl Table {
-    /// Applies a committed record. Records of other topics, and facts that this release does not know, are ignored.
-    pub fn apply(&mut self, offset: u64, record: &Record<'_>, now: Moment) {
-        let Some((name, topic)) = Topic::read(record.topic).filter(|_| offset >= self.end) else {
+impl QueueTable {
+    /// Applies a committed record. Records of other topics, and events that this release does not know, are ignored.
+    pub fn apply(&mut self, offset: u64, record: &Record<'_>, now: ClockReading) {
+        let Some((name, topic)) = QueueTopic::parse(record.topic).filter(|_| offset >= self.end)
+        else {
             return;
         };
         self.end = offset + 1;
         let time_ms = record.time_us / 1000;
-        self.dedup.forget_old(time_ms);
+        self.dedup.evict_expired(time_ms);
         match topic {
-            Topic::Messages => {
+            QueueTopic::Messages => {
                 let queue = match self.queues.get_mut(name) {
                     Some(queue) => Some(queue),
                     None => create(&mut self.queues, name, offset, time_ms),
                 };
-                let options = Options::of(record.extras);
-                let mut is_new = |queue, id| self.dedup.admit(queue, id, time_ms, offset);
+                let options = SendOptions::from_attributes(record.attributes);
+                let mut is_new = |queue, id| self.dedup.try_insert(queue, id, time_ms, offset);
                 if let Some(queue) = queue
                     && options.dedup.is_none_or(|id| is_new(queue.created(), id))
                 {
                     queue.add(offset, record, options, now);
                 }
             }
-            Topic::Carried => {
+            QueueTopic::Carried => {
                 if let Some((queue, id)) = self.queues.get_mut(name).zip(carried_id(record)) {
                     queue.relocate(id, offset);
                 }
             }
-            Topic::State => {
+            QueueTopic::State => {
                 match (serde_json::from_slice(record.payload), self.queues.get_mut(name)) {
-                    (Ok(Fact::Settings { settings, after: None }), None) => {
+                    (Ok(QueueEvent::Settings { settings, expected_offset: None }), None) => {
                         if let Some(queue) = create(&mut self.queues, name, offset, time_ms) {
                             queue.configure(settings, offset, time_ms);
                         }
                     }
-                    (Ok(Fact::Settings { settings, after }), Some(queue)) => {
-                        if after == Some(queue.changed()) {
+                    (Ok(QueueEvent::Settings { settings, expected_offset }), Some(queue)) => {
+                        if expected_offset == Some(queue.changed()) {
                             queue.configure(settings, offset, time_ms);
                         }
                     }
-                    (Ok(Fact::Delete {}), _) => drop(self.queues.remove(name)),
-                    (Ok(fact), Some(queue)) => queue.apply(fact, offset, time_ms, now),
+                    (Ok(QueueEvent::Delete {}), _) => drop(self.queues.remove(name)),
+                    (Ok(event), Some(queue)) => queue.apply(event, offset, time_ms, now),
                     (Ok(_), None) | (Err(_), _) => {}
                 }
             }
@@ -96,77 +97,86 @@ impl Table {
         self.queues.values()
     }
 
-    /// Checks the effect of a fact that was just applied. Returns one flag per receipt, which is true if all messages
-    /// of the receipt are in the requested state. For `Fact::Settings`, one flag says whether the settings are in
-    /// effect.
+    /// Checks the effect of an event that was just applied. Returns one flag per receipt, which is true if all messages
+    /// of the receipt are in the requested state. For `QueueEvent::Settings`, one flag reports whether the settings are
+    /// in effect.
     #[must_use]
-    pub fn confirms(&self, name: &QueueName, fact: &Fact) -> Vec<bool> {
-        match (self.queues.get(name), fact) {
-            (Some(queue), _) => queue.confirms(fact),
-            (None, Fact::Settings { .. }) => vec![false],
-            (None, _) => Queue::new(name.clone(), 0, 0).confirms(fact),
+    pub fn confirms(&self, name: &QueueName, event: &QueueEvent) -> Vec<bool> {
+        match (self.queues.get(name), event) {
+            (Some(queue), _) => queue.confirms(event),
+            (None, QueueEvent::Settings { .. }) => vec![false],
+            (None, _) => Queue::new(name.clone(), 0, 0).confirms(event),
         }
     }
 
     /// Returns the id of the message that used a deduplication id first.
     #[must_use]
-    pub fn first_with(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
-        self.dedup.first(self.queues.get(name)?.created(), dedup)
+    pub fn first_message_with(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
+        self.dedup.first_message(self.queues.get(name)?.created(), dedup)
     }
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
-    pub fn advance(&mut self, now: Moment) {
-        self.queues.values_mut().for_each(|queue| queue.runs.advance(now));
+    pub fn advance(&mut self, now: ClockReading) {
+        self.queues.values_mut().for_each(|queue| queue.ranges.advance(now));
     }
 
-    /// Restarts the visibility timeout of every message that a worker holds. A new leader does this, because it does
-    /// not know when the previous leader handed the messages out.
-    pub fn restart_timeouts(&mut self, now: Moment) {
-        self.queues.values_mut().for_each(|queue| queue.runs.restart_timeouts(now));
+    /// Restarts the visibility timeout of every in-flight message. A new leader does this, because it does not know
+    /// when the previous leader delivered the messages.
+    pub fn restart_timeouts(&mut self, now: ClockReading) {
+        self.queues.values_mut().for_each(|queue| queue.ranges.restart_timeouts(now));
     }
 
-    /// Returns the size of all unfinished messages.
+    /// Returns the size of all unacknowledged messages.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.iter().map(|queue| queue.runs.bytes).sum()
+        self.iter().map(|queue| queue.ranges.bytes).sum()
     }
 
-    /// Returns how many more bytes a queue accepts. `kept_bytes` is the retention limit of the partition.
+    /// Returns how many more bytes a queue accepts. `retention_bytes` is the retention limit of the partition.
     ///
-    /// One queue may hold a quarter of `kept_bytes`, and all queues together half. Retention copies unfinished messages
-    /// to the end of the log before it deletes their records, so it would free no space if they filled the log.
+    /// One queue may hold a quarter of `retention_bytes`, and all queues together half. Retention copies unacknowledged
+    /// messages to the end of the log before it deletes their records, so it would free no space if they filled the
+    /// log.
     ///
     /// # Errors
     /// When the queue accepts no more messages. The error text gives the reason.
-    pub fn room(&self, name: &str, kept_bytes: u64, now: Moment) -> Result<u64, String> {
+    pub fn remaining_capacity(
+        &self,
+        name: &str,
+        retention_bytes: u64,
+        now: ClockReading,
+    ) -> Result<u64, String> {
         let queue = self.queues.get(name);
-        let (own, all) = (queue.map_or(0, |queue| queue.runs.bytes), self.bytes());
-        let more = "let workers finish messages, or give the broker more space (--retention-bytes)";
+        let (own, all) = (queue.map_or(0, |queue| queue.ranges.bytes), self.bytes());
+        let remedy =
+            "let workers finish messages, or give the broker more space (--retention-bytes)";
         Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {
             format!("the partition of {name} has {QUEUES_MAX} queues: delete some")
-        } else if own >= kept_bytes / 4 {
-            format!("queue {name} holds {own} bytes, a quarter of what its partition keeps: {more}")
-        } else if all >= kept_bytes / 2 {
-            format!("the queues in the partition of {name} hold half of what it keeps: {more}")
-        } else if self.saved_bytes(now) >= SAVED_BYTES_MAX {
+        } else if own >= retention_bytes / 4 {
+            format!(
+                "queue {name} holds {own} bytes, a quarter of what its partition keeps: {remedy}"
+            )
+        } else if all >= retention_bytes / 2 {
+            format!("the queues in the partition of {name} hold half of what it keeps: {remedy}")
+        } else if self.checkpoint_bytes(now) >= CHECKPOINT_BYTES_MAX {
             format!(
                 "the partition of {name} tracks about a million single messages and deduplication ids, which is its limit: let workers finish messages"
             )
         } else {
-            return Ok((kept_bytes / 4 - own).min(kept_bytes / 2 - all));
+            return Ok((retention_bytes / 4 - own).min(retention_bytes / 2 - all));
         })
     }
 
-    fn saved_bytes(&self, now: Moment) -> usize {
-        let of_queue = |queue: &Queue| {
-            queue.runs.by_id.len() * RUN_BYTES
-                + queue.histories.bytes
+    fn checkpoint_bytes(&self, now: ClockReading) -> usize {
+        let queue_bytes = |queue: &Queue| {
+            queue.ranges.by_id.len() * RANGE_BYTES
+                + queue.failures.bytes
                 + queue.settings().labels_bytes()
         };
         // Expired deduplication ids are not counted. Only a new record removes them, so counting them could block
         // sending for ever.
         let ids = self.dedup.recent(now.log_ms);
-        self.iter().map(of_queue).sum::<usize>() + ids * DEDUP_BYTES
+        self.iter().map(queue_bytes).sum::<usize>() + ids * DEDUP_BYTES
     }
 
     /// Encodes the table for a checkpoint. The result is empty if the partition has never had a queue.
@@ -178,23 +188,30 @@ impl Table {
             return Ok(Vec::new());
         }
         let queues: Vec<_> = self.iter().map(Queue::save).collect();
-        postcard::to_allocvec(&(self.end, &self.dedup.uses, queues)).map_err(invalid)
+        postcard::to_allocvec(&(self.end, &self.dedup.entries, queues)).map_err(invalid)
     }
 
     /// Decodes a table that [`Self::save`] encoded. All timers start at `now`.
     ///
     /// # Errors
     /// When the bytes are not a valid encoded table.
-    pub fn restore(saved: &[u8], now: Moment) -> io::Result<Self> {
+    pub fn restore(saved: &[u8], now: ClockReading) -> io::Result<Self> {
         if saved.is_empty() {
             return Ok(Self::default());
         }
-        let (end, uses, queues): (u64, VecDeque<Use>, Vec<SavedQueue<Run>>) =
-            postcard::from_bytes(saved).map_err(invalid)?;
+        let (end, dedup_entries, queues): (
+            u64,
+            VecDeque<DedupEntry>,
+            Vec<QueueCheckpoint<MessageRange>>,
+        ) = postcard::from_bytes(saved).map_err(invalid)?;
         let queues = queues.into_iter().map(|saved| {
             Queue::restore(saved, now).map(|queue| (queue.name().clone(), queue)).map_err(invalid)
         });
-        Ok(Self { queues: queues.collect::<io::Result<_>>()?, dedup: Dedup::new(uses), end })
+        Ok(Self {
+            queues: queues.collect::<io::Result<_>>()?,
+            dedup: DedupWindow::new(dedup_entries),
+            end,
+        })
     }
 }
 

@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use aklight_common::clock::Clock;
 
-use crate::standstill;
+use crate::frozen_clock;
 use crate::trace::Trace;
 
 /// The time at which every simulation begins: 1 January 2026, in microseconds since the Unix epoch.
-const BEGIN_US: u64 = standstill::BEGIN_S as u64 * 1_000_000;
+const BEGIN_US: u64 = frozen_clock::BEGIN_S as u64 * 1_000_000;
 
 /// A broker's clock: the simulated time plus an offset. The fault injector (`nemesis`) sets the offset to simulate a
 /// wrong clock.
 pub struct SimClock {
     trace: Trace,
-    off_us: AtomicI64,
+    skew_us: AtomicI64,
     /// How far the monotonic clock is ahead of the simulated time.
     leapt_us: AtomicU64,
 }
@@ -24,15 +24,15 @@ impl SimClock {
     /// Returns a clock that shows the correct simulated time.
     #[must_use]
     pub fn new(trace: Trace) -> Arc<Self> {
-        Arc::new(Self { trace, off_us: AtomicI64::new(0), leapt_us: AtomicU64::new(0) })
+        Arc::new(Self { trace, skew_us: AtomicI64::new(0), leapt_us: AtomicU64::new(0) })
     }
 
-    /// Makes the wall clock wrong by `off_us` microseconds. The monotonic clock is not affected.
-    pub fn set_off_us(&self, off_us: i64) {
-        self.off_us.store(off_us, Ordering::Relaxed);
+    /// Makes the wall clock wrong by `skew_us` microseconds. The monotonic clock is not affected.
+    pub fn set_skew_us(&self, skew_us: i64) {
+        self.skew_us.store(skew_us, Ordering::Relaxed);
     }
 
-    /// Moves the monotonic clock ahead. No real clock does this; it is a deliberate bug (see `plants`).
+    /// Moves the monotonic clock ahead. No real clock does this; it is a deliberate bug (see `injected_bugs`).
     pub fn leap(&self, us: u64) {
         self.leapt_us.fetch_add(us, Ordering::Relaxed);
     }
@@ -40,7 +40,7 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn wall_us(&self) -> u64 {
-        (BEGIN_US + self.trace.now_us()).saturating_add_signed(self.off_us.load(Ordering::Relaxed))
+        (BEGIN_US + self.trace.now_us()).saturating_add_signed(self.skew_us.load(Ordering::Relaxed))
     }
 
     fn monotonic_us(&self) -> u64 {

@@ -1,9 +1,9 @@
 //! A broker's simulated disk: a disk in memory that records its operations in the trace, has a variable speed, and
-//! reports false results if the run includes a deliberate bug (see `plants`).
+//! reports false results if the run includes a deliberate bug (see `injected_bugs`).
 //!
 //! Data that was not synced may be lost in a crash: see [`MemoryDisk`]. The disk itself does not delay syncs, because
 //! everything runs in one thread. Instead, the task that writes to a log sleeps for the duration of a sync before each
-//! write ([`Pace`]).
+//! write ([`DiskLatency`]).
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -17,42 +17,42 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
-use crate::dice::Dice;
-use crate::plants::{Plants, has_take};
+use crate::injected_bugs::{InjectedBugs, has_take};
+use crate::rng::SimRng;
 use crate::trace::Trace;
 
 /// The speed of a disk.
 #[derive(Clone)]
-pub struct Pace {
-    inner: Arc<Mutex<PaceInner>>,
+pub struct DiskLatency {
+    inner: Arc<Mutex<LatencyState>>,
 }
 
-struct PaceInner {
-    dice: Dice,
-    slowest_us: u64,
+struct LatencyState {
+    rng: SimRng,
+    sync_us_max: u64,
 }
 
 /// The longest duration of a sync on a healthy disk, in microseconds.
 const SYNC_US_MAX: u64 = 4000;
 
-impl Pace {
+impl DiskLatency {
     /// Creates the timing model of a healthy disk, which decides how long each sync takes.
     #[must_use]
     pub fn new(seed: u64, broker: u64) -> Self {
-        let dice = Dice::named(seed, &format!("pace {broker}"));
-        Self { inner: Arc::new(Mutex::new(PaceInner { dice, slowest_us: SYNC_US_MAX })) }
+        let rng = SimRng::for_component(seed, &format!("pace {broker}"));
+        Self { inner: Arc::new(Mutex::new(LatencyState { rng, sync_us_max: SYNC_US_MAX })) }
     }
 
     /// Sets the longest duration of a sync. `None` restores the speed of a healthy disk.
-    pub fn slow_down(&self, slowest_us: Option<u64>) {
-        self.inner.lock().slowest_us = slowest_us.unwrap_or(SYNC_US_MAX);
+    pub fn set_sync_us_max(&self, sync_us_max: Option<u64>) {
+        self.inner.lock().sync_us_max = sync_us_max.unwrap_or(SYNC_US_MAX);
     }
 
     fn next(&self) -> Duration {
         let mut inner = self.inner.lock();
-        let slowest_us = inner.slowest_us;
+        let sync_us_max = inner.sync_us_max;
         // One sync in three takes no time, as on a disk with a write cache.
-        let us = if inner.dice.once_in(3) { 0 } else { inner.dice.between(200, slowest_us) };
+        let us = if inner.rng.one_in(3) { 0 } else { inner.rng.between(200, sync_us_max) };
         Duration::from_micros(us)
     }
 }
@@ -60,17 +60,17 @@ impl Pace {
 /// The disk of one broker.
 #[derive(Clone)]
 pub struct SimDisk {
-    under: MemoryDisk,
+    inner: MemoryDisk,
     broker: u64,
     trace: Trace,
-    plants: Plants,
+    bugs: InjectedBugs,
 }
 
 impl SimDisk {
     /// Returns a disk that records its operations in the trace of the run.
     #[must_use]
-    pub fn new(under: MemoryDisk, broker: u64, trace: Trace, plants: Plants) -> Self {
-        Self { under, broker, trace, plants }
+    pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bugs: InjectedBugs) -> Self {
+        Self { inner, broker, trace, bugs }
     }
 
     /// Opens the log in a directory of this disk. The log's writer runs on the current runtime.
@@ -82,7 +82,7 @@ impl SimDisk {
         dir: &Path,
         options: LogOptions,
         clock: SharedClock,
-        pace: &Pace,
+        latency: &DiskLatency,
     ) -> Result<(Log, OpenReport), OpenError> {
         let work = Arc::new(Notify::new());
         let wake = {
@@ -91,19 +91,19 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
-        if self.plants.uncarried_messages
+        if self.bugs.uncarried_messages
             && dir.to_string_lossy().contains("partition")
             && let Ok(Some((covered, _))) = log.read_checkpoint()
         {
             log.purge(covered, Box::new(drop));
-            driver.turn();
+            driver.run_once();
         }
-        let pace = pace.clone();
+        let latency = latency.clone();
         tokio::spawn(async move {
             loop {
                 work.notified().await;
-                sleep(pace.next()).await;
-                if !driver.turn() {
+                sleep(latency.next()).await;
+                if !driver.run_once() {
                     return;
                 }
             }
@@ -111,133 +111,133 @@ impl SimDisk {
         Ok((log, report))
     }
 
-    fn note(&self, what: &str, path: &Path, numbers: [u64; 2]) {
+    fn record(&self, operation: &str, path: &Path, numbers: [u64; 2]) {
         let name = path.file_name().unwrap_or_default();
         // The lock file is left out of the trace, because it holds the id of this process, which differs between runs.
         if name != "lock" {
             let name = u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes()));
-            self.trace.note(what, &[self.broker, name, numbers[0], numbers[1]]);
+            self.trace.record(operation, &[self.broker, name, numbers[0], numbers[1]]);
         }
     }
 
-    fn file(&self, path: &Path, under: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+    fn file(&self, path: &Path, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let (disk, path) = (self.clone(), path.to_owned());
-        let (owes_sync, has_take) = Default::default();
-        Arc::new(SimFile { disk, path, under, owes_sync, has_take })
+        let (is_sync_deferred, has_take) = Default::default();
+        Arc::new(SimFile { disk, path, inner, is_sync_deferred, has_take })
     }
 }
 
 impl Disk for SimDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.under.create_dir_all(dir)
+        self.inner.create_dir_all(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.under.list(dir)
+        self.inner.list(dir)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.under.open(path).map(|file| self.file(path, file))
+        self.inner.open(path).map(|file| self.file(path, file))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.note("create", path, [0; 2]);
-        self.under.create(path).map(|file| self.file(path, file))
+        self.record("create", path, [0; 2]);
+        self.inner.create(path).map(|file| self.file(path, file))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.note("remove", path, [0; 2]);
-        self.under.remove(path)
+        self.record("remove", path, [0; 2]);
+        self.inner.remove(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.note("rename", to, [0; 2]);
-        self.under.rename(from, to)
+        self.record("rename", to, [0; 2]);
+        self.inner.rename(from, to)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.note("sync names", dir, [0; 2]);
-        self.under.sync_dir(dir)
+        self.record("sync names", dir, [0; 2]);
+        self.inner.sync_dir(dir)
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        self.under.free_bytes(dir)
+        self.inner.free_bytes(dir)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        self.under.lock(path)
+        self.inner.lock(path)
     }
 }
 
 struct SimFile {
     disk: SimDisk,
     path: PathBuf,
-    under: Arc<dyn DiskFile>,
+    inner: Arc<dyn DiskFile>,
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
-    owes_sync: AtomicBool,
+    is_sync_deferred: AtomicBool,
     /// Whether a queue's `take` record was written since the last sync. Set only for the deliberate bug `early_take`.
     has_take: AtomicBool,
 }
 
 impl SimFile {
-    fn is(&self, wanted: &str) -> bool {
-        self.path.file_name().is_some_and(|name| name == wanted)
+    fn has_name(&self, expected: &str) -> bool {
+        self.path.file_name().is_some_and(|name| name == expected)
     }
 
     /// Whether syncs of this file are reported as done but never happen.
-    fn forgets(&self) -> bool {
-        self.disk.plants.forgotten_vote && self.is("vote")
+    fn drops_syncs(&self) -> bool {
+        self.disk.bugs.forgotten_vote && self.has_name("vote")
     }
 
     /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync` or
     /// `early_take`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
-        let Plants { early_sync, early_take, .. } = self.disk.plants;
+        let InjectedBugs { early_sync, early_take, .. } = self.disk.bugs;
         let has_take = self.has_take.load(Ordering::Relaxed);
         (is_segment && (early_sync || has_take))
-            || (self.is("committed") && (early_sync || early_take))
+            || (self.has_name("committed") && (early_sync || early_take))
     }
 }
 
 impl DiskFile for SimFile {
     fn size(&self) -> io::Result<u64> {
-        self.under.size()
+        self.inner.size()
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        self.under.read_at(buffer, at)
+        self.inner.read_at(buffer, at)
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
         let digest = parts.iter().fold(0, |digest, part| crc32c::crc32c_append(digest, part));
-        self.disk.note("write", &self.path, [at, u64::from(digest)]);
-        if self.owes_sync.swap(false, Ordering::Relaxed) {
-            self.under.sync()?;
+        self.disk.record("write", &self.path, [at, u64::from(digest)]);
+        if self.is_sync_deferred.swap(false, Ordering::Relaxed) {
+            self.inner.sync()?;
             self.has_take.store(false, Ordering::Relaxed);
         }
-        if self.disk.plants.early_take && parts.iter().any(|part| has_take(part)) {
+        if self.disk.bugs.early_take && parts.iter().any(|part| has_take(part)) {
             self.has_take.store(true, Ordering::Relaxed);
         }
-        self.under.write_at(parts, at)
+        self.inner.write_at(parts, at)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.disk.note("sync", &self.path, [0; 2]);
+        self.disk.record("sync", &self.path, [0; 2]);
         if self.is_early() {
-            self.owes_sync.store(true, Ordering::Relaxed);
+            self.is_sync_deferred.store(true, Ordering::Relaxed);
         }
-        if self.is_early() || self.forgets() { Ok(()) } else { self.under.sync() }
+        if self.is_early() || self.drops_syncs() { Ok(()) } else { self.inner.sync() }
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {
-        self.disk.note("size", &self.path, [bytes, 0]);
-        self.under.set_size(bytes)
+        self.disk.record("size", &self.path, [bytes, 0]);
+        self.inner.set_size(bytes)
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
-        self.disk.note("reserve", &self.path, [from, bytes]);
-        self.under.preallocate(from, bytes)
+        self.disk.record("reserve", &self.path, [from, bytes]);
+        self.inner.preallocate(from, bytes)
     }
 }

@@ -38,5 +38,5 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, _flags: c
 }
 
 fn next() -> u64 {
-    crate::dice::mixed(STATE.fetch_add(crate::dice::STEP, Ordering::Relaxed))
+    crate::rng::mix(STATE.fetch_add(crate::rng::STEP, Ordering::Relaxed))
 }

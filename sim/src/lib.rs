@@ -8,16 +8,16 @@
 //! runner ── one process for each seed ──▶ world ─┬─ hosts ──── brokers, each with a runtime of its own
 //!                                                ├─ network    calls and streams between them
 //!                                                ├─ client     producers, consumers, readers, workers, the audit
-//!                                                ├─ nemesis    what goes wrong
-//!                                                └─ teller ──▶ oracle
+//!                                                ├─ nemesis    fault injection
+//!                                                └─ recorder ──▶ oracle
 //! ```
 //!
 //! Runs are deterministic, which `tests/runs.rs` checks. There is one thread, and time passes only when the simulation
-//! moves it. The system's clocks are stopped ([`standstill`]). All random numbers come from the seed, even those of the
-//! C library ([`entropy`]). Nothing depends on memory addresses.
+//! moves it. The system's clocks are stopped ([`frozen_clock`]). All random numbers come from the seed, even those of
+//! the C library ([`entropy`]). Nothing depends on memory addresses.
 //!
-//! Because runs are deterministic, a part of a broker executes the same number of instructions every time. [`paths`]
-//! runs such parts for a tool that counts the instructions.
+//! Because runs are deterministic, a part of a broker executes the same number of instructions every time.
+//! [`microbench`] runs such parts for a tool that counts the instructions.
 //!
 //! Left out: the parts around [`aklight_store::Node`], which are sockets, gRPC, HTTP and signals. Tests with real
 //! processes cover them.
@@ -25,22 +25,22 @@
 // The futures of a broker are deeply nested inside of those of the simulation.
 #![recursion_limit = "256"]
 
-pub mod changes;
+pub mod admin;
+pub mod breakable;
 pub mod client;
 pub mod clock;
-pub mod dice;
 pub mod disk;
 pub mod entropy;
-pub mod gates;
+pub mod frozen_clock;
 pub mod host;
+pub mod injected_bugs;
+pub mod listeners;
+pub mod microbench;
 pub mod nemesis;
 pub mod network;
-pub mod paths;
-pub mod plants;
+pub mod recorder;
+pub mod rng;
 pub mod runner;
-pub mod standstill;
-pub mod teller;
 pub mod trace;
 pub mod watchdog;
-pub mod wire;
 pub mod world;

@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_sim::paths::{self, Path};
-use aklight_sim::plants::Plant;
-use aklight_sim::runner::{self, Batch};
-use aklight_sim::world::{self, Variant};
-use aklight_sim::{entropy, standstill, watchdog};
+use aklight_sim::injected_bugs::InjectedBug;
+use aklight_sim::microbench::{self, HotPath};
+use aklight_sim::runner::{self, SeedBatch};
+use aklight_sim::world::{self, RunOptions};
+use aklight_sim::{entropy, frozen_clock, watchdog};
 use clap::Parser;
 
 /// The seeds that have failed in the past. They run before all other seeds.
@@ -18,7 +18,7 @@ const REGRESSIONS: &str = include_str!("../seeds/regressions.txt");
 
 /// The maximum number of seeds when a time limit is given. It is large enough that the time limit is reached
 /// first.
-const MANY: u64 = 1_000_000;
+const SEEDS_MAX: u64 = 1_000_000;
 
 /// The stack size of the thread that runs a simulation. The futures of a debug build are large.
 const STACK_BYTES: usize = 64 << 20;
@@ -28,7 +28,7 @@ const STACK_BYTES: usize = 64 << 20;
 #[command(version, about)]
 struct Args {
     /// Seeds to run, for example 1..5000; the last one is included
-    #[arg(long, value_parser = seeds_in, value_name = "FROM..TO")]
+    #[arg(long, value_parser = parse_seeds, value_name = "FROM..TO")]
     seeds: Option<RangeInclusive<u64>>,
 
     /// Run only this seed, in this process
@@ -45,10 +45,10 @@ struct Args {
 
     /// Add this deliberate bug, and stop when a seed finds it
     #[arg(long)]
-    plant: Option<Plant>,
+    plant: Option<InjectedBug>,
 
     /// Let brokers acknowledge records before they sync them (their --fsync interval); processes are then killed, but
-    /// machines do not lose power
+    /// hosts do not lose power
     #[arg(long)]
     syncs_later: bool,
 
@@ -78,7 +78,7 @@ struct Args {
 
     /// Run one part of a broker instead of a simulation, for a tool that counts instructions (.ci/instructions)
     #[arg(long, value_name = "PATH")]
-    path: Option<Path>,
+    path: Option<HotPath>,
 
     /// With --path: how many times to run it
     #[arg(long, default_value_t = 1)]
@@ -86,16 +86,23 @@ struct Args {
 }
 
 impl Args {
-    const fn variant(&self) -> Variant {
-        let Self { plant, syncs_later, alone, queues, doors, .. } = *self;
-        Variant { plant, syncs_later, alone, queues, doors }
+    const fn variant(&self) -> RunOptions {
+        let Self {
+            plant: bug,
+            syncs_later,
+            alone: single_broker,
+            queues,
+            doors: all_protocols,
+            ..
+        } = *self;
+        RunOptions { bug, syncs_later, single_broker, queues, all_protocols }
     }
 }
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     match (args.path, args.seed) {
-        (Some(path), _) => go(path, args.rounds),
+        (Some(path), _) => run_hot_path(path, args.rounds),
         (None, Some(seed)) => run_one(seed, &args),
         (None, None) => run_many(&args),
     }
@@ -103,13 +110,13 @@ fn main() -> anyhow::Result<ExitCode> {
 
 /// Runs one hot code path of a broker, so that its instructions can be counted. Prints the number of processed records
 /// as the last line.
-fn go(path: Path, rounds: u64) -> anyhow::Result<ExitCode> {
+fn run_hot_path(path: HotPath, rounds: u64) -> anyhow::Result<ExitCode> {
     entropy::seed(1);
-    standstill::stop();
+    frozen_clock::freeze();
     // The measured code runs in a new thread, so that its random numbers all come from the seed. In the current thread,
     // the command line's parser may have drawn some before the seed was set.
-    let walk = std::thread::spawn(move || paths::run(path, rounds));
-    let Ok(records) = walk.join() else { return Ok(ExitCode::from(2)) };
+    let thread = std::thread::spawn(move || microbench::run(path, rounds));
+    let Ok(records) = thread.join() else { return Ok(ExitCode::from(2)) };
     println!("records {}", records?);
     Ok(ExitCode::SUCCESS)
 }
@@ -125,13 +132,13 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     }
     watchdog::start();
     entropy::seed(seed);
-    standstill::stop();
-    let (variant, told) = (args.variant(), args.trace);
+    frozen_clock::freeze();
+    let (variant, verbose) = (args.variant(), args.trace);
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
     let simulation = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
-        .spawn(move || world::run(seed, variant, told))?;
+        .spawn(move || world::run(seed, variant, verbose))?;
     let Ok(report) = simulation.join() else { return Ok(ExitCode::from(2)) };
     let report = report?;
     runner::print(&report);
@@ -149,11 +156,11 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
         Some(range) => seeds.extend(range.clone()),
         None if args.fresh => {
             let first = clock.wall_us();
-            seeds.extend(first..first + MANY);
+            seeds.extend(first..first + SEEDS_MAX);
         }
-        None => seeds.extend(1..=MANY),
+        None => seeds.extend(1..=SEEDS_MAX),
     }
-    let batch = Batch {
+    let batch = SeedBatch {
         program: std::env::current_exe()?,
         seeds,
         time_max: args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
@@ -163,7 +170,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     };
     let summary = runner::run(&batch);
     println!("{summary}");
-    let found = !summary.bad.is_empty();
+    let found = !summary.failed.is_empty();
     Ok(if found == args.plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -174,9 +181,9 @@ fn regressions(has_queues: bool) -> impl Iterator<Item = u64> {
     lines.filter_map(|line| line.split_whitespace().next()?.parse().ok())
 }
 
-fn seeds_in(text: &str) -> Result<RangeInclusive<u64>, String> {
-    let wrong = || format!("write FROM..TO, as in 1..5000, not {text}");
-    let (from, to) = text.split_once("..").ok_or_else(wrong)?;
-    let number = |text: &str| text.parse::<u64>().map_err(|_| wrong());
+fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
+    let error = || format!("write FROM..TO, as in 1..5000, not {text}");
+    let (from, to) = text.split_once("..").ok_or_else(error)?;
+    let number = |text: &str| text.parse::<u64>().map_err(|_| error());
     Ok(number(from)?..=number(to)?)
 }

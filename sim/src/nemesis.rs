@@ -6,15 +6,15 @@
 
 use aklight_log::Fsync;
 
-use crate::changes::{Change, Changes};
-use crate::dice::Dice;
-use crate::host::{Down, Host, Site};
-use crate::network::{Link, Net};
-use crate::plants::Plants;
+use crate::admin::{AdminOp, ClusterAdmin};
+use crate::host::{CrashKind, Host, SimContext};
+use crate::injected_bugs::InjectedBugs;
+use crate::network::{Link, SimNetwork};
+use crate::rng::SimRng;
 
 /// The kinds of faults and changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Kind {
+enum FaultKind {
     Isolate,
     OneWay,
     Split,
@@ -25,41 +25,41 @@ enum Kind {
     CrashSome,
     CrashAll,
     Restart,
-    Stop,
+    Pause,
     SlowDisk,
     FullDisk,
     FailingSync,
     ClockJump,
     ResetClients,
-    Damage,
+    Corruption,
     MoveLeader,
     AddBroker,
     RemoveBroker,
     ReplaceBroker,
 }
 
-const KINDS: [Kind; 21] = [
-    Kind::Isolate,
-    Kind::OneWay,
-    Kind::Split,
-    Kind::CutLink,
-    Kind::BadLinks,
-    Kind::CrashOne,
-    Kind::CrashLeader,
-    Kind::CrashSome,
-    Kind::CrashAll,
-    Kind::Restart,
-    Kind::Stop,
-    Kind::SlowDisk,
-    Kind::FullDisk,
-    Kind::FailingSync,
-    Kind::ClockJump,
-    Kind::ResetClients,
-    Kind::Damage,
-    Kind::MoveLeader,
-    Kind::AddBroker,
-    Kind::RemoveBroker,
-    Kind::ReplaceBroker,
+const KINDS: [FaultKind; 21] = [
+    FaultKind::Isolate,
+    FaultKind::OneWay,
+    FaultKind::Split,
+    FaultKind::CutLink,
+    FaultKind::BadLinks,
+    FaultKind::CrashOne,
+    FaultKind::CrashLeader,
+    FaultKind::CrashSome,
+    FaultKind::CrashAll,
+    FaultKind::Restart,
+    FaultKind::Pause,
+    FaultKind::SlowDisk,
+    FaultKind::FullDisk,
+    FaultKind::FailingSync,
+    FaultKind::ClockJump,
+    FaultKind::ResetClients,
+    FaultKind::Corruption,
+    FaultKind::MoveLeader,
+    FaultKind::AddBroker,
+    FaultKind::RemoveBroker,
+    FaultKind::ReplaceBroker,
 ];
 
 /// A clock fault picks one of these limits, and sets a clock wrong by at most that many microseconds. The limits are
@@ -69,129 +69,140 @@ const CLOCK_ERRORS_US: [u64; 4] =
 
 /// How a fault ends.
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum FaultRecovery {
     Links,
-    Of(u64, Of),
+    Host(u64, HostRecovery),
 }
 
-/// How a fault of one machine ends.
+/// How a fault of one host ends.
 #[derive(Debug, Clone, Copy)]
-enum Of {
+enum HostRecovery {
     Start,
     Resume,
     FastDisk,
-    RoomAgain,
-    /// The machine is restarted, because a log that failed accepts writes only after a restart.
+    FreeSpace,
+    /// The host is restarted, because a log that failed accepts writes only after a restart.
     PowerCycle,
 }
 
 /// The number of faults so far.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Troubles {
+pub struct FaultCounts {
     /// The number of times that a broker crashed.
     pub crashes: u64,
     /// The number of times that the network was cut in some way.
     pub partitions: u64,
     /// The number of times that a broker was paused, as by SIGSTOP.
-    pub stops: u64,
+    pub pauses: u64,
     /// The number of times that a disk became slow or full, or failed.
     pub disks: u64,
-    /// The number of times that a disk was damaged.
-    pub damages: u64,
+    /// The number of times that a disk was corrupted.
+    pub corruptions: u64,
     /// The number of times that a clock was set wrong.
     pub clocks: u64,
     /// The total number of faults of all kinds.
-    pub all: u64,
+    pub total: u64,
 }
 
 /// Causes the faults of a run.
 pub struct Nemesis {
-    dice: Dice,
-    likes: Vec<Kind>,
+    rng: SimRng,
+    enabled: Vec<FaultKind>,
     next_us: u64,
     pause_us_max: u64,
-    ends: Vec<(u64, End)>,
-    /// The only broker whose disk may be damaged. The other brokers still have copies of the data that this broker
+    recoveries: Vec<(u64, FaultRecovery)>,
+    /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
     /// loses.
-    unlucky: u64,
+    corruptible: u64,
     /// The number of faults so far.
-    pub troubles: Troubles,
+    pub faults: FaultCounts,
     /// Requests changes to the cluster, for example to add a broker.
-    pub changes: Changes,
+    pub admin: ClusterAdmin,
 }
 
 impl Nemesis {
     /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
     /// includes a deliberate bug, the faults that reveal it are always included.
     #[must_use]
-    pub fn new(seed: u64, brokers: u64, plants: Plants) -> Self {
-        let mut dice = Dice::named(seed, "nemesis");
-        let mut likes = KINDS.to_vec();
-        dice.shuffle(&mut likes);
-        likes.truncate(usize::try_from(dice.between(2, 7)).unwrap_or(2));
-        if plants.any() {
-            likes.extend([Kind::CrashAll, Kind::CrashAll, Kind::Isolate, Kind::ResetClients]);
+    pub fn new(seed: u64, brokers: u64, bugs: InjectedBugs) -> Self {
+        let mut rng = SimRng::for_component(seed, "nemesis");
+        let mut enabled = KINDS.to_vec();
+        rng.shuffle(&mut enabled);
+        enabled.truncate(usize::try_from(rng.between(2, 7)).unwrap_or(2));
+        if bugs.any() {
+            enabled.extend([
+                FaultKind::CrashAll,
+                FaultKind::CrashAll,
+                FaultKind::Isolate,
+                FaultKind::ResetClients,
+            ]);
         }
         if brokers == 1 {
-            // Leave out the faults that destroy a broker's data, because a single broker has the only copy.
-            likes.retain(|kind| !matches!(kind, Kind::Damage | Kind::ReplaceBroker));
-            likes.push(if dice.once_in(2) { Kind::AddBroker } else { Kind::CrashOne });
+            // Leave out the faults that destroy a broker's data, because a single broker has the only replica.
+            enabled
+                .retain(|kind| !matches!(kind, FaultKind::Corruption | FaultKind::ReplaceBroker));
+            enabled.push(if rng.one_in(2) { FaultKind::AddBroker } else { FaultKind::CrashOne });
         }
-        let pause_us_max = dice.between(1_000_000, 6_000_000);
-        let unlucky = dice.between(1, brokers);
-        let troubles = Troubles::default();
-        let (ends, changes) = (Vec::new(), Changes::new(seed, brokers));
-        Self { dice, likes, next_us: 0, pause_us_max, ends, unlucky, troubles, changes }
+        let pause_us_max = rng.between(1_000_000, 6_000_000);
+        let corruptible = rng.between(1, brokers);
+        let faults = FaultCounts::default();
+        let (recoveries, admin) = (Vec::new(), ClusterAdmin::new(seed, brokers));
+        Self { rng, enabled, next_us: 0, pause_us_max, recoveries, corruptible, faults, admin }
     }
 
     /// Causes the fault that is due now, and ends the faults whose time is over.
     ///
     /// # Errors
-    /// When a machine cannot be switched on.
-    pub fn step(&mut self, hosts: &mut Vec<Host>, site: &Site) -> std::io::Result<()> {
-        let (now_us, net) = (site.trace.now_us(), &site.net);
-        self.changes.step(site, hosts)?;
-        self.end_what_is_over(now_us, hosts, net)?;
+    /// When a host cannot be switched on.
+    pub fn step(&mut self, hosts: &mut Vec<Host>, sim: &SimContext) -> std::io::Result<()> {
+        let (now_us, net) = (sim.trace.now_us(), &sim.net);
+        self.admin.step(sim, hosts)?;
+        self.recover_due(now_us, hosts, net)?;
         if now_us < self.next_us {
             return Ok(());
         }
-        self.next_us = now_us + self.dice.between(50_000, self.pause_us_max);
-        let Some(kind) = self.dice.pick(&self.likes).copied() else { return Ok(()) };
-        site.trace.tell(format_args!("TROUBLE {kind:?}"));
-        self.troubles.all += 1;
-        let until_us = now_us + self.dice.between(100_000, 8_000_000);
-        let frail = self.likes.contains(&Kind::Damage).then_some(self.unlucky);
+        self.next_us = now_us + self.rng.between(50_000, self.pause_us_max);
+        let Some(kind) = self.rng.pick(&self.enabled).copied() else { return Ok(()) };
+        sim.trace.log(format_args!("FAULT {kind:?}"));
+        self.faults.total += 1;
+        let until_us = now_us + self.rng.between(100_000, 8_000_000);
+        let corruptible = self.enabled.contains(&FaultKind::Corruption).then_some(self.corruptible);
         match kind {
-            Kind::Isolate | Kind::OneWay | Kind::Split | Kind::CutLink => {
-                self.troubles.partitions += 1;
+            FaultKind::Isolate | FaultKind::OneWay | FaultKind::Split | FaultKind::CutLink => {
+                self.faults.partitions += 1;
                 self.cut(kind, hosts, net);
-                self.ends.push((until_us, End::Links));
+                self.recoveries.push((until_us, FaultRecovery::Links));
             }
-            Kind::BadLinks => {
-                self.spoil_links(hosts, net);
-                self.ends.push((until_us, End::Links));
+            FaultKind::BadLinks => {
+                self.degrade_links(hosts, net);
+                self.recoveries.push((until_us, FaultRecovery::Links));
             }
-            Kind::CrashOne | Kind::CrashLeader | Kind::CrashSome | Kind::CrashAll => {
+            FaultKind::CrashOne
+            | FaultKind::CrashLeader
+            | FaultKind::CrashSome
+            | FaultKind::CrashAll => {
                 self.crash(kind, hosts, now_us);
             }
-            Kind::Restart => self.restart(hosts, now_us),
-            Kind::Stop => self.stop(hosts, until_us),
-            Kind::SlowDisk | Kind::FullDisk | Kind::FailingSync => {
-                self.troubles.disks += 1;
-                self.spoil_disk(kind, hosts, until_us);
+            FaultKind::Restart => self.restart(hosts, now_us),
+            FaultKind::Pause => self.pause(hosts, until_us),
+            FaultKind::SlowDisk | FaultKind::FullDisk | FaultKind::FailingSync => {
+                self.faults.disks += 1;
+                self.degrade_disk(kind, hosts, until_us);
             }
-            Kind::Damage if site.fsync != Fsync::Always => {}
-            Kind::Damage => self.damage(hosts, now_us),
-            Kind::ClockJump => self.set_clock(hosts, now_us),
-            Kind::ResetClients => {
-                if let Some(host) = self.some_up(hosts) {
+            FaultKind::Corruption if sim.fsync != Fsync::Always => {}
+            FaultKind::Corruption => self.corrupt_disk(hosts, now_us),
+            FaultKind::ClockJump => self.set_clock(hosts, now_us),
+            FaultKind::ResetClients => {
+                if let Some(host) = self.random_running_host(hosts) {
                     host.reset_clients();
                 }
             }
-            Kind::MoveLeader => self.changes.ask(Change::Move, frail, hosts),
-            Kind::AddBroker => self.changes.ask(Change::Add, frail, hosts),
-            Kind::RemoveBroker => self.changes.ask(Change::Remove, frail, hosts),
-            Kind::ReplaceBroker => self.changes.ask(Change::Replace, frail, hosts),
+            FaultKind::MoveLeader => {
+                self.admin.request(AdminOp::TransferLeader, corruptible, hosts)
+            }
+            FaultKind::AddBroker => self.admin.request(AdminOp::Add, corruptible, hosts),
+            FaultKind::RemoveBroker => self.admin.request(AdminOp::Remove, corruptible, hosts),
+            FaultKind::ReplaceBroker => self.admin.request(AdminOp::Replace, corruptible, hosts),
         }
         Ok(())
     }
@@ -199,45 +210,45 @@ impl Nemesis {
     /// Ends all faults.
     ///
     /// # Errors
-    /// When a machine cannot be switched on.
-    pub fn heal(&mut self, hosts: &mut [Host], site: &Site) -> std::io::Result<()> {
-        self.end_what_is_over(u64::MAX, hosts, &site.net)?;
-        site.net.set_links(&Link::default());
+    /// When a host cannot be switched on.
+    pub fn heal(&mut self, hosts: &mut [Host], sim: &SimContext) -> std::io::Result<()> {
+        self.recover_due(u64::MAX, hosts, &sim.net)?;
+        sim.net.set_links(&Link::default());
         for host in hosts {
-            host.clock().set_off_us(0);
-            if host.log_failed() || host.is_ending() {
-                host.crash(Down::Kill);
+            host.clock().set_skew_us(0);
+            if host.log_failed() || host.is_stopping() {
+                host.crash(CrashKind::Kill);
             }
             host.start()?;
         }
         Ok(())
     }
 
-    fn end_what_is_over(
+    fn recover_due(
         &mut self,
         now_us: u64,
         hosts: &mut [Host],
-        net: &Net,
+        net: &SimNetwork,
     ) -> std::io::Result<()> {
-        let ends = std::mem::take(&mut self.ends);
-        let (over, going_on): (Vec<_>, Vec<_>) =
-            ends.into_iter().partition(|(at, _)| *at <= now_us);
-        self.ends = going_on;
-        for (_, end) in over {
-            let End::Of(id, end) = end else {
+        let recoveries = std::mem::take(&mut self.recoveries);
+        let (due, active): (Vec<_>, Vec<_>) =
+            recoveries.into_iter().partition(|(at, _)| *at <= now_us);
+        self.recoveries = active;
+        for (_, recovery) in due {
+            let FaultRecovery::Host(id, recovery) = recovery else {
                 net.set_links(&Link::default());
                 continue;
             };
             let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { continue };
-            match end {
-                Of::Start => host.start()?,
-                Of::Resume if host.is_stopped => host.resume(),
-                Of::Resume => {}
-                Of::FastDisk => host.pace.slow_down(None),
-                Of::RoomAgain => host.disk().lift_limit(),
-                Of::PowerCycle => {
+            match recovery {
+                HostRecovery::Start => host.start()?,
+                HostRecovery::Resume if host.is_paused => host.resume(),
+                HostRecovery::Resume => {}
+                HostRecovery::FastDisk => host.latency.set_sync_us_max(None),
+                HostRecovery::FreeSpace => host.disk().clear_capacity(),
+                HostRecovery::PowerCycle => {
                     host.disk().clear_faults();
-                    host.crash(Down::Power);
+                    host.crash(CrashKind::PowerLoss);
                     host.start()?;
                 }
             }
@@ -245,27 +256,27 @@ impl Nemesis {
         Ok(())
     }
 
-    fn some_up<'a>(&mut self, hosts: &'a mut [Host]) -> Option<&'a mut Host> {
-        let up: Vec<_> = hosts.iter().filter(|host| host.is_up() && !host.is_stopped).collect();
-        let id = self.dice.pick(&up).map(|host| host.id)?;
+    fn random_running_host<'a>(&mut self, hosts: &'a mut [Host]) -> Option<&'a mut Host> {
+        let up: Vec<_> = hosts.iter().filter(|host| host.is_up() && !host.is_paused).collect();
+        let id = self.rng.pick(&up).map(|host| host.id)?;
         hosts.iter_mut().find(|host| host.id == id)
     }
 
-    fn cut(&mut self, kind: Kind, hosts: &[Host], net: &Net) {
+    fn cut(&mut self, kind: FaultKind, hosts: &[Host], net: &SimNetwork) {
         let mut ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
-        self.dice.shuffle(&mut ids);
+        self.rng.shuffle(&mut ids);
         let size = match kind {
-            Kind::Split => self.dice.between(1, ids.len() as u64 / 2),
+            FaultKind::Split => self.rng.between(1, ids.len() as u64 / 2),
             _ => 1,
         };
         let (some, others) = ids.split_at(usize::try_from(size).unwrap_or(1));
         let (out, inward) = match kind {
-            Kind::OneWay if self.dice.once_in(2) => (true, false),
-            Kind::OneWay => (false, true),
+            FaultKind::OneWay if self.rng.one_in(2) => (true, false),
+            FaultKind::OneWay => (false, true),
             _ => (true, true),
         };
         let others =
-            if kind == Kind::CutLink { others.get(..1).unwrap_or_default() } else { others };
+            if kind == FaultKind::CutLink { others.get(..1).unwrap_or_default() } else { others };
         for one in some {
             for other in others {
                 if out {
@@ -278,16 +289,16 @@ impl Nemesis {
         }
     }
 
-    fn spoil_links(&mut self, hosts: &[Host], net: &Net) {
-        let dice = &mut self.dice;
+    fn degrade_links(&mut self, hosts: &[Host], net: &SimNetwork) {
+        let rng = &mut self.rng;
         let link = Link {
             is_cut: false,
             delay_us_min: 1000,
-            delay_us_max: dice.between(2000, 150_000),
-            late_once_in: dice.below(20),
-            late_us_max: dice.between(10_000, 3_000_000),
-            lost_once_in: dice.below(10),
-            doubled_once_in: dice.below(10),
+            delay_us_max: rng.between(2000, 150_000),
+            late_one_in: rng.below(20),
+            late_us_max: rng.between(10_000, 3_000_000),
+            lost_one_in: rng.below(10),
+            duplicated_one_in: rng.below(10),
         };
         for from in hosts {
             for to in hosts {
@@ -296,98 +307,101 @@ impl Nemesis {
         }
     }
 
-    fn crash(&mut self, kind: Kind, hosts: &mut [Host], now_us: u64) {
+    fn crash(&mut self, kind: FaultKind, hosts: &mut [Host], now_us: u64) {
         let up = hosts.iter().filter(|host| host.is_up()).count() as u64;
         let count = match kind {
-            Kind::CrashOne | Kind::CrashLeader => 1,
-            Kind::CrashSome => self.dice.between(1, up.saturating_sub(1).max(1)),
+            FaultKind::CrashOne | FaultKind::CrashLeader => 1,
+            FaultKind::CrashSome => self.rng.between(1, up.saturating_sub(1).max(1)),
             _ => up,
         };
         for _ in 0..count {
-            let may = |host: &&Host| host.is_up() && (kind != Kind::CrashLeader || host.leads());
-            let up: Vec<_> = hosts.iter().filter(may).map(|host| host.id).collect();
-            let Some(id) = self.dice.pick(&up).copied() else { return };
+            let is_eligible =
+                |host: &&Host| host.is_up() && (kind != FaultKind::CrashLeader || host.is_leader());
+            let up: Vec<_> = hosts.iter().filter(is_eligible).map(|host| host.id).collect();
+            let Some(id) = self.rng.pick(&up).copied() else { return };
             let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { return };
-            let down = if self.dice.once_in(3) { Down::Kill } else { Down::Power };
-            host.crash(down);
-            self.troubles.crashes += 1;
+            let crash_kind =
+                if self.rng.one_in(3) { CrashKind::Kill } else { CrashKind::PowerLoss };
+            host.crash(crash_kind);
+            self.faults.crashes += 1;
             // The crashed broker often restarts so soon that no other leader has been elected yet. This tests that the
             // loss of the crashed broker's unsynced data does no harm even in that case.
-            let later_us = if self.dice.once_in(3) { 300_000 } else { 6_000_000 };
-            let back_us = now_us + self.dice.between(10_000, later_us);
-            self.ends.push((back_us, End::Of(id, Of::Start)));
+            let later_us = if self.rng.one_in(3) { 300_000 } else { 6_000_000 };
+            let back_us = now_us + self.rng.between(10_000, later_us);
+            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
         }
     }
 
-    /// Sets the clock of a random machine to a wrong time. The error may be minutes, hours, days or years, in
-    /// either direction. In half of the cases the machine also loses power and restarts with the wrong time, as
+    /// Sets the clock of a random host to a wrong time. The error may be minutes, hours, days or years, in
+    /// either direction. In half of the cases the host also loses power and restarts with the wrong time, as
     /// if the battery of its clock were dead.
     fn set_clock(&mut self, hosts: &mut [Host], now_us: u64) {
-        let ids: Vec<_> = hosts.iter().filter(|host| !host.is_scrapped).map(|h| h.id).collect();
-        let Some(id) = self.dice.pick(&ids).copied() else { return };
+        let ids: Vec<_> =
+            hosts.iter().filter(|host| !host.is_decommissioned).map(|h| h.id).collect();
+        let Some(id) = self.rng.pick(&ids).copied() else { return };
         let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { return };
-        let most_us = self.dice.pick(&CLOCK_ERRORS_US).copied().unwrap_or_default();
-        let off_us = self.dice.below(2 * most_us).cast_signed() - most_us.cast_signed();
-        host.clock().set_off_us(off_us);
-        self.troubles.clocks += 1;
-        if host.is_up() && self.dice.once_in(2) {
-            host.crash(Down::Power);
-            self.troubles.crashes += 1;
-            let back_us = now_us + self.dice.between(10_000, 3_000_000);
-            self.ends.push((back_us, End::Of(id, Of::Start)));
+        let skew_us_max = self.rng.pick(&CLOCK_ERRORS_US).copied().unwrap_or_default();
+        let skew_us = self.rng.below(2 * skew_us_max).cast_signed() - skew_us_max.cast_signed();
+        host.clock().set_skew_us(skew_us);
+        self.faults.clocks += 1;
+        if host.is_up() && self.rng.one_in(2) {
+            host.crash(CrashKind::PowerLoss);
+            self.faults.crashes += 1;
+            let back_us = now_us + self.rng.between(10_000, 3_000_000);
+            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
         }
     }
 
     fn restart(&mut self, hosts: &mut [Host], now_us: u64) {
-        if let Some(host) = self.some_up(hosts) {
-            host.end();
+        if let Some(host) = self.random_running_host(hosts) {
+            host.shutdown();
             let id = host.id;
-            let back_us = now_us + self.dice.between(2_000_000, 8_000_000);
-            self.ends.push((back_us, End::Of(id, Of::Start)));
+            let back_us = now_us + self.rng.between(2_000_000, 8_000_000);
+            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
         }
     }
 
-    fn stop(&mut self, hosts: &mut [Host], until_us: u64) {
-        let Some(host) = self.some_up(hosts) else { return };
-        host.stop();
+    fn pause(&mut self, hosts: &mut [Host], until_us: u64) {
+        let Some(host) = self.random_running_host(hosts) else { return };
+        host.pause();
         let id = host.id;
-        self.ends.push((until_us, End::Of(id, Of::Resume)));
-        self.troubles.stops += 1;
+        self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::Resume)));
+        self.faults.pauses += 1;
     }
 
-    fn damage(&mut self, hosts: &mut [Host], now_us: u64) {
-        let Some(host) = hosts.iter_mut().find(|host| host.id == self.unlucky) else { return };
-        // Do not damage the disk of a machine that has just lost power (`has_old_notes`). Its file `committed` may be
+    fn corrupt_disk(&mut self, hosts: &mut [Host], now_us: u64) {
+        let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else { return };
+        // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its file `committed` may be
         // out of date, and the broker needs that file to notice that its log has lost its last entries.
-        if host.is_scrapped || host.has_old_notes {
+        if host.is_decommissioned || host.has_stale_hint {
             return;
         }
-        host.crash(Down::Kill);
-        host.damage(&mut self.dice);
-        self.troubles.damages += 1;
-        let back_us = now_us + self.dice.between(10_000, 3_000_000);
-        self.ends.push((back_us, End::Of(self.unlucky, Of::Start)));
+        host.crash(CrashKind::Kill);
+        host.corrupt_disk(&mut self.rng);
+        self.faults.corruptions += 1;
+        let back_us = now_us + self.rng.between(10_000, 3_000_000);
+        self.recoveries.push((back_us, FaultRecovery::Host(self.corruptible, HostRecovery::Start)));
     }
 
-    fn spoil_disk(&mut self, kind: Kind, hosts: &mut [Host], until_us: u64) {
-        let (slowest_us, room) =
-            (self.dice.between(10_000, 500_000), self.dice.between(0, 200 << 10));
-        let syncs = usize::try_from(self.dice.below(20)).unwrap_or(0);
-        let Some(host) = self.some_up(hosts) else { return };
+    fn degrade_disk(&mut self, kind: FaultKind, hosts: &mut [Host], until_us: u64) {
+        let (slowest_us, free_bytes) =
+            (self.rng.between(10_000, 500_000), self.rng.between(0, 200 << 10));
+        let syncs = usize::try_from(self.rng.below(20)).unwrap_or(0);
+        let Some(host) = self.random_running_host(hosts) else { return };
         let id = host.id;
         match kind {
-            Kind::SlowDisk => {
-                host.pace.slow_down(Some(slowest_us));
-                self.ends.push((until_us, End::Of(id, Of::FastDisk)));
+            FaultKind::SlowDisk => {
+                host.latency.set_sync_us_max(Some(slowest_us));
+                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::FastDisk)));
             }
-            Kind::FullDisk => {
+            FaultKind::FullDisk => {
                 let used: u64 = host.disk().files().iter().map(|(_, bytes)| bytes).sum();
-                host.disk().limit(used + room);
-                self.ends.push((until_us, End::Of(id, Of::RoomAgain)));
+                host.disk().set_capacity(used + free_bytes);
+                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::FreeSpace)));
             }
             _ => {
                 host.disk().fail("sync", ".log", syncs, std::io::ErrorKind::Other);
-                self.ends.push((until_us, End::Of(id, Of::PowerCycle)));
+                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::PowerCycle)));
             }
         }
     }

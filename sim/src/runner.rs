@@ -13,11 +13,11 @@ use std::time::Duration;
 use aklight_common::clock::SharedClock;
 use parking_lot::Mutex;
 
-use crate::world::{Report, Variant};
+use crate::world::{RunOptions, RunReport};
 
 /// The seeds to run, and how to run them.
 #[derive(Clone)]
-pub struct Batch {
+pub struct SeedBatch {
     /// The path of this program.
     pub program: PathBuf,
     /// The seeds to run.
@@ -26,7 +26,7 @@ pub struct Batch {
     pub time_max: Option<Duration>,
     /// The options with which each seed is run. If they turn on a deliberate bug, no more seeds are run once a seed has
     /// exposed that bug.
-    pub variant: Variant,
+    pub variant: RunOptions,
     /// The number of processes that run at the same time.
     pub jobs: usize,
     /// The clock for the real time.
@@ -35,11 +35,11 @@ pub struct Batch {
 
 /// The result of running a batch of seeds.
 #[derive(Debug, Clone, Default)]
-pub struct Summary {
+pub struct BatchSummary {
     /// The number of seeds that were run.
     pub seeds: u64,
     /// The seeds that failed. If the runs include a deliberate bug, these are the seeds that found the bug.
-    pub bad: Vec<u64>,
+    pub failed: Vec<u64>,
     /// The simulated time of all seeds together.
     pub simulated_us: u64,
     /// The real (not simulated) time that it took to run all seeds.
@@ -48,7 +48,7 @@ pub struct Summary {
     pub counts: Vec<(String, u64)>,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for BatchSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let minutes = self.real_us as f64 / 60e6;
         let hours = self.simulated_us as f64 / 3600e6;
@@ -57,7 +57,7 @@ impl fmt::Display for Summary {
             "{} seeds in {minutes:.1} minutes ({:.0} a minute), {hours:.1} simulated hours, {} with violations",
             self.seeds,
             self.seeds as f64 / minutes.max(0.001),
-            self.bad.len()
+            self.failed.len()
         )?;
         let counts: Vec<_> =
             self.counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -65,15 +65,15 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Prints the result of the run with one seed. The output is read both by people and by the parent process that runs
+/// Prints the result of the run with one seed. The output is read both by users and by the parent process that runs
 /// many seeds.
-pub fn print(report: &Report) {
+pub fn print(report: &RunReport) {
     for violation in &report.violations {
         println!("violation {violation}");
     }
-    let (counts, troubles) = (&report.counts, &report.troubles);
+    let (counts, faults) = (&report.counts, &report.faults);
     println!(
-        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} partitions={} stops={} disks={} damages={} clocks={} changes={} troubles={} elections={} snapshots={} messages={} received={} finished={} dead={}",
+        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} partitions={} pauses={} disks={} corruptions={} clocks={} changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead={}",
         report.digest,
         report.simulated_us,
         counts.sent,
@@ -82,14 +82,14 @@ pub fn print(report: &Report) {
         counts.unknown,
         counts.delivered,
         counts.read,
-        troubles.crashes,
-        troubles.partitions,
-        troubles.stops,
-        troubles.disks,
-        troubles.damages,
-        troubles.clocks,
+        faults.crashes,
+        faults.partitions,
+        faults.pauses,
+        faults.disks,
+        faults.corruptions,
+        faults.clocks,
         report.changes,
-        troubles.all,
+        faults.total,
         report.elections,
         report.snapshots,
         report.messages.sent,
@@ -101,25 +101,25 @@ pub fn print(report: &Report) {
 
 /// Runs a batch of seeds. Whenever a seed ends, prints the violations that the seed found.
 #[must_use]
-pub fn run(batch: &Batch) -> Summary {
+pub fn run(batch: &SeedBatch) -> BatchSummary {
     let began_us = batch.clock.monotonic_us();
     let next = AtomicUsize::new(0);
-    let enough = AtomicU64::new(0);
-    let summary = Mutex::new(Summary::default());
+    let stop = AtomicU64::new(0);
+    let summary = Mutex::new(BatchSummary::default());
     std::thread::scope(|scope| {
         for _ in 0..batch.jobs.max(1) {
             scope.spawn(|| {
                 loop {
                     let real = Duration::from_micros(batch.clock.monotonic_us() - began_us);
                     let is_late = batch.time_max.is_some_and(|max| real > max);
-                    if is_late || enough.load(Ordering::Relaxed) > 0 {
+                    if is_late || stop.load(Ordering::Relaxed) > 0 {
                         return;
                     }
                     let at = next.fetch_add(1, Ordering::Relaxed);
                     let Some(seed) = batch.seeds.get(at).copied() else { return };
-                    let is_bad = run_seed(batch, seed, &summary);
-                    if is_bad && batch.variant.plant.is_some() {
-                        enough.store(1, Ordering::Relaxed);
+                    let has_failed = run_seed(batch, seed, &summary);
+                    if has_failed && batch.variant.bug.is_some() {
+                        stop.store(1, Ordering::Relaxed);
                     }
                 }
             });
@@ -133,20 +133,20 @@ pub fn run(batch: &Batch) -> Summary {
 /// Returns the command-line arguments that make this program run a single seed.
 fn command(
     seed: u64,
-    Variant { plant, syncs_later, alone, queues, doors }: Variant,
+    RunOptions { bug, syncs_later, single_broker, queues, all_protocols }: RunOptions,
 ) -> Vec<String> {
-    let mut words = vec!["--seed".to_owned(), seed.to_string()];
-    words.extend(plant.into_iter().flat_map(|plant| ["--plant".to_owned(), plant.to_string()]));
-    words.extend(syncs_later.then(|| "--syncs-later".to_owned()));
-    words.extend(alone.then(|| "--alone".to_owned()));
-    words.extend(queues.then(|| "--queues".to_owned()));
-    words.extend(doors.then(|| "--doors".to_owned()));
-    words
+    let mut args = vec!["--seed".to_owned(), seed.to_string()];
+    args.extend(bug.into_iter().flat_map(|bug| ["--plant".to_owned(), bug.to_string()]));
+    args.extend(syncs_later.then(|| "--syncs-later".to_owned()));
+    args.extend(single_broker.then(|| "--alone".to_owned()));
+    args.extend(queues.then(|| "--queues".to_owned()));
+    args.extend(all_protocols.then(|| "--doors".to_owned()));
+    args
 }
 
-fn run_seed(batch: &Batch, seed: u64, summary: &Mutex<Summary>) -> bool {
-    let words = command(seed, batch.variant);
-    let output = Command::new(&batch.program).args(&words).stdin(Stdio::null()).output();
+fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool {
+    let args = command(seed, batch.variant);
+    let output = Command::new(&batch.program).args(&args).stdin(Stdio::null()).output();
     let (stdout, mut errors) = match output {
         Ok(output) => (
             String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -160,10 +160,10 @@ fn run_seed(batch: &Batch, seed: u64, summary: &Mutex<Summary>) -> bool {
     if done.is_some() {
         errors.clear();
     }
-    let is_bad = match batch.variant.plant {
+    let has_failed = match batch.variant.bug {
         None => !violations.is_empty() || done.is_none(),
-        Some(plant) => violations.iter().any(|violation| {
-            plant.breaks().iter().any(|rule| violation.starts_with(rule.as_str()))
+        Some(bug) => violations.iter().any(|violation| {
+            bug.violates().iter().any(|rule| violation.starts_with(rule.as_str()))
         }),
     };
     let mut summary = summary.lock();
@@ -179,18 +179,18 @@ fn run_seed(batch: &Batch, seed: u64, summary: &Mutex<Summary>) -> bool {
             _ => summary.counts.push((name.to_owned(), value)),
         }
     }
-    if is_bad {
-        summary.bad.push(seed);
+    if has_failed {
+        summary.failed.push(seed);
         println!("seed {seed}:");
         for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
             println!("  {line}");
         }
         println!(
             "  to see it: cargo run --profile dist -p aklight-sim -- {} --trace",
-            words.join(" ")
+            args.join(" ")
         );
     }
-    is_bad
+    has_failed
 }
 
 /// Returns the last lines of the error output of a process that died.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::dice::mixed;
+use crate::rng::mix;
 
 /// Records the events of a run. Clones share the trace.
 #[derive(Clone, Default)]
@@ -19,15 +19,15 @@ pub struct Trace {
 struct Shared {
     digest: AtomicU64,
     now_us: AtomicU64,
-    told: AtomicBool,
+    verbose: AtomicBool,
 }
 
 impl Trace {
-    /// Returns a new trace. If `told` is set, events are also printed to standard error.
+    /// Returns a new trace. If `verbose` is set, events are also printed to standard error.
     #[must_use]
-    pub fn new(told: bool) -> Self {
+    pub fn new(verbose: bool) -> Self {
         let trace = Self::default();
-        trace.shared.told.store(told, Ordering::Relaxed);
+        trace.shared.verbose.store(verbose, Ordering::Relaxed);
         trace
     }
 
@@ -43,29 +43,29 @@ impl Trace {
     }
 
     /// Adds an event to the digest (the hash of all events). `numbers` distinguishes the event from similar events.
-    pub fn note(&self, what: &str, numbers: &[u64]) {
+    pub fn record(&self, event: &str, numbers: &[u64]) {
         let mut digest = self.shared.digest.load(Ordering::Relaxed);
-        digest = mixed(digest ^ u64::from(crc32c::crc32c(what.as_bytes())) ^ self.now_us());
+        digest = mix(digest ^ u64::from(crc32c::crc32c(event.as_bytes())) ^ self.now_us());
         for number in numbers {
-            digest = mixed(digest ^ number);
+            digest = mix(digest ^ number);
         }
         self.shared.digest.store(digest, Ordering::Relaxed);
-        if self.is_told() {
-            self.print(format_args!("{what} {numbers:?}"));
+        if self.is_verbose() {
+            self.print(format_args!("{event} {numbers:?}"));
         }
     }
 
     /// Prints a text if events are printed. The text is not added to the digest (the hash of all events).
-    pub fn tell(&self, text: fmt::Arguments<'_>) {
-        if self.is_told() {
+    pub fn log(&self, text: fmt::Arguments<'_>) {
+        if self.is_verbose() {
             self.print(text);
         }
     }
 
     /// Whether events are printed.
     #[must_use]
-    pub fn is_told(&self) -> bool {
-        self.shared.told.load(Ordering::Relaxed)
+    pub fn is_verbose(&self) -> bool {
+        self.shared.verbose.load(Ordering::Relaxed)
     }
 
     /// Returns the digest of all events so far.

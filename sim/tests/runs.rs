@@ -1,6 +1,6 @@
 //! Tests whole runs of the simulation. The tests check that a seed always has the same trace,
-//! whether it runs alone or alongside other seeds. They also check that the simulation finds a
-//! deliberate bug, and that each hot path in `paths` can be run by itself. The tests run only a
+//! whether it runs by itself or alongside other seeds. They also check that the simulation finds a
+//! deliberate bug, and that each hot path in `microbench` can be run by itself. The tests run only a
 //! few seeds, because a seed is slow in a debug build.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ fn one_seed_has_one_trace() {
 }
 
 #[test]
-fn a_planted_bug_is_found() {
+fn an_injected_bug_is_found() {
     let output = sim(&["--plant", "swapped-messages", "--seeds", "1..10", "--jobs", "1"]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
@@ -43,7 +43,7 @@ fn a_planted_bug_is_found() {
 }
 
 #[test]
-fn every_path_is_gone_by_all_its_records() {
+fn every_hot_path_processes_all_its_records() {
     let paths = ["parse", "route", "append", "index", "filter", "deliver", "push", "ingest"];
     for path in paths {
         let records = ["1", "2"].map(|rounds| {

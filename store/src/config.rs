@@ -17,7 +17,7 @@ pub const PARTITIONS_DEFAULT: u32 = 2;
 pub struct StoreConfig {
     /// The id of this broker.
     pub broker: BrokerId,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// All brokers, this one included; empty in a cluster of one.
     pub peers: Vec<Peer>,
@@ -37,6 +37,6 @@ pub struct StoreConfig {
     /// The size of the disk in bytes, which retention uses to keep the disk from filling up. `None` if records may fill
     /// the disk.
     pub disk_bytes: Option<u64>,
-    /// The memory for records that are on their way to the disk, in bytes.
+    /// The memory for records that wait to be written, in bytes.
     pub inflight_bytes_max: usize,
 }

@@ -1,13 +1,13 @@
 //! The errors of the store, independent of any protocol. Each protocol server translates them into its own protocol.
 
-use aklight_auth::Denial;
+use aklight_auth::AuthError;
 use aklight_common::Offset;
-use aklight_common::record::BodyError;
+use aklight_common::record::BatchDecodeError;
 
 /// Why a request to the store did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The records at the requested offset were deleted or are damaged.
+    /// The records at the requested offset were deleted or are corrupt.
     #[error(transparent)]
     Gap(#[from] Gap),
     /// The offset was deleted, or is not written yet.
@@ -25,16 +25,16 @@ pub enum StoreError {
     /// The request is invalid, regardless of the state of the cluster.
     #[error("{0}")]
     Invalid(String),
-    /// The caller is not known or lacks a right, or a request about accounts was refused.
+    /// Authentication or authorization failed, or a request about accounts was rejected.
     #[error(transparent)]
-    Denied(#[from] Denial),
-    /// This broker refuses the request for every caller.
+    Denied(#[from] AuthError),
+    /// This broker refuses the request for every principal.
     #[error("{0}")]
     Forbidden(String),
     /// The request is not allowed in the present state of the cluster.
     #[error("{0}")]
     Refused(String),
-    /// The broker has no room for the records or for the consumer now.
+    /// The broker has no capacity for the records or for the consumer now.
     #[error("{0}")]
     Busy(String),
     /// The same request may succeed later, or at another broker. No record was stored.
@@ -46,12 +46,12 @@ pub enum StoreError {
     Unknown(String),
     /// The disk cannot be read, or its data cannot be decoded.
     #[error("{0}")]
-    Broken(String),
+    Internal(String),
 }
 
-impl From<BodyError> for StoreError {
-    fn from(error: BodyError) -> Self {
-        Self::Broken(format!("a stored batch cannot be decoded: {error}"))
+impl From<BatchDecodeError> for StoreError {
+    fn from(error: BatchDecodeError) -> Self {
+        Self::Internal(format!("a stored batch cannot be decoded: {error}"))
     }
 }
 

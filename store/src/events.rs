@@ -1,6 +1,6 @@
 //! The last events of a broker, in a ring buffer, for users who search for the cause of a problem.
 //!
-//! Every event is also a log line. The ring buffer keeps the last [`EVENTS_KEPT`] events, so that `aklight debug
+//! Every event is also a log line. The ring buffer keeps the last [`EVENT_CAPACITY`] events, so that `aklight debug
 //! events` can show them if the log lines are not accessible. When the buffer is full, the oldest event is dropped. So
 //! memory is bounded, and writing never waits.
 
@@ -10,14 +10,14 @@ use aklight_common::clock::SharedClock;
 use parking_lot::Mutex;
 
 /// The maximum number of events that are kept. They take at most some 200 KiB.
-pub const EVENTS_KEPT: usize = 1024;
+pub const EVENT_CAPACITY: usize = 1024;
 
 /// The severity of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
     /// For information only.
     Info,
-    /// A user should look at it.
+    /// Needs attention.
     Warn,
     /// Something is broken.
     Error,
@@ -49,16 +49,16 @@ pub struct Event {
 }
 
 /// The ring buffer of the last events.
-pub struct Events {
+pub struct EventLog {
     clock: SharedClock,
-    ring: Mutex<VecDeque<Event>>,
+    buffer: Mutex<VecDeque<Event>>,
 }
 
-impl Events {
+impl EventLog {
     /// Creates an empty ring buffer.
     #[must_use]
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, ring: Mutex::new(VecDeque::with_capacity(EVENTS_KEPT)) }
+        Self { clock, buffer: Mutex::new(VecDeque::with_capacity(EVENT_CAPACITY)) }
     }
 
     /// Records an event for information.
@@ -68,14 +68,14 @@ impl Events {
         self.push(Level::Info, kind, text);
     }
 
-    /// Records an event that a user should look at.
+    /// Records a warning.
     pub fn warn(&self, kind: &'static str, text: impl Into<String>) {
         let text = text.into();
         tracing::warn!(kind, "{text}");
         self.push(Level::Warn, kind, text);
     }
 
-    /// Records that something is broken.
+    /// Records an error.
     pub fn error(&self, kind: &'static str, text: impl Into<String>) {
         let text = text.into();
         tracing::error!(kind, "{text}");
@@ -85,16 +85,16 @@ impl Events {
     /// Returns the events that are kept, oldest first.
     #[must_use]
     pub fn recent(&self) -> Vec<Event> {
-        self.ring.lock().iter().cloned().collect()
+        self.buffer.lock().iter().cloned().collect()
     }
 
     fn push(&self, level: Level, kind: &'static str, text: String) {
         let event = Event { at_ms: self.clock.wall_ms(), level, kind, text };
-        let mut ring = self.ring.lock();
-        if ring.len() == EVENTS_KEPT {
-            ring.pop_front();
+        let mut buffer = self.buffer.lock();
+        if buffer.len() == EVENT_CAPACITY {
+            buffer.pop_front();
         }
-        ring.push_back(event);
+        buffer.push_back(event);
     }
 }
 
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_makes_place() {
-        let events = Events::new(ManualClock::at(5_000_000));
-        for n in 0..=EVENTS_KEPT {
+    fn the_oldest_event_is_evicted() {
+        let events = EventLog::new(ManualClock::at(5_000_000));
+        for n in 0..=EVENT_CAPACITY {
             events.info("test", n.to_string());
         }
-        let kept = events.recent();
-        assert_eq!(kept.len(), EVENTS_KEPT);
-        assert_eq!((kept[0].text.as_str(), kept[0].at_ms), ("1", 5000));
+        let recent = events.recent();
+        assert_eq!(recent.len(), EVENT_CAPACITY);
+        assert_eq!((recent[0].text.as_str(), recent[0].at_ms), ("1", 5000));
     }
 }

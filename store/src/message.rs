@@ -1,24 +1,24 @@
 //! Reads and writes the binary messages between brokers.
 //!
-//! All numbers are little-endian. Bytes and texts are preceded by their length (`u32`). A message that carries
-//! records begins with a CRC-32C of the rest of the message. This checksum keeps damaged records from being
-//! stored, because TCP's own checksum does not detect every damaged packet. New fields are added only at the
-//! end of a message, and readers ignore everything after the fields that they know.
+//! All numbers are little-endian. Bytes and texts are preceded by their length (`u32`). A message that carries records
+//! begins with a CRC-32C of the rest of the message. This checksum keeps corrupt records from being stored, because
+//! TCP's own checksum does not detect every corrupt packet. New fields are added only at the end of a message, and
+//! readers ignore everything after the fields that they know.
 
 use std::io;
 
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Returns a buffer for a message that starts with a checksum. [`seal`] fills in the checksum after the rest is
 /// written.
-pub(crate) fn checked(capacity: usize) -> BytesMut {
+pub(crate) fn with_checksum(capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(capacity);
     out.put_u32_le(0);
     out
 }
 
-/// Completes a message that [`checked`] began, by writing the checksum.
+/// Completes a message that [`with_checksum`] began, by writing the checksum.
 pub(crate) fn seal(mut out: BytesMut) -> Bytes {
     let crc = crc32c::crc32c(&out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
@@ -26,37 +26,37 @@ pub(crate) fn seal(mut out: BytesMut) -> Bytes {
 }
 
 /// Verifies the checksum at the start of a message, and returns the bytes that follow it.
-pub(crate) fn open(mut message: Bytes) -> io::Result<Bytes> {
+pub(crate) fn verify_checksum(mut message: Bytes) -> io::Result<Bytes> {
     let crc = get_u32(&mut message)?;
     if crc32c::crc32c(&message) != crc {
-        return Err(damaged("its checksum is wrong"));
+        return Err(decode_error("its checksum is wrong"));
     }
     Ok(message)
 }
 
-/// Writes a body (several encoded records): the record count, the first and the last timestamp, and the bytes.
-pub(crate) fn put_body(out: &mut BytesMut, body: &Body) {
+/// Writes a record batch: the record count, the first and the last timestamp, and the bytes.
+pub(crate) fn put_record_batch(out: &mut BytesMut, body: &RecordBatch) {
     out.put_u32_le(body.records);
-    put_rest_of_body(out, body);
+    put_record_batch_tail(out, body);
 }
 
-/// Writes a body as [`put_body`] does, but without the leading number of records.
-pub(crate) fn put_rest_of_body(out: &mut BytesMut, body: &Body) {
+/// Writes a record batch as [`put_record_batch`] does, but without the leading number of records.
+pub(crate) fn put_record_batch_tail(out: &mut BytesMut, body: &RecordBatch) {
     out.put_u64_le(body.first_time_us);
     out.put_u64_le(body.last_time_us);
     put_bytes(out, &body.bytes);
 }
 
-/// Decodes a body that [`put_body`] has written.
-pub(crate) fn get_body(message: &mut Bytes) -> io::Result<Body> {
+/// Decodes a record batch that [`put_record_batch`] has written.
+pub(crate) fn get_record_batch(message: &mut Bytes) -> io::Result<RecordBatch> {
     let records = get_u32(message)?;
-    get_rest_of_body(message, records)
+    get_record_batch_tail(message, records)
 }
 
-/// Decodes a body that [`put_rest_of_body`] has written.
-pub(crate) fn get_rest_of_body(message: &mut Bytes, records: u32) -> io::Result<Body> {
+/// Decodes a record batch that [`put_record_batch_tail`] has written.
+pub(crate) fn get_record_batch_tail(message: &mut Bytes, records: u32) -> io::Result<RecordBatch> {
     let (first_time_us, last_time_us) = (get_u64(message)?, get_u64(message)?);
-    Ok(Body { records, first_time_us, last_time_us, bytes: get_bytes(message)? })
+    Ok(RecordBatch { records, first_time_us, last_time_us, bytes: get_bytes(message)? })
 }
 
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
@@ -68,29 +68,29 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 pub(crate) fn get_bytes(message: &mut Bytes) -> io::Result<Bytes> {
     let length = get_u32(message)? as usize;
     if message.len() < length {
-        return Err(cut_short());
+        return Err(truncated());
     }
     Ok(message.split_to(length))
 }
 
 pub(crate) fn get_u8(message: &mut Bytes) -> io::Result<u8> {
-    message.try_get_u8().map_err(|_| cut_short())
+    message.try_get_u8().map_err(|_| truncated())
 }
 
 pub(crate) fn get_u32(message: &mut Bytes) -> io::Result<u32> {
-    message.try_get_u32_le().map_err(|_| cut_short())
+    message.try_get_u32_le().map_err(|_| truncated())
 }
 
 pub(crate) fn get_u64(message: &mut Bytes) -> io::Result<u64> {
-    message.try_get_u64_le().map_err(|_| cut_short())
+    message.try_get_u64_le().map_err(|_| truncated())
 }
 
-fn cut_short() -> io::Error {
-    damaged("it is cut short")
+fn truncated() -> io::Error {
+    decode_error("it is truncated")
 }
 
 /// Returns the error for a message that does not decode.
-pub(crate) fn damaged(why: &str) -> io::Error {
-    let text = format!("a message from another broker cannot be decoded: {why}");
+pub(crate) fn decode_error(reason: &str) -> io::Error {
+    let text = format!("a message from another broker cannot be decoded: {reason}");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

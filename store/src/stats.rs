@@ -13,7 +13,7 @@ pub struct Stats {
     pub bytes_received: Counter,
     /// Records pushed to subscribers.
     pub records_pushed: Counter,
-    /// Commands answered with ERR.
+    /// Commands rejected with ERR.
     pub commands_refused: Counter,
     /// Connections open now.
     pub connections: Gauge,
@@ -22,7 +22,7 @@ pub struct Stats {
     /// Connections refused because the maximum number of connections was reached.
     pub connections_refused: Counter,
     /// Clients disconnected because they did not read the data that was sent to them.
-    pub clients_cut_off: Counter,
+    pub slow_clients_disconnected: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
     /// The time at which the last complete check of all closed segments ended, in seconds since the Unix epoch.
@@ -30,8 +30,8 @@ pub struct Stats {
     pub scrub_finished: Gauge,
     /// Bytes of closed segments that were read to check them.
     pub scrub_read: Counter,
-    /// Closed segments that were found damaged.
-    pub scrub_damaged: Counter,
+    /// Closed segments that were found corrupt.
+    pub scrub_corrupt: Counter,
 }
 
 impl Stats {
@@ -43,7 +43,7 @@ impl Stats {
         counter("records_stored", "Records acknowledged to producers", &self.records_stored);
         counter("received_bytes", "Bytes of lines read from clients", &self.bytes_received);
         counter("records_pushed", "Records pushed to subscribers", &self.records_pushed);
-        counter("commands_refused", "Commands answered with ERR", &self.commands_refused);
+        counter("commands_refused", "Commands rejected with ERR", &self.commands_refused);
         counter(
             "connections_refused",
             "Connections refused because the limit was reached",
@@ -51,22 +51,22 @@ impl Stats {
         );
         counter(
             "clients_cut_off",
-            "Clients cut off because they read nothing for too long",
-            &self.clients_cut_off,
+            "Clients disconnected because they stopped reading",
+            &self.slow_clients_disconnected,
         );
         counter(
             "scrub_read_bytes",
-            "Bytes of closed segments read through to find damage",
+            "Bytes of closed segments read by the scrubber",
             &self.scrub_read,
         );
         counter(
             "scrub_damaged_segments",
-            "Closed segments that were found damaged when they were read through",
-            &self.scrub_damaged,
+            "Closed segments that the scrubber found corrupt",
+            &self.scrub_corrupt,
         );
         registry.register(
             "scrub_last_pass_timestamp_seconds",
-            "When all closed segments were last read through; 0 if not since the start",
+            "When the last scrub pass finished; 0 if not since the start",
             self.scrub_finished.clone(),
         );
         registry.register(

@@ -1,69 +1,70 @@
 //! The store: all parts of a running broker except its protocol servers. These servers use the store through
-//! [`Access`](crate::Access), on behalf of a client. The public items of this file are for the broker's main program.
+//! [`StoreHandle`](crate::StoreHandle), on behalf of a client. The public items of this file are for the broker's main
+//! program.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use aklight_auth::Gate;
+use aklight_auth::Authenticator;
 use aklight_common::BrokerId;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{BrokerStatus, Fault, Faults, Pulse, short_name};
-use crate::costly::Costly;
-use crate::events::Events;
+use crate::blocking::BlockingExecutor;
+use crate::cluster::{BrokerStatus, FailureDetector, Fault, FaultInjector, short_name};
+use crate::events::EventLog;
+use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::Partitions;
-use crate::read::watch::Watches;
+use crate::read::watch::WatchRegistry;
 use crate::replication::Peers;
-use crate::sessions::{Sessions, Standing};
-use crate::stamp::Stamp;
 use crate::stats::Stats;
+use crate::timestamp::TimestampGenerator;
 
 /// A replicated, partitioned log of records, with everything that this broker knows about its consumers and its
 /// cluster.
 pub struct Store {
     pub(crate) partitions: Arc<Partitions>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) gate: Arc<Gate>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) metadata: Arc<MetadataStore>,
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) failure_detector: Arc<FailureDetector>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) faults: Arc<Faults>,
-    pub(crate) stamp: Arc<Stamp>,
+    pub(crate) faults: Arc<FaultInjector>,
+    pub(crate) timestamps: Arc<TimestampGenerator>,
     /// The memory budget for records that are being written, in units of [`PERMIT_BYTES`].
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
     /// Limits how many queue workers of this broker wait for messages at a leader on another broker.
-    pub(crate) far_waits: Semaphore,
-    pub(crate) watches: Arc<Watches>,
-    /// The `Holder::token` of each open connection that may use a client's saved state. If a state names a connection
-    /// of this broker that is not in this set, the state is released.
-    pub(crate) holders: Mutex<HashSet<u64>>,
-    pub(crate) costly: Costly,
+    pub(crate) remote_polls: Semaphore,
+    pub(crate) watches: Arc<WatchRegistry>,
+    /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a
+    /// connection of this broker that is not in this set, the state is released.
+    pub(crate) state_owners: Mutex<HashSet<u64>>,
+    pub(crate) blocking_executor: BlockingExecutor,
     /// Held while a readiness check reads the log. The check needs no login, so it may occupy only one thread.
     pub(crate) readiness: Arc<tokio::sync::Mutex<()>>,
     pub(crate) broker: BrokerId,
     /// The address at which clients reach this broker.
     pub(crate) address: String,
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Arc<EventLog>,
     pub(crate) stats: Stats,
     /// The reason why this broker must stop by itself, or `None` if it need not stop.
-    pub(crate) ending: watch::Sender<Option<Ending>>,
+    pub(crate) shutdown_reason: watch::Sender<Option<ShutdownReason>>,
     /// Cancelled when the broker shuts down.
     pub(crate) stopping: CancellationToken,
 }
 
 impl Store {
-    /// Returns the gate, which checks the credentials of clients.
+    /// Returns the authenticator.
     #[must_use]
-    pub const fn gate(&self) -> &Arc<Gate> {
-        &self.gate
+    pub const fn authenticator(&self) -> &Arc<Authenticator> {
+        &self.authenticator
     }
 
     /// Returns the recent events.
     #[must_use]
-    pub const fn events(&self) -> &Arc<Events> {
+    pub const fn events(&self) -> &Arc<EventLog> {
         &self.events
     }
 
@@ -75,8 +76,8 @@ impl Store {
 
     /// Returns the executor for expensive work, which would block the async runtime's threads for too long.
     #[must_use]
-    pub const fn costly(&self) -> &Costly {
-        &self.costly
+    pub const fn blocking_executor(&self) -> &BlockingExecutor {
+        &self.blocking_executor
     }
 
     /// Returns the token that is cancelled when the broker shuts down. Cancelling it stops all protocol servers.
@@ -87,20 +88,20 @@ impl Store {
 
     /// Returns a channel that reports the reason if this broker has to stop itself.
     #[must_use]
-    pub fn ending(&self) -> watch::Receiver<Option<Ending>> {
-        self.ending.subscribe()
+    pub fn shutdown_reason(&self) -> watch::Receiver<Option<ShutdownReason>> {
+        self.shutdown_reason.subscribe()
     }
 
     /// Returns a receiver that shows which fault, if any, is currently injected into this broker for testing.
     #[must_use]
     pub fn fault(&self) -> watch::Receiver<Option<Fault>> {
-        self.faults.follow()
+        self.faults.subscribe()
     }
 
     /// Returns the status that this broker reports to the others.
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
-        self.pulse.own()
+        self.failure_detector.local_status()
     }
 
     /// Returns the cluster's name, which is not a secret: the first digits of its id.
@@ -112,14 +113,14 @@ impl Store {
     /// Returns the HTTP addresses of the cluster's brokers, and the address at which clients reach this broker.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
-        let brokers = self.sessions.metadata().brokers().into_values();
+        let brokers = self.metadata.state().brokers().into_values();
         brokers.map(|broker| broker.http).chain([self.address.clone()]).collect()
     }
 
     /// Whether a broker was removed from the cluster, as far as this broker knows.
     #[must_use]
     pub fn is_removed(&self, broker: BrokerId) -> bool {
-        self.sessions.metadata().standing(broker, "") == Standing::Retired
+        self.metadata.state().member_status(broker, "") == MemberStatus::Removed
     }
 
     /// Returns the number of partitions of the cluster.
@@ -131,9 +132,9 @@ impl Store {
 
 /// Why a broker stops by itself, without a request from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownReason {
     /// One of the broker's logs needs repair. The broker must restart, because repairs are made at startup.
-    Renew,
+    RestartForRepair,
     /// The broker was removed from its cluster, and no other broker needs it any more.
     Removed,
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use aklight_common::clock::SharedClock;
 
-use crate::events::Events;
+use crate::events::EventLog;
 use crate::stats::Stats;
 
 /// The events and counters that show the state of a broker.
 #[derive(Clone)]
 pub struct Telemetry {
     /// The recent events.
-    pub events: Arc<Events>,
+    pub events: Arc<EventLog>,
     /// The counters and gauges.
     pub stats: Stats,
 }
@@ -21,6 +21,6 @@ impl Telemetry {
     /// Creates an instance without events.
     #[must_use]
     pub fn new(clock: SharedClock) -> Self {
-        Self { events: Arc::new(Events::new(clock)), stats: Stats::default() }
+        Self { events: Arc::new(EventLog::new(clock)), stats: Stats::default() }
     }
 }

@@ -1,17 +1,17 @@
-//! The CPU load: a burner is a thread that keeps one core busy.
+//! The CPU load: one busy thread per core.
 
 use std::hint::black_box;
 
-use crate::switch::Switch;
+use crate::control::RunControl;
 
-/// The number of calculation steps between two checks of the switch, which tells the thread to pause or stop. These
-/// steps take some tenths of a millisecond, so the thread stops promptly and the switch's lock costs almost nothing.
+/// The number of calculation steps between two checks for a pause or stop. These steps take some tenths of a
+/// millisecond, so the thread stops promptly and the lock costs almost nothing.
 const STEPS: u32 = 200_000;
 
-/// Keeps one core busy until the run ends, except while `switch` pauses the load.
-pub(crate) fn burn(switch: &Switch) {
+/// Keeps one core busy until the run ends, except while `control` pauses the load.
+pub(crate) fn burn(control: &RunControl) {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    while switch.may_work() {
+    while control.may_work() {
         for _ in 0..STEPS {
             // Marsaglia's xorshift. Each step needs the result of the last one, so the compiler cannot skip any.
             state ^= state << 13;

@@ -1,19 +1,18 @@
-//! Creates load on a machine, so that alerts can be tested.
+//! Creates load on a host, so that alerts can be tested.
 //!
-//! A run lasts a number of seconds. It keeps every core busy with one thread, called a burner (`cpu`), holds blocks of
-//! memory (`memory`), or does both. `spike` alternates between load and rest. All threads share one on/off flag
-//! (`switch`). A burner checks it after each round of computation, and the thread that holds the memory checks it after
-//! each block. The flag is turned off when the time is over or a signal arrives. The summary reports what the kernel
-//! measured (`machine`), not what was intended.
+//! A run lasts a number of seconds. It keeps every core busy with one thread (`cpu`), keeps blocks of memory resident
+//! (`memory`), or does both. `spike` alternates between load and rest. All threads share one run state (`control`). A
+//! CPU thread checks it after each round of computation, and the memory thread after each block. The run ends when the
+//! time is over or a signal arrives. The summary reports what the kernel measured (`host`), not what was intended.
 //!
-//! Invariant: when [`run`] returns, no burner runs and no block is held, however the run ended. The command puts no
-//! load on disks and networks, because that would wear out the disks or disturb other users.
+//! Invariant: when [`run`] returns, no CPU thread runs and no block is allocated, however the run ended. The command
+//! puts no load on disks and networks, because that would wear out the disks or disturb other users.
 
+mod control;
 mod cpu;
-mod machine;
+mod host;
 mod memory;
 mod progress;
-mod switch;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -21,16 +20,16 @@ use std::thread;
 use std::time::Duration;
 
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_common::settings::{EXIT_DONE, EXIT_FAILED, EXIT_INTERRUPTED};
+use aklight_common::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 
-use crate::machine::MIB;
-use crate::memory::Memory;
+use crate::control::{Phase, RunControl, StopReason};
+use crate::host::MIB;
+use crate::memory::MemoryLoad;
 use crate::progress::Progress;
-use crate::switch::{End, Phase, Switch};
 
-/// The maximum length of a run in seconds: one day. To load the machine for longer, start a new run each day.
+/// The maximum length of a run in seconds: one day. To load the host for longer, start a new run each day.
 const SECONDS_MAX: u64 = 86_400;
 
 /// The maximum amount of memory in MiB: 1 TiB. A larger number is most likely a typing error.
@@ -99,16 +98,16 @@ struct Size {
 
 /// The load to create, as the command line describes it.
 #[derive(Debug, Clone, Copy)]
-struct Job {
+struct LoadPlan {
     seconds: u64,
     cores: usize,
     mib: u64,
     bursts: bool,
 }
 
-impl Job {
+impl LoadPlan {
     fn new(load: &Load) -> Self {
-        let all = machine::cores();
+        let all = host::cores();
         let (seconds, cores, mib, bursts) = match load {
             Load::Cpu { time } => (time.seconds, all, 0, false),
             Load::Memory { time, size } => (time.seconds, 0, size.mib, false),
@@ -125,80 +124,85 @@ impl Job {
     }
 }
 
-/// Loads the machine as requested, shows the progress and prints a summary at the end.
+/// Loads the host as requested, shows the progress and prints a summary at the end.
 ///
 /// # Errors
 /// When less memory is available than requested.
 pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
-    let job = Job::new(&args.load);
-    let available = machine::memory_available();
-    if job.mib > available / MIB {
+    let plan = LoadPlan::new(&args.load);
+    let available = host::memory_available();
+    if plan.mib > available / MIB {
         bail!(
-            "{} MiB are more than the {} MiB that are available here: ask for less",
-            job.mib,
+            "{} MiB are more than the {} MiB that are available here: request less",
+            plan.mib,
             available / MIB
         );
     }
-    let switch = Switch::shared();
-    switch::end_on_signals(&switch).context("cannot wait for signals")?;
+    let control = RunControl::shared();
+    control::end_on_signals(&control).context("cannot wait for signals")?;
     let clock = SystemClock::new();
-    let cpu_before = machine::cpu_seconds();
-    let memory = Memory::new(job.mib);
+    let cpu_before = host::cpu_seconds();
+    let memory = MemoryLoad::new(plan.mib);
 
-    let (end, held) = thread::scope(|scope| {
-        for _ in 0..job.cores {
-            scope.spawn(|| cpu::burn(&switch));
+    let (end, result) = thread::scope(|scope| {
+        for _ in 0..plan.cores {
+            scope.spawn(|| cpu::burn(&control));
         }
-        let holder = scope.spawn(|| {
-            let held = memory.hold(&switch);
-            if held.is_err() {
-                switch.end(End::Failed);
+        let memory_thread = scope.spawn(|| {
+            let result = memory.keep_resident(&control);
+            if result.is_err() {
+                control.end(StopReason::Failed);
             }
-            held
+            result
         });
-        let end = drive(&job, &switch, &clock, &memory);
-        (end, holder.join())
+        let end = drive(&plan, &control, &clock, &memory);
+        (end, memory_thread.join())
     });
-    match held {
-        Ok(held) => held?,
-        Err(_) => bail!("the thread that holds the memory ended unexpectedly"),
+    match result {
+        Ok(result) => result?,
+        Err(_) => bail!("the memory thread ended unexpectedly"),
     }
 
     let touched = memory.touched_mib();
     drop(memory);
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    summary(&job, end, seconds, machine::cpu_seconds() - cpu_before, touched);
+    summary(&plan, end, seconds, host::cpu_seconds() - cpu_before, touched);
     Ok(ExitCode::from(match end {
-        End::Time | End::Terminated => EXIT_DONE,
-        End::Interrupted => EXIT_INTERRUPTED,
-        End::Failed => EXIT_FAILED,
+        StopReason::Time | StopReason::Terminated => EXIT_SUCCESS,
+        StopReason::Interrupted => EXIT_INTERRUPTED,
+        StopReason::Failed => EXIT_FAILED,
     }))
 }
 
 /// Switches the CPU load on and off until the time is over or something else ends the run.
-fn drive(job: &Job, switch: &Switch, clock: &SystemClock, memory: &Memory) -> End {
-    let mut progress = Progress::new(job.seconds);
+fn drive(
+    plan: &LoadPlan,
+    control: &RunControl,
+    clock: &SystemClock,
+    memory: &MemoryLoad,
+) -> StopReason {
+    let mut progress = Progress::new(plan.seconds);
     loop {
         let elapsed_ms = clock.monotonic_ms();
-        if elapsed_ms >= job.seconds * 1000 {
-            switch.end(End::Time);
+        if elapsed_ms >= plan.seconds * 1000 {
+            control.end(StopReason::Time);
         } else {
-            switch.turn(job.phase(elapsed_ms));
+            control.set_phase(plan.phase(elapsed_ms));
         }
         progress.show(elapsed_ms, memory.touched_mib());
-        if let Some(end) = switch.wait_for_end(TICK) {
+        if let Some(end) = control.wait_for_end(TICK) {
             progress.finish();
             return end;
         }
     }
 }
 
-fn summary(job: &Job, end: End, seconds: f64, cpu_seconds: f64, touched: u64) {
+fn summary(plan: &LoadPlan, end: StopReason, seconds: f64, cpu_seconds: f64, touched: u64) {
     let end = match end {
-        End::Time => "done",
-        End::Interrupted => "interrupted",
-        End::Terminated => "terminated",
-        End::Failed => "failed",
+        StopReason::Time => "done",
+        StopReason::Interrupted => "interrupted",
+        StopReason::Terminated => "terminated",
+        StopReason::Failed => "failed",
     };
     let text = format!(
         "stress        {end}\n\
@@ -207,9 +211,9 @@ fn summary(job: &Job, end: End, seconds: f64, cpu_seconds: f64, touched: u64) {
          CPU seconds   {cpu_seconds:.1} ({:.0} % of one CPU)\n\
          MiB touched   {touched}\n\
          MiB peak RSS  {}\n",
-        job.cores,
+        plan.cores,
         100.0 * cpu_seconds / seconds,
-        machine::peak_rss() / MIB,
+        host::peak_rss() / MIB,
     );
     // A failed write is ignored, because the run has succeeded even if no program reads the summary.
     let _ = std::io::stdout().write_all(text.as_bytes());
@@ -221,9 +225,9 @@ mod tests {
 
     #[test]
     fn bursts_and_rests_alternate_and_other_loads_never_rest() {
-        let steady = Job { seconds: 60, cores: 1, mib: 0, bursts: false };
-        let spike = Job { bursts: true, ..steady };
-        let at = |job: &Job| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| job.phase(ms));
+        let steady = LoadPlan { seconds: 60, cores: 1, mib: 0, bursts: false };
+        let spike = LoadPlan { bursts: true, ..steady };
+        let at = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
         use Phase::{Rest, Work};
         assert_eq!(at(&steady), [Work; 5]);
         assert_eq!(at(&spike), [Work, Work, Rest, Rest, Work]);

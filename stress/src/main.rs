@@ -1,11 +1,11 @@
-//! The `stress` command: load for the machine or container it runs in.
+//! The `stress` command: load for the host or container it runs in.
 
 use std::process::ExitCode;
 
 use aklight_common::settings::EXIT_FAILED;
 use clap::Parser;
 
-/// Load this machine for some seconds, to see AKLight's alerts fire.
+/// Load this host for some seconds, to see AKLight's alerts fire.
 #[derive(Debug, Parser)]
 #[command(name = "stress", version)]
 struct Cli {

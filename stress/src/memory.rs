@@ -2,14 +2,14 @@
 //! again so that they stay resident.
 //!
 //! Invariant: `touched_mib` is at most the requested size, and all of it is resident unless the kernel swaps. The
-//! memory is freed when [`Memory`] is dropped.
+//! memory is freed when [`MemoryLoad`] is dropped.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::machine::MIB;
-use crate::switch::Switch;
+use crate::control::RunControl;
+use crate::host::MIB;
 
 /// The size of one block in MiB. Blocks are small, so that a request to stop is noticed soon while memory is being
 /// filled.
@@ -24,20 +24,22 @@ const REFRESH: Duration = Duration::from_secs(1);
 
 /// The error for memory that the system does not provide.
 #[derive(Debug, thiserror::Error)]
-#[error("the system gives no more than {got} of {wanted} MiB: ask for less, or raise `ulimit -v`")]
-pub(crate) struct NoMemory {
-    got: u64,
-    wanted: u64,
+#[error(
+    "only {allocated} of {requested} MiB could be allocated: request less, or raise `ulimit -v`"
+)]
+pub(crate) struct AllocError {
+    allocated: u64,
+    requested: u64,
 }
 
-pub(crate) struct Memory {
-    wanted_mib: u64,
+pub(crate) struct MemoryLoad {
+    requested_mib: u64,
     blocks: Mutex<Vec<Vec<u8>>>,
 }
 
-impl Memory {
-    pub(crate) fn new(wanted_mib: u64) -> Self {
-        Self { wanted_mib, blocks: Mutex::new(Vec::new()) }
+impl MemoryLoad {
+    pub(crate) fn new(requested_mib: u64) -> Self {
+        Self { requested_mib, blocks: Mutex::new(Vec::new()) }
     }
 
     pub(crate) fn touched_mib(&self) -> u64 {
@@ -45,19 +47,20 @@ impl Memory {
     }
 
     /// Fills memory and keeps it resident until the run ends.
-    pub(crate) fn hold(&self, switch: &Switch) -> Result<(), NoMemory> {
-        let mut got = 0;
-        while got < self.wanted_mib {
-            if switch.ended() {
+    pub(crate) fn keep_resident(&self, control: &RunControl) -> Result<(), AllocError> {
+        let mut allocated = 0;
+        while allocated < self.requested_mib {
+            if control.is_ended() {
                 return Ok(());
             }
-            let mib = BLOCK_MIB.min(self.wanted_mib - got);
-            let block = fresh_block(mib).ok_or(NoMemory { got, wanted: self.wanted_mib })?;
+            let mib = BLOCK_MIB.min(self.requested_mib - allocated);
+            let block =
+                fresh_block(mib).ok_or(AllocError { allocated, requested: self.requested_mib })?;
             self.blocks.lock().push(block);
-            got += mib;
+            allocated += mib;
         }
         let mut round = 0_u8;
-        while self.wanted_mib > 0 && switch.wait_for_end(REFRESH).is_none() {
+        while self.requested_mib > 0 && control.wait_for_end(REFRESH).is_none() {
             round = round.wrapping_add(1);
             self.blocks.lock().iter_mut().for_each(|block| touch(block, round));
         }

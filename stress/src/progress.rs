@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::machine;
+use crate::host;
 
 /// How often a progress line is written if stderr is not a terminal, in milliseconds. This is rare enough for a log and
 /// frequent enough to show that the run continues.
@@ -31,7 +31,7 @@ impl Progress {
             }
             bar
         });
-        let measured = (0, machine::cpu_seconds());
+        let measured = (0, host::cpu_seconds());
         Self { seconds, bar, next_line_ms: LINE_EVERY_MS, measured, cpu_percent: 0.0 }
     }
 
@@ -67,7 +67,7 @@ impl Progress {
         let (then_ms, then_cpu) = self.measured;
         let span_ms = elapsed_ms.saturating_sub(then_ms);
         if span_ms >= MEASURE_MS {
-            let cpu = machine::cpu_seconds();
+            let cpu = host::cpu_seconds();
             self.cpu_percent = (cpu - then_cpu) * 100_000.0 / span_ms as f64;
             self.measured = (elapsed_ms, cpu);
         }

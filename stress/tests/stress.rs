@@ -9,7 +9,7 @@ use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The longest time that a test waits. It is long, because a busy machine shares its cores.
+/// The longest time that a test waits. It is long, because a busy host shares its cores.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 fn start(args: &[&str]) -> Child {
@@ -30,9 +30,9 @@ fn signal(child: &Child, signal: Signal) {
     kill(pid, signal).expect("sent");
 }
 
-fn wait_until(child: &Child, what: &str, mut holds: impl FnMut(u32) -> bool) {
+fn wait_until(child: &Child, what: &str, mut condition: impl FnMut(u32) -> bool) {
     let started = Instant::now();
-    while !holds(child.id()) {
+    while !condition(child.id()) {
         assert!(started.elapsed() < DEADLINE, "never: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -61,9 +61,9 @@ fn field(output: &Output, name: &str) -> f64 {
 }
 
 #[test]
-fn cpu_is_really_burnt_and_the_summary_says_how_much() {
+fn cpu_is_really_used_and_the_summary_reports_how_much() {
     // 600 seconds is deliberately far too long, so that the process is still running when the test stops it, even on a
-    // busy machine.
+    // busy host.
     let child = start(&["cpu", "600"]);
     wait_until(&child, "half a second of CPU", |pid| cpu_ticks(pid) >= 50);
     signal(&child, Signal::SIGTERM);

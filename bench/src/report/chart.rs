@@ -1,12 +1,14 @@
 //! Draws a bar chart of one row of the report: a bar for each system's median, with a line from its minimum to its
 //! maximum.
 
-use super::number::shown;
-use super::results::Results;
-use super::svg::{Anchor, INK, OWN, OWN_PALE, PEER, Picture};
-use crate::rows::Row;
+use super::number::format_number;
+use super::results::ResultSet;
+use super::svg::{
+    AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, COMPETITOR_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor,
+};
+use crate::rows::ReportRow;
 use crate::stats::Spread;
-use crate::work::Unit;
+use crate::workloads::Unit;
 
 const WIDTH: f64 = 720.0;
 /// Where bars begin, to the right of the systems' names.
@@ -19,13 +21,13 @@ const HEAD: f64 = 34.0;
 const GAP: f64 = 14.0;
 
 /// The maximum number of measured figures in one chart. Further figures appear only in the report's table.
-const FIGURES_MAX: usize = 6;
+const MEASUREMENTS_MAX: usize = 6;
 
 /// Draws the chart of a row of the report. Returns `None` if there is nothing to draw.
-pub fn draw(row: &Row, results: &Results<'_>) -> Option<String> {
+pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
     let mut groups = Vec::new();
-    let measures = results.measures(row.key).into_iter().filter(|(_, unit)| unit.is_drawn());
-    for (measure, unit) in measures.take(FIGURES_MAX) {
+    let measures = results.measures(row.key).into_iter().filter(|(_, unit)| unit.is_charted());
+    for (measure, unit) in measures.take(MEASUREMENTS_MAX) {
         let bars = row
             .systems
             .iter()
@@ -36,42 +38,42 @@ pub fn draw(row: &Row, results: &Results<'_>) -> Option<String> {
         return None;
     }
     let height: f64 = groups.iter().map(|group| HEAD + STEP * len(group.2.len()) + GAP).sum();
-    let mut picture = Picture::new(WIDTH, height);
+    let mut svg = SvgCanvas::new(WIDTH, height);
     let mut top = 0.0;
     for (measure, unit, bars) in groups {
         let better = if unit.more_is_better() { "more is better" } else { "less is better" };
-        let title = format!("{}: {measure}, {} ({better})", row.title, unit.sign());
-        picture.text(LEFT, top + 20.0, 14.0, Anchor::Start, &title);
+        let title = format!("{}: {measure}, {} ({better})", row.title, unit.symbol());
+        svg.text(LEFT, top + 20.0, 14.0, TextAnchor::Start, &title);
         top += HEAD;
-        group(&mut picture, top, &bars, unit);
+        group(&mut svg, top, &bars, unit);
         top += STEP * len(bars.len()) + GAP;
     }
-    Some(picture.finish())
+    Some(svg.finish())
 }
 
-fn group(picture: &mut Picture, top: f64, bars: &[(&str, Spread)], unit: Unit) {
-    let most = bars.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
-    let scale = (WIDTH - LEFT - RIGHT) / most;
+fn group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, Spread)], unit: Unit) {
+    let max = bars.iter().map(|(_, spread)| spread.max).fold(f64::MIN_POSITIVE, f64::max);
+    let scale = (WIDTH - LEFT - RIGHT) / max;
     for (at, (system, spread)) in bars.iter().enumerate() {
         let y = top + STEP * len(at);
         let middle = y + BAR / 2.0;
-        picture.text(LEFT - 8.0, middle + 4.5, 13.0, Anchor::End, system);
-        picture.bar(LEFT, y, spread.median * scale, BAR, colour(system));
-        let (least, most) = (LEFT + spread.min * scale, LEFT + spread.max * scale);
-        picture.line(&[(least, middle), (most, middle)], 1.5, INK);
-        let number = format!("{} {}", shown(spread.median), unit.sign());
-        picture.text(most.max(LEFT) + 8.0, middle + 4.5, 13.0, Anchor::Start, &number);
+        svg.text(LEFT - 8.0, middle + 4.5, 13.0, TextAnchor::End, system);
+        svg.bar(LEFT, y, spread.median * scale, BAR, colour(system));
+        let (min, max) = (LEFT + spread.min * scale, LEFT + spread.max * scale);
+        svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);
+        let number = format!("{} {}", format_number(spread.median), unit.symbol());
+        svg.text(max.max(LEFT) + 8.0, middle + 4.5, 13.0, TextAnchor::Start, &number);
     }
 }
 
 fn colour(system: &str) -> &'static str {
     match system {
-        "aklight" => OWN,
-        _ if system.starts_with("aklight") => OWN_PALE,
-        _ => PEER,
+        "aklight" => AKLIGHT_COLOUR,
+        _ if system.starts_with("aklight") => AKLIGHT_PALE_COLOUR,
+        _ => COMPETITOR_COLOUR,
     }
 }
 
 fn len(count: usize) -> f64 {
-    crate::work::float(count as u64)
+    crate::workloads::float(count as u64)
 }

@@ -1,7 +1,7 @@
-//! Formats numbers for people to read, with at most two decimals and with thousands separators.
+//! Formats numbers for display, with at most two decimals and with thousands separators.
 
 /// Formats a figure.
-pub fn shown(value: f64) -> String {
+pub fn format_number(value: f64) -> String {
     let digits = match value.abs() {
         0.0 => 0,
         size if size >= 99.95 => 0,
@@ -22,10 +22,10 @@ pub fn shown(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::shown;
+    use super::format_number;
 
     #[test]
-    fn three_digits_count() {
+    fn numbers_have_three_significant_digits() {
         let cases = [
             (0.0, "0"),
             (0.1234, "0.12"),
@@ -36,7 +36,7 @@ mod tests {
             (-1_234.0, "-1,234"),
         ];
         for (value, expected) in cases {
-            assert_eq!(shown(value), expected);
+            assert_eq!(format_number(value), expected);
         }
     }
 }

@@ -1,35 +1,35 @@
 //! Looks up the measured figures of a run. A figure is identified by its row in the report, the measured system (such
 //! as Redis), and the figure's name.
 
-use crate::plan::Outcome;
-use crate::rows::{Goal, Row, Target};
+use crate::plan::RoundResult;
+use crate::rows::{Goal, GoalTarget, ReportRow};
 use crate::stats::{Spread, ratios, spread};
-use crate::work::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit};
+use crate::workloads::{CLIENT_CPU, PEAK_MEMORY, SERVER_CPU, Unit};
 
 /// The results of all systems in all rounds of a run.
-pub struct Results<'a> {
-    outcomes: &'a [Outcome],
+pub struct ResultSet<'a> {
+    outcomes: &'a [RoundResult],
 }
 
 /// A measured figure compared with its goal, or with the best competing system if the figure has no goal.
-pub struct Verdict {
+pub struct GoalComparison {
     /// AKLight's figure divided by that of another system, or AKLight's figure itself if the goal is a fixed value.
-    pub reached: f64,
+    pub actual: f64,
     /// The system that AKLight is compared with; `None` if the goal is a fixed value.
-    pub against: Option<&'static str>,
+    pub baseline: Option<&'static str>,
     /// Whether the goal is met.
     pub is_met: bool,
 }
 
-impl<'a> Results<'a> {
+impl<'a> ResultSet<'a> {
     /// Wraps the outcomes of the measurements, so that the report can look up their figures.
-    pub fn new(outcomes: &'a [Outcome]) -> Self {
+    pub fn new(outcomes: &'a [RoundResult]) -> Self {
         Self { outcomes }
     }
 
     /// Whether any system has figures for the row of the report.
     pub fn has(&self, row: &str) -> bool {
-        self.outcomes.iter().any(|outcome| outcome.row == row && !outcome.measures.is_empty())
+        self.outcomes.iter().any(|outcome| outcome.row == row && !outcome.measurements.is_empty())
     }
 
     /// Returns the values that were measured for one figure of one system, as pairs of round and value.
@@ -38,7 +38,7 @@ impl<'a> Results<'a> {
             .iter()
             .filter(|outcome| outcome.row == row && outcome.system == system)
             .filter_map(|outcome| {
-                let found = outcome.measures.iter().find(|m| m.name == measure)?;
+                let found = outcome.measurements.iter().find(|m| m.name == measure)?;
                 Some((outcome.round, found.value))
             })
             .collect()
@@ -51,11 +51,11 @@ impl<'a> Results<'a> {
     }
 
     /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
-    /// Processor time and peak memory are left out.
+    /// CPU time and peak memory are left out.
     pub fn measures(&self, row: &str) -> Vec<(&'static str, Unit)> {
         let mut found: Vec<(&'static str, Unit)> = Vec::new();
         for outcome in self.outcomes.iter().filter(|outcome| outcome.row == row) {
-            for measure in &outcome.measures {
+            for measure in &outcome.measurements {
                 let is_cost = [SERVER_CPU, CLIENT_CPU, PEAK_MEMORY].contains(&measure.name);
                 if !is_cost && found.iter().all(|(name, _)| *name != measure.name) {
                     found.push((measure.name, measure.unit));
@@ -66,37 +66,40 @@ impl<'a> Results<'a> {
     }
 
     /// Returns the outcomes that failed, with their errors.
-    pub fn errors(&self) -> impl Iterator<Item = (&'a Outcome, &'a str)> {
+    pub fn errors(&self) -> impl Iterator<Item = (&'a RoundResult, &'a str)> {
         self.outcomes.iter().filter_map(|outcome| Some((outcome, outcome.error.as_deref()?)))
     }
 
     /// Compares AKLight's result in a row of the report with its goal. Returns `None` if a measurement that the
     /// comparison needs is missing.
-    pub fn verdict(&self, row: &Row, goal: &Goal) -> Option<Verdict> {
+    pub fn compare_to_goal(&self, row: &ReportRow, goal: &Goal) -> Option<GoalComparison> {
         let unit = self.measures(row.key).into_iter().find(|(name, _)| *name == goal.measure)?.1;
-        let (wanted, against) = match goal.target {
-            Target::Figure(wanted) => {
-                let reached = self.spread(row.key, goal.system, goal.measure)?.median;
-                let is_met = unit.is_reached(reached, wanted);
-                return Some(Verdict { reached, against: None, is_met });
+        let (target, baseline) = match goal.target {
+            GoalTarget::Absolute(target) => {
+                let actual = self.spread(row.key, goal.system, goal.measure)?.median;
+                let is_met = unit.meets_goal(actual, target);
+                return Some(GoalComparison { actual, baseline: None, is_met });
             }
-            Target::Times(wanted, system) => (wanted, system),
-            Target::Best(wanted) => (wanted, self.best_peer(row, goal.measure, unit)?),
+            GoalTarget::Times(target, system) => (target, system),
+            GoalTarget::Best(target) => (target, self.best_competitor(row, goal.measure, unit)?),
         };
         let own = self.rounds(row.key, goal.system, goal.measure);
-        let other = self.rounds(row.key, against, goal.measure);
-        let reached = spread(&ratios(&own, &other))?.median;
-        let is_met = unit.is_reached(reached, wanted);
-        Some(Verdict { reached, against: Some(against), is_met })
+        let other = self.rounds(row.key, baseline, goal.measure);
+        let actual = spread(&ratios(&own, &other))?.median;
+        let is_met = unit.meets_goal(actual, target);
+        Some(GoalComparison { actual, baseline: Some(baseline), is_met })
     }
 
     // Returns the system, other than AKLight, that has the best median.
-    fn best_peer(&self, row: &Row, measure: &str, unit: Unit) -> Option<&'static str> {
-        let peers = row.systems.iter().filter(|system| !system.starts_with("aklight"));
-        let medians =
-            peers.filter_map(|peer| Some((*peer, self.spread(row.key, peer, measure)?.median)));
+    fn best_competitor(&self, row: &ReportRow, measure: &str, unit: Unit) -> Option<&'static str> {
+        let competitors = row.systems.iter().filter(|system| !system.starts_with("aklight"));
+        let medians = competitors.filter_map(|competitor| {
+            Some((*competitor, self.spread(row.key, competitor, measure)?.median))
+        });
         let better = |a: &f64, b: &f64| if unit.more_is_better() { b > a } else { b < a };
-        medians.reduce(|a, b| if better(&a.1, &b.1) { b } else { a }).map(|(peer, _)| peer)
+        medians
+            .reduce(|a, b| if better(&a.1, &b.1) { b } else { a })
+            .map(|(competitor, _)| competitor)
     }
 }
 
@@ -104,15 +107,22 @@ impl<'a> Results<'a> {
 mod tests {
     use super::*;
     use crate::rows::ROWS;
-    use crate::work::measure;
+    use crate::workloads::measure;
 
-    fn outcome(system: &'static str, round: u32, p50: f64) -> Outcome {
+    fn outcome(system: &'static str, round: u32, p50: f64) -> RoundResult {
         let measures = vec![measure("p50", p50, Unit::Micros)];
-        Outcome { row: "single-cached", system, round, seconds: 1.0, measures, error: None }
+        RoundResult {
+            row: "single-cached",
+            system,
+            round,
+            seconds: 1.0,
+            measurements: measures,
+            error: None,
+        }
     }
 
     #[test]
-    fn a_goal_is_held_against_the_best_peer() {
+    fn a_goal_is_compared_with_the_best_competitor() {
         let outcomes = [
             outcome("aklight", 0, 90.0),
             outcome("redis streams", 0, 100.0),
@@ -120,20 +130,20 @@ mod tests {
             outcome("aklight", 1, 180.0),
             outcome("redis streams", 1, 200.0),
         ];
-        let results = Results::new(&outcomes);
+        let results = ResultSet::new(&outcomes);
         let row = ROWS.iter().find(|row| row.key == "single-cached").expect("the row");
-        let verdict = results.verdict(row, &row.goals[0]).expect("figures");
-        assert_eq!(verdict.against, Some("redis streams"));
-        assert!((verdict.reached - 0.9).abs() < 1e-9 && verdict.is_met);
-        assert!(results.verdict(row, &row.goals[1]).is_none());
+        let comparison = results.compare_to_goal(row, &row.goals[0]).expect("figures");
+        assert_eq!(comparison.baseline, Some("redis streams"));
+        assert!((comparison.actual - 0.9).abs() < 1e-9 && comparison.is_met);
+        assert!(results.compare_to_goal(row, &row.goals[1]).is_none());
     }
 
     #[test]
-    fn every_goal_is_of_a_system_in_its_row() {
+    fn every_goal_names_a_system_of_its_row() {
         for row in crate::rows::all() {
             for goal in row.goals {
                 assert!(row.systems.contains(&goal.system), "{}", row.key);
-                if let Target::Times(_, other) = goal.target {
+                if let GoalTarget::Times(_, other) = goal.target {
                     assert!(row.systems.contains(&other), "{}", row.key);
                 }
             }

@@ -1,21 +1,21 @@
-//! Writes SVG pictures of text, boxes and lines on a transparent background.
+//! Writes SVG images of text, boxes and lines on a transparent background.
 //!
 //! The colours are readable on white and on black, because a repository's page may have either background.
 
 use std::fmt::Write as _;
 
 /// The colour of text and axes. Its contrast is 4.5 to 1 on white, and about the same on a dark page.
-pub const INK: &str = "#767d86";
+pub const TEXT_COLOUR: &str = "#767d86";
 /// The colour of AKLight.
-pub const OWN: &str = "#2f7fd8";
+pub const AKLIGHT_COLOUR: &str = "#2f7fd8";
 /// The colour of AKLight's variants, such as `aklight cumulative`. It is also used for AKLight's second
-/// curve in a chart.
-pub const OWN_PALE: &str = "#7fb2ea";
+/// line in a chart.
+pub const AKLIGHT_PALE_COLOUR: &str = "#7fb2ea";
 /// The colour of the systems that AKLight is compared with.
-pub const PEER: &str = "#9aa1aa";
+pub const COMPETITOR_COLOUR: &str = "#9aa1aa";
 
-/// A picture to which shapes are added.
-pub struct Picture {
+/// An SVG image to which shapes are added.
+pub struct SvgCanvas {
     width: f64,
     height: f64,
     body: String,
@@ -23,7 +23,7 @@ pub struct Picture {
 
 /// The alignment of a text relative to the point at which it is drawn.
 #[derive(Clone, Copy)]
-pub enum Anchor {
+pub enum TextAnchor {
     /// The text starts at the given position.
     Start,
     /// The text is centred on the given position.
@@ -32,25 +32,25 @@ pub enum Anchor {
     End,
 }
 
-impl Picture {
-    /// Creates an empty picture.
+impl SvgCanvas {
+    /// Creates an empty image.
     pub fn new(width: f64, height: f64) -> Self {
         Self { width, height, body: String::new() }
     }
 
     /// Draws a text of `size` pixels.
-    pub fn text(&mut self, x: f64, y: f64, size: f64, anchor: Anchor, text: &str) {
+    pub fn text(&mut self, x: f64, y: f64, size: f64, anchor: TextAnchor, text: &str) {
         let anchor = match anchor {
-            Anchor::Start => "start",
-            Anchor::Middle => "middle",
-            Anchor::End => "end",
+            TextAnchor::Start => "start",
+            TextAnchor::Middle => "middle",
+            TextAnchor::End => "end",
         };
         let text = text.replace('&', "&amp;").replace('<', "&lt;");
         // Writing to a String cannot fail, here and below.
         let _ = writeln!(
             self.body,
             "<text x=\"{x:.1}\" y=\"{y:.1}\" font-size=\"{size}\" text-anchor=\"{anchor}\" \
-             fill=\"{INK}\">{text}</text>"
+             fill=\"{TEXT_COLOUR}\">{text}</text>"
         );
     }
 

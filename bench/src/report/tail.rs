@@ -3,12 +3,12 @@
 
 use std::fmt::Write as _;
 
-use super::machine::Machine;
-use super::number::shown;
-use super::svg::{Anchor, INK, OWN, OWN_PALE, Picture};
-use crate::peers::Safety;
-use crate::tail::{Second, Tail};
-use crate::work::float;
+use super::host::HostInfo;
+use super::number::format_number;
+use super::svg::{AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor};
+use crate::systems::Durability;
+use crate::tail::{SecondStats, TailResults};
+use crate::workloads::float;
 
 /// The number of seconds that one line of the table covers.
 const MINUTE: usize = 60;
@@ -18,107 +18,107 @@ const QUANTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
 
 /// Returns the text of the report.
-pub fn write(tail: &Tail, machine: &Machine, picture: &str) -> String {
+pub fn write(tail: &TailResults, host: &HostInfo, svg: &str) -> String {
     let mut out = String::new();
     // Writing to a String cannot fail.
-    let _ = head(&mut out, tail, machine);
+    let _ = head(&mut out, tail, host);
     let _ = latencies(&mut out, tail);
     let _ = minutes(&mut out, tail);
-    let _ = write!(out, "\n![latency and memory over time]({picture})\n");
+    let _ = write!(out, "\n![latency and memory over time]({svg})\n");
     out
 }
 
-fn head(out: &mut String, tail: &Tail, machine: &Machine) -> std::fmt::Result {
-    let plan = &tail.plan;
-    let rate = shown(float(tail.rate));
-    writeln!(out, "# Tail latency: {} s at {rate} records/s\n", plan.seconds)?;
-    let safety = match plan.safety {
-        Safety::Synced => "synced before they are acknowledged",
-        Safety::Cached => "acknowledged when they are in the page cache",
+fn head(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::fmt::Result {
+    let config = &tail.config;
+    let rate = format_number(float(tail.rate));
+    writeln!(out, "# Tail latency: {} s at {rate} records/s\n", config.seconds)?;
+    let durability = match config.durability {
+        Durability::Synced => "synced before they are acknowledged",
+        Durability::Cached => "acknowledged when they are in the page cache",
     };
-    let highest = tail.highest.map_or_else(String::new, |highest| {
+    let max_rate = tail.max_rate.map_or_else(String::new, |max_rate| {
         format!(
             " The rate is half of the highest one, which was {} records/s just before.",
-            shown(highest)
+            format_number(max_rate)
         )
     });
     writeln!(
         out,
-        "The machine has {} cores of {} and runs Linux {}. fdatasync of 4 KiB takes {} µs (p50) \
-         and {} µs (p99). Payloads have {} bytes. Records go to {} topics in turn, and are \
-         {safety}. Each partition keeps {} MiB. One producer and two subscribers run in one thread \
-         on the same machine. Latencies are measured from the time when a record was due.\
-         {highest}\n",
-        machine.cores,
-        machine.processor,
-        machine.kernel,
-        shown(machine.sync.p50_us),
-        shown(machine.sync.p99_us),
-        plan.payload_bytes,
-        plan.topics,
-        plan.retention_bytes.unwrap_or_default() >> 20,
+        "The host has {} cores of {} and runs Linux {}. fdatasync of 4 KiB takes {} µs (p50) \
+         and {} µs (p99). Payloads have {} bytes. Records go to {} topics round-robin, and are \
+         {durability}. Each partition keeps {} MiB. One producer and two subscribers run in one thread \
+         on the same host. Latencies are measured from the time when a record was due.\
+         {max_rate}\n",
+        host.cores,
+        host.processor,
+        host.kernel,
+        format_number(host.sync.p50_us),
+        format_number(host.sync.p99_us),
+        config.payload_bytes,
+        config.topics,
+        config.retention_bytes.unwrap_or_default() >> 20,
     )?;
-    let memory = |seconds: &[Second]| {
-        let (least, most) = span(seconds, |second| float(second.memory_bytes) / 1e6);
-        format!("{}–{} MB", shown(least), shown(most))
+    let memory = |seconds: &[SecondStats]| {
+        let (min, max) = min_max(seconds, |second| float(second.memory_bytes) / 1e6);
+        format!("{}–{} MB", format_number(min), format_number(max))
     };
     let (first, later) = tail.seconds.split_at(MINUTE.min(tail.seconds.len() / 2));
-    let (_, disk) = span(&tail.seconds, |second| float(second.disk_bytes) / 1e6);
+    let (_, disk) = min_max(&tail.seconds, |second| float(second.disk_bytes) / 1e6);
     writeln!(
         out,
         "- {} records were sent. Each ACK had the record's topic and the next offset of its \
          partition. Both subscribers received each record once and in order.\n\
-         - The broker's memory was {} at first and {} later. Its folder used at most {} MB. {} \
+         - The broker's memory was {} at first and {} later. Its data directory used at most {} MB. {} \
          segments were deleted.\n\
          - One subscriber read nothing for {} s, and was then {} records behind. It caught up with \
          the other one in {} s.\n\
          - On average, the broker used {} cores and the bench {}.",
-        shown(float(tail.records)),
+        format_number(float(tail.records)),
         memory(first),
         memory(later),
-        shown(disk),
+        format_number(disk),
         tail.segments_deleted,
         tail.pause_seconds,
-        shown(float(tail.behind)),
-        shown(tail.caught_up_seconds),
-        shown(tail.server_cores),
-        shown(tail.client_cores),
+        format_number(float(tail.lag)),
+        format_number(tail.caught_up_seconds),
+        format_number(tail.server_cores),
+        format_number(tail.client_cores),
     )
 }
 
-fn latencies(out: &mut String, tail: &Tail) -> std::fmt::Result {
+fn latencies(out: &mut String, tail: &TailResults) -> std::fmt::Result {
     let names = QUANTILES.map(|(name, _)| name);
     writeln!(out, "\n| µs | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()))?;
-    for (what, took) in [("ACK", &tail.acks), ("delivery", &tail.deliveries)] {
-        let at = |(_, quantile)| shown(float(took.value_at_quantile(quantile)) / 1e3);
-        writeln!(out, "| {what} | {} |", QUANTILES.map(at).join(" | "))?;
+    for (label, latencies) in [("ACK", &tail.acks), ("delivery", &tail.deliveries)] {
+        let at = |(_, quantile)| format_number(float(latencies.value_at_quantile(quantile)) / 1e3);
+        writeln!(out, "| {label} | {} |", QUANTILES.map(at).join(" | "))?;
     }
     Ok(())
 }
 
-fn minutes(out: &mut String, tail: &Tail) -> std::fmt::Result {
+fn minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
     writeln!(out, "\n| minute | memory, MB | disk, MB | longest ACK, ms | longest delivery, ms |")?;
     writeln!(out, "|---|---|---|---|---|")?;
     for (at, seconds) in (1..).zip(tail.seconds.chunks(MINUTE)) {
-        let (least, most) = span(seconds, |second| float(second.memory_bytes) / 1e6);
-        let most_of = |of: fn(&Second) -> f64| shown(span(seconds, of).1);
+        let (min, max) = min_max(seconds, |second| float(second.memory_bytes) / 1e6);
+        let max_of = |of: fn(&SecondStats) -> f64| format_number(min_max(seconds, of).1);
         writeln!(
             out,
             "| {at} | {}–{} | {} | {} | {} |",
-            shown(least),
-            shown(most),
-            most_of(|second| float(second.disk_bytes) / 1e6),
-            most_of(|second| second.acks_us.1 / 1e3),
-            most_of(|second| second.deliveries_us.1 / 1e3),
+            format_number(min),
+            format_number(max),
+            max_of(|second| float(second.disk_bytes) / 1e6),
+            max_of(|second| second.acks_us.1 / 1e3),
+            max_of(|second| second.deliveries_us.1 / 1e3),
         )?;
     }
     Ok(())
 }
 
-fn span(seconds: &[Second], of: impl Fn(&Second) -> f64) -> (f64, f64) {
-    let least = seconds.iter().map(&of).fold(f64::INFINITY, f64::min);
-    let most = seconds.iter().map(&of).fold(0.0, f64::max);
-    (least.min(most), most)
+fn min_max(seconds: &[SecondStats], of: impl Fn(&SecondStats) -> f64) -> (f64, f64) {
+    let min = seconds.iter().map(&of).fold(f64::INFINITY, f64::min);
+    let max = seconds.iter().map(&of).fold(0.0, f64::max);
+    (min.min(max), max)
 }
 
 const WIDTH: f64 = 720.0;
@@ -129,55 +129,57 @@ const HEAD: f64 = 44.0;
 const FOOT: f64 = 30.0;
 
 /// Draws latency over time on a logarithmic scale, and memory over time on a scale from zero.
-pub fn draw(tail: &Tail) -> String {
-    let mut picture = Picture::new(WIDTH, 3.0 * HEIGHT);
+pub fn draw(tail: &TailResults) -> String {
+    let mut svg = SvgCanvas::new(WIDTH, 3.0 * HEIGHT);
     // Maps a latency to a height from 0 to 1. The axis spans six powers of ten, from 10 µs to 10 s.
     let decades = |us: f64| (us.max(10.0).log10() - 1.0) / 6.0;
-    let marks = [(10.0, "10 µs"), (1e3, "1 ms"), (1e5, "100 ms"), (1e7, "10 s")];
-    let marks = marks.map(|(us, name)| (decades(us), name.to_owned()));
-    for (top, what, of) in [
-        (0.0, "ACK", (|second| second.acks_us) as fn(&Second) -> (f64, f64)),
+    let ticks = [(10.0, "10 µs"), (1e3, "1 ms"), (1e5, "100 ms"), (1e7, "10 s")];
+    let ticks = ticks.map(|(us, name)| (decades(us), name.to_owned()));
+    for (top, label, of) in [
+        (0.0, "ACK", (|second| second.acks_us) as fn(&SecondStats) -> (f64, f64)),
         (HEIGHT, "delivery", |second| second.deliveries_us),
     ] {
-        let title = format!("{what}: p99 and longest (pale) of each second");
-        frame(&mut picture, top, &title, &marks, tail.seconds.len());
-        curve(&mut picture, top, tail, OWN_PALE, |second| decades(of(second).1));
-        curve(&mut picture, top, tail, OWN, |second| decades(of(second).0));
+        let title = format!("{label}: p99 and longest (pale) of each second");
+        draw_axes(&mut svg, top, &title, &ticks, tail.seconds.len());
+        draw_series(&mut svg, top, tail, AKLIGHT_PALE_COLOUR, |second| decades(of(second).1));
+        draw_series(&mut svg, top, tail, AKLIGHT_COLOUR, |second| decades(of(second).0));
     }
-    let megabytes = |second: &Second| float(second.memory_bytes) / 1e6;
-    let (_, most) = span(&tail.seconds, megabytes);
-    let marks = [(0.0, "0".to_owned()), (1.0, format!("{} MB", shown(most)))];
-    frame(&mut picture, 2.0 * HEIGHT, "the broker's memory", &marks, tail.seconds.len());
-    curve(&mut picture, 2.0 * HEIGHT, tail, OWN, |second| megabytes(second) / most.max(1.0));
-    picture.finish()
+    let megabytes = |second: &SecondStats| float(second.memory_bytes) / 1e6;
+    let (_, max) = min_max(&tail.seconds, megabytes);
+    let ticks = [(0.0, "0".to_owned()), (1.0, format!("{} MB", format_number(max)))];
+    draw_axes(&mut svg, 2.0 * HEIGHT, "the broker's memory", &ticks, tail.seconds.len());
+    draw_series(&mut svg, 2.0 * HEIGHT, tail, AKLIGHT_COLOUR, |second| {
+        megabytes(second) / max.max(1.0)
+    });
+    svg.finish()
 }
 
 fn y(top: f64, part: f64) -> f64 {
     top + HEIGHT - FOOT - (HEIGHT - HEAD - FOOT) * part
 }
 
-fn frame(picture: &mut Picture, top: f64, title: &str, marks: &[(f64, String)], seconds: usize) {
-    picture.text(LEFT, top + 20.0, 14.0, Anchor::Start, title);
-    for (part, name) in marks {
+fn draw_axes(svg: &mut SvgCanvas, top: f64, title: &str, ticks: &[(f64, String)], seconds: usize) {
+    svg.text(LEFT, top + 20.0, 14.0, TextAnchor::Start, title);
+    for (part, name) in ticks {
         let y = y(top, *part);
-        picture.line(&[(LEFT, y), (WIDTH - RIGHT, y)], 0.5, INK);
-        picture.text(LEFT - 6.0, y + 4.0, 12.0, Anchor::End, name);
+        svg.line(&[(LEFT, y), (WIDTH - RIGHT, y)], 0.5, TEXT_COLOUR);
+        svg.text(LEFT - 6.0, y + 4.0, 12.0, TextAnchor::End, name);
     }
     let end = format!("{seconds} s");
-    picture.text(WIDTH - RIGHT, y(top, 0.0) + 18.0, 12.0, Anchor::End, &end);
+    svg.text(WIDTH - RIGHT, y(top, 0.0) + 18.0, 12.0, TextAnchor::End, &end);
 }
 
-fn curve(
-    picture: &mut Picture,
+fn draw_series(
+    svg: &mut SvgCanvas,
     top: f64,
-    tail: &Tail,
+    tail: &TailResults,
     colour: &str,
-    part: impl Fn(&Second) -> f64,
+    part: impl Fn(&SecondStats) -> f64,
 ) {
     let steps = float(tail.seconds.len().saturating_sub(1).max(1) as u64);
     let points = tail.seconds.iter().enumerate().map(|(at, second)| {
         let x = LEFT + (WIDTH - LEFT - RIGHT) * float(at as u64) / steps;
         (x, y(top, part(second)))
     });
-    picture.line(&points.collect::<Vec<_>>(), 1.5, colour);
+    svg.line(&points.collect::<Vec<_>>(), 1.5, colour);
 }

@@ -2,30 +2,32 @@
 //!
 //! All servers sync before they acknowledge, except NATS 2.9, which cannot do that.
 
-use super::{Goal, JETSTREAM, OWN, Row, STREAMS, Target, goal, row};
-use crate::peers::Safety::Synced;
-use crate::work::{MESSAGE_CPU, queue, sqs, sse};
+use super::{AKLIGHT, Goal, GoalTarget, JETSTREAM, ReportRow, STREAMS, goal, row};
+use crate::systems::Durability::Synced;
+use crate::workloads::{MESSAGE_CPU, queue, sqs, sse};
 
 /// The names of the systems that have a work queue.
-const QUEUES: &[&str] = &[OWN, STREAMS, JETSTREAM, "rabbitmq quorum"];
+const QUEUES: &[&str] = &[AKLIGHT, STREAMS, JETSTREAM, "rabbitmq quorum"];
 
-/// The goals for a cluster. They apply to the total processor time of all three brokers.
+/// The goals for a cluster. They apply to the total CPU time of all three brokers.
 const CLUSTER: &[Goal] = &[
-    goal(OWN, "CPU to send", Target::Figure(5.0)),
-    goal(OWN, "CPU to finish", Target::Figure(5.0)),
+    goal(AKLIGHT, "CPU to send", GoalTarget::Absolute(5.0)),
+    goal(AKLIGHT, "CPU to finish", GoalTarget::Absolute(5.0)),
 ];
 
 const MEMORY: &[Goal] = &[
-    goal(OWN, "a waiting message", Target::Figure(8.0)),
-    goal(OWN, "more in hand", Target::Figure(64.0)),
+    goal(AKLIGHT, "a waiting message", GoalTarget::Absolute(8.0)),
+    goal(AKLIGHT, "more in flight", GoalTarget::Absolute(64.0)),
 ];
 
 /// The goals for server-sent events. The goal for memory is 128 MiB, which is 134.2 MB.
-const SSE: &[Goal] =
-    &[goal(OWN, "memory", Target::Figure(134.2)), goal(OWN, "CPU an event", Target::Figure(25.0))];
+const SSE: &[Goal] = &[
+    goal(AKLIGHT, "memory", GoalTarget::Absolute(134.2)),
+    goal(AKLIGHT, "CPU an event", GoalTarget::Absolute(25.0)),
+];
 
 /// The report rows that the command `aklight-bench queue` measures.
-pub const QUEUE_ROWS: &[Row] = &[
+pub const QUEUE_ROWS: &[ReportRow] = &[
     row(
         "queue-send",
         "send",
@@ -33,8 +35,8 @@ pub const QUEUE_ROWS: &[Row] = &[
         QUEUES,
         queue::send,
         &[
-            goal(OWN, "messages", Target::Times(5.0, STREAMS)),
-            goal(OWN, MESSAGE_CPU, Target::Figure(1.0)),
+            goal(AKLIGHT, "messages", GoalTarget::Times(5.0, STREAMS)),
+            goal(AKLIGHT, MESSAGE_CPU, GoalTarget::Absolute(1.0)),
         ],
     ),
     row(
@@ -44,17 +46,24 @@ pub const QUEUE_ROWS: &[Row] = &[
         QUEUES,
         queue::receive,
         &[
-            goal(OWN, "messages", Target::Times(5.0, STREAMS)),
-            goal(OWN, "messages", Target::Figure(500_000.0)),
-            goal(OWN, MESSAGE_CPU, Target::Figure(1.5)),
+            goal(AKLIGHT, "messages", GoalTarget::Times(5.0, STREAMS)),
+            goal(AKLIGHT, "messages", GoalTarget::Absolute(500_000.0)),
+            goal(AKLIGHT, MESSAGE_CPU, GoalTarget::Absolute(1.5)),
         ],
     ),
-    row("queue-cluster", "three brokers, at the leader", Synced, &[OWN], queue::at_leader, CLUSTER),
+    row(
+        "queue-cluster",
+        "three brokers, at the leader",
+        Synced,
+        &[AKLIGHT],
+        queue::at_leader,
+        CLUSTER,
+    ),
     row(
         "queue-cluster-follower",
         "three brokers, at a follower",
         Synced,
-        &[OWN],
+        &[AKLIGHT],
         queue::at_follower,
         CLUSTER,
     ),
@@ -64,26 +73,26 @@ pub const QUEUE_ROWS: &[Row] = &[
         Synced,
         QUEUES,
         queue::single,
-        &[goal(OWN, "p50", Target::Times(0.7, STREAMS))],
+        &[goal(AKLIGHT, "p50", GoalTarget::Times(0.7, STREAMS))],
     ),
-    row("queue-memory", "memory, no groups", Synced, &[OWN], queue::memory, MEMORY),
+    row("queue-memory", "memory, no groups", Synced, &[AKLIGHT], queue::memory, MEMORY),
     row(
         "queue-memory-groups",
         "memory, a group each",
         Synced,
-        &[OWN],
+        &[AKLIGHT],
         queue::memory_of_groups,
         MEMORY,
     ),
-    row("sse", "SSE clients of one topic", Synced, &[OWN], sse::one_topic, SSE),
-    row("sse-topics", "SSE clients, a topic each", Synced, &[OWN], sse::own_topics, SSE)
+    row("sse", "SSE clients of one topic", Synced, &[AKLIGHT], sse::one_topic, SSE),
+    row("sse-topics", "SSE clients, a topic each", Synced, &[AKLIGHT], sse::own_topics, SSE)
         .full_only(),
     row(
         "sqs",
         "SQS, ten messages a request",
         Synced,
-        &[OWN],
+        &[AKLIGHT],
         sqs::batches,
-        &[goal(OWN, "requests a core", Target::Figure(10_000.0))],
+        &[goal(AKLIGHT, "requests a core", GoalTarget::Absolute(10_000.0))],
     ),
 ];

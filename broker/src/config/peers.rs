@@ -3,8 +3,8 @@
 use aklight_common::BrokerId;
 use aklight_store::transport::Peer;
 
-/// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `me`.
-pub(super) fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
+/// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `own_id`.
+pub(super) fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
     let mut peers: Vec<Peer> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let peer = part.split_once('@').and_then(|(id, address)| {
@@ -16,13 +16,13 @@ pub(super) fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
         let peer = peer.ok_or_else(|| {
             format!("--peers: {part} is not a broker: write ID@HOST:PORT, as in 1@broker1:7090")
         })?;
-        if peers.iter().any(|known| known.id == peer.id) {
+        if peers.iter().any(|other| other.id == peer.id) {
             return Err(format!("--peers names broker {} twice", peer.id));
         }
-        if let Some(known) = peers.iter().find(|known| known.address == peer.address) {
+        if let Some(other) = peers.iter().find(|other| other.address == peer.address) {
             return Err(format!(
                 "--peers gives brokers {} and {} the same address, {}: each broker needs its own address",
-                known.id, peer.id, peer.address
+                other.id, peer.id, peer.address
             ));
         }
         peers.push(peer);
@@ -32,9 +32,9 @@ pub(super) fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
         // a cluster of its own.
         return Err("--peers is empty: write ID@HOST:PORT for each broker, or omit the flag for a single broker".to_owned());
     }
-    if !peers.iter().any(|peer| peer.id == me) {
+    if !peers.iter().any(|peer| peer.id == own_id) {
         return Err(format!(
-            "--peers does not contain broker {me}, which is this broker (--node-id): list all brokers, including this one"
+            "--peers does not contain broker {own_id}, which is this broker (--node-id): list all brokers, including this one"
         ));
     }
     peers.sort_by_key(|peer| peer.id);
@@ -42,6 +42,6 @@ pub(super) fn peers_in(text: &str, me: BrokerId) -> Result<Vec<Peer>, String> {
 }
 
 /// Returns the port in the address of a broker.
-pub(super) fn port_of(peer: &Peer) -> Option<u16> {
+pub(super) fn peer_port(peer: &Peer) -> Option<u16> {
     peer.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok())
 }

@@ -6,7 +6,7 @@
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use aklight_auth::LOGINS_A_MINUTE;
+use aklight_auth::LOGINS_PER_MINUTE;
 use clap::{Args, ValueEnum};
 
 /// Whether clients must use TLS.
@@ -22,16 +22,16 @@ pub enum TlsMode {
 /// The settings of the secret, of logins and of TLS.
 #[derive(Debug, Clone, Args)]
 pub struct SecurityArgs {
-    /// The file with the cluster's secret, the same on all brokers. A broker that runs alone creates it when it needs
+    /// The file with the cluster's secret, the same on all brokers. A single broker creates it when it needs
     /// it [default: cluster.secret in --data-dir]
     #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
     pub cluster_secret_file: Option<PathBuf>,
 
-    /// Ask for a key or a login although only this machine can connect: for machines that several people share
+    /// Require authentication even if only this host can connect: for hosts that several users share
     #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
     pub closed: bool,
 
-    /// Ask for no key and no login although other machines can connect: all of them can read and change everything
+    /// Turn authentication off even if other hosts can connect: all of them can read and change everything
     #[arg(long, env = "AKLIGHT_INSECURE", default_value_t = false)]
     pub insecure: bool,
 
@@ -48,19 +48,19 @@ pub struct SecurityArgs {
     #[arg(long, env = "AKLIGHT_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// The address of the web page as people type it, for login links [default: the host of --advertise and the port of
+    /// The external URL of the web UI, for login links [default: the host of --advertise and the port of
     /// --listen-http]
     #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
     pub public_url: Option<String>,
 
-    /// How often a name may be tried with a password in a minute; an address may try three times as often
-    #[arg(long, env = "AKLIGHT_MAX_LOGINS", default_value_t = LOGINS_A_MINUTE, value_name = "N")]
+    /// Maximum password attempts per minute for one user name; the limit for one address is three times as high
+    #[arg(long, env = "AKLIGHT_MAX_LOGINS", default_value_t = LOGINS_PER_MINUTE, value_name = "N")]
     pub max_logins: NonZeroU32,
 }
 
 impl SecurityArgs {
-    /// Returns the mistakes in these settings.
-    pub(super) fn mistakes(&self) -> Vec<String> {
+    /// Returns the errors in these settings.
+    pub(super) fn validate(&self) -> Vec<String> {
         let checks = [
             (
                 !(self.closed && self.insecure),
@@ -75,7 +75,11 @@ impl SecurityArgs {
                 "--public-url must be http:// or https:// and a host, as in https://mon.example.com:7070",
             ),
         ];
-        checks.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text.to_owned()).collect()
+        checks
+            .into_iter()
+            .filter(|(is_valid, _)| !is_valid)
+            .map(|(_, text)| text.to_owned())
+            .collect()
     }
 
     /// Returns the host of `--public-url`, or `None` if there is no valid one.
@@ -89,10 +93,10 @@ impl SecurityArgs {
 }
 
 /// Returns the host of `host` or `host:port`, without the brackets of an IPv6 address.
-pub(crate) fn host_of(place: &str) -> &str {
-    let host = match place.rsplit_once(':') {
+pub(crate) fn host_of(address: &str) -> &str {
+    let host = match address.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => place,
+        _ => address,
     };
     host.trim_matches(['[', ']'])
 }

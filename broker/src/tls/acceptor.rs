@@ -1,10 +1,10 @@
 //! Detects whether a connection uses TLS or plain text, and performs the handshake. Both kinds share one port.
 //!
 //! A TLS connection begins with the byte 22. No command of the line protocol and no HTTP request begins with that byte.
-//! The byte is only peeked at, so the protocol's server (door) gets a plain connection as the bare socket.
+//! The byte is only peeked at, so the protocol's server gets a plain connection as the bare socket.
 //!
 //! A handshake runs in the task of its connection, never in the accept loop. It is limited in time and in bytes, and it
-//! ends when the connection is evicted to make room for another one.
+//! ends when the connection is evicted.
 
 use std::io;
 use std::pin::Pin;
@@ -23,14 +23,14 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::configs::SharedConfigs;
-use crate::places::Place;
-use crate::sending::{self, Sending};
+use crate::connection_limit::ConnectionPermit;
+use crate::socket_writer::{self, SocketWriter};
 
 /// The first byte of a TLS connection: the content type "handshake" (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
 /// A TLS record with the fatal alert "handshake failure" (RFC 8446, section 6). A broker that has no certificate sends
-/// it to a client that asks for TLS.
+/// it to a client that requests TLS.
 const HANDSHAKE_FAILURE: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The maximum number of bytes that a client may send in a handshake. A browser sends about 2 KiB, or twice as much if
@@ -41,21 +41,21 @@ const HANDSHAKE_BYTES_MAX: u64 = 8 << 10;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// How long a handshake may take. It needs two round trips, so this allows for several lost packets.
-pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the input of a refused client is read. Closing a socket with unread input could discard the refusal.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A connection whose handshake is complete.
-type Encrypted = TlsStream<Join<Rationed, Sending>>;
+type ServerTlsStream = TlsStream<Join<HandshakeLimitedReader, SocketWriter>>;
 
 /// The reading half of a socket, which yields only a few bytes until the handshake is complete.
-pub struct Rationed {
+pub struct HandshakeLimitedReader {
     socket: Take<Box<dyn AsyncRead + Send + Sync + Unpin>>,
     has_paused: bool,
 }
 
-impl AsyncRead for Rationed {
+impl AsyncRead for HandshakeLimitedReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -75,15 +75,15 @@ impl AsyncRead for Rationed {
     }
 }
 
-/// An accepted connection that is ready for a protocol's server (door). Its TLS handshake, if any, is complete.
-pub enum Accepted {
+/// An accepted connection that is ready for a protocol's server. Its TLS handshake, if any, is complete.
+pub enum MaybeTlsStream {
     /// The client speaks plain text.
     Plain(TcpStream),
     /// The client speaks TLS.
-    Tls(Box<Encrypted>),
+    Tls(Box<ServerTlsStream>),
 }
 
-impl Accepted {
+impl MaybeTlsStream {
     /// Whether the client speaks TLS.
     #[must_use]
     pub const fn is_tls(&self) -> bool {
@@ -107,12 +107,12 @@ impl Accepted {
     ) -> (Box<dyn AsyncRead + Send + Sync + Unpin>, Box<dyn AsyncWrite + Send + Sync + Unpin>) {
         match self {
             Self::Plain(socket) => {
-                let (reading, writing) = sending::split(socket);
-                (Box::new(reading), Box::new(writing))
+                let (reader, writer) = socket_writer::split(socket);
+                (Box::new(reader), Box::new(writer))
             }
             Self::Tls(stream) => {
-                let (reading, writing) = tokio::io::split(stream);
-                (Box::new(reading), Box::new(writing))
+                let (reader, writer) = tokio::io::split(stream);
+                (Box::new(reader), Box::new(writer))
             }
         }
     }
@@ -137,27 +137,27 @@ impl Acceptor {
         self.is_required
     }
 
-    /// Waits for the first byte, and performs the handshake if the client asks for one. If the connection is evicted or
-    /// the broker stops before the first byte, the connection counts as plain text, so that the caller can tell the
-    /// client why the connection ends.
+    /// Waits for the first byte, and performs the handshake if the client starts one. If the connection is evicted or
+    /// the broker stops before the first byte, the connection counts as plain text, so that the caller can send the
+    /// client the reason.
     ///
     /// # Errors
-    /// When the client sends nothing within `silence_max`, or the handshake fails. The connection is then closed.
+    /// When the client sends nothing within `read_timeout`, or the handshake fails. The connection is then closed.
     pub async fn accept(
         &self,
         socket: TcpStream,
-        place: &Place,
+        permit: &ConnectionPermit,
         stopping: &CancellationToken,
-        silence_max: Duration,
-    ) -> io::Result<Accepted> {
-        place.serve(false);
+        read_timeout: Duration,
+    ) -> io::Result<MaybeTlsStream> {
+        permit.set_busy(false);
         let is_tls = tokio::select! {
-            is_tls = timeout(silence_max, begins_with_tls(&socket)) => is_tls.map_err(io::Error::other)??,
-            () = place.lost().cancelled() => false,
+            is_tls = timeout(read_timeout, begins_with_tls(&socket)) => is_tls.map_err(io::Error::other)??,
+            () = permit.evicted().cancelled() => false,
             () = stopping.cancelled() => false,
         };
         if !is_tls {
-            return Ok(Accepted::Plain(socket));
+            return Ok(MaybeTlsStream::Plain(socket));
         }
         let config = self.configs.read().clients.clone();
         let encrypted = async {
@@ -170,7 +170,7 @@ impl Acceptor {
         // The handshake's future is large. It is boxed, so that it does not enlarge the task of every plain connection.
         tokio::select! {
             encrypted = Box::pin(encrypted) => encrypted,
-            () = place.lost().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+            () = permit.evicted().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
             () = stopping.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
@@ -187,40 +187,41 @@ pub(super) async fn begins_with_tls(socket: &TcpStream) -> io::Result<bool> {
 pub(super) async fn handshake(
     socket: TcpStream,
     config: Arc<ServerConfig>,
-) -> io::Result<Accepted> {
+) -> io::Result<MaybeTlsStream> {
     socket.set_nodelay(true)?;
-    let (reading, writing) = sending::split(socket);
-    let reading: Box<dyn AsyncRead + Send + Sync + Unpin> = Box::new(reading);
-    let reading = Rationed { socket: reading.take(HANDSHAKE_BYTES_MAX), has_paused: false };
-    let limited = tokio::io::join(reading, writing);
+    let (reader, writer) = socket_writer::split(socket);
+    let reader: Box<dyn AsyncRead + Send + Sync + Unpin> = Box::new(reader);
+    let reader =
+        HandshakeLimitedReader { socket: reader.take(HANDSHAKE_BYTES_MAX), has_paused: false };
+    let limited = tokio::io::join(reader, writer);
     let accepting = TlsAcceptor::from(config).accept(limited).into_fallible();
-    match timeout(HANDSHAKE_MAX, accepting).await.map_err(io::Error::other)? {
+    match timeout(HANDSHAKE_TIMEOUT, accepting).await.map_err(io::Error::other)? {
         Ok(mut stream) => {
             stream.get_mut().0.reader_mut().socket.set_limit(u64::MAX);
-            Ok(Accepted::Tls(Box::new(stream)))
+            Ok(MaybeTlsStream::Tls(Box::new(stream)))
         }
         Err((error, limited)) => {
             // rustls has already sent the client a TLS alert with the reason for the failure.
-            let (reading, writing) = limited.into_inner();
-            drop(writing);
-            linger(reading.socket.into_inner()).await;
+            let (reader, writer) = limited.into_inner();
+            drop(writer);
+            linger(reader.socket.into_inner()).await;
             Err(error)
         }
     }
 }
 
-/// Sends a short answer and closes the connection. Errors are ignored, because a client that has left needs no answer.
-pub(super) async fn refuse(socket: TcpStream, answer: &[u8]) {
-    let (reading, mut writing) = socket.into_split();
-    // The answer fits into the empty buffer of a new socket, so this does not wait.
-    let _ = writing.write_all(answer).await;
-    drop(writing);
-    linger(reading).await;
+/// Sends a short response and closes the connection. Errors are ignored, because a client that has left needs none.
+pub(super) async fn refuse(socket: TcpStream, response: &[u8]) {
+    let (reader, mut writer) = socket.into_split();
+    // The response fits into the empty buffer of a new socket, so this does not wait.
+    let _ = writer.write_all(response).await;
+    drop(writer);
+    linger(reader).await;
 }
 
 /// Discards a little more input, until the client has closed its side.
-async fn linger(reading: impl AsyncRead + Unpin) {
-    let (mut rest, mut buffer) = (reading.take(HANDSHAKE_BYTES_MAX), [0; 512]);
+async fn linger(reader: impl AsyncRead + Unpin) {
+    let (mut rest, mut buffer) = (reader.take(HANDSHAKE_BYTES_MAX), [0; 512]);
     let discard = async { while rest.read(&mut buffer).await.is_ok_and(|read| read > 0) {} };
     let _ = timeout(LINGER, discard).await;
 }

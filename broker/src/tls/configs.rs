@@ -25,12 +25,12 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, Error, ServerConfig};
 use tokio_util::sync::CancellationToken;
 
-/// The TLS settings for new connections. `Keeper` replaces them when a certificate or a secret changes.
-pub(super) type SharedConfigs = Arc<RwLock<Configs>>;
+/// The TLS settings for new connections. `CertificateReloader` replaces them when a certificate or a secret changes.
+pub(super) type SharedConfigs = Arc<RwLock<TlsConfigs>>;
 
 /// The TLS settings for all ports of the broker.
 #[derive(Default)]
-pub(super) struct Configs {
+pub(super) struct TlsConfigs {
     /// The settings for connections from clients. `None` if the broker has no certificate.
     pub(super) clients: Option<Arc<ServerConfig>>,
     /// The settings for connections between brokers. `None` if the broker has no cluster secret.
@@ -43,31 +43,31 @@ pub(super) struct PeerConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
     /// Cancelled when a secret that these settings accept is removed.
-    pub(super) withdrawn: CancellationToken,
+    pub(super) revoked: CancellationToken,
 }
 
-impl Configs {
+impl TlsConfigs {
     /// Creates the TLS settings. If `secrets` is given, the cluster's certificate authority first issues a certificate
-    /// for `hosts`. `own` is the certificate that the user gave with `--tls-cert`.
+    /// for `hosts`. `user_cert` is the certificate that the user gave with `--tls-cert`.
     pub(super) fn new(
         secrets: Option<&Secrets>,
-        own: Option<Arc<CertifiedKey>>,
+        user_cert: Option<Arc<CertifiedKey>>,
         hosts: &[String],
         now: u64,
-        withdrawn: CancellationToken,
+        revoked: CancellationToken,
     ) -> Result<Self, Error> {
         let provider = Arc::new(default_provider());
-        let (mut of_cluster, mut peers) = (None, None);
+        let (mut cluster_cert, mut peers) = (None, None);
         if let Some(secrets) = secrets {
-            let issued = secrets.issue(hosts, now);
+            let issued = secrets.issue_certificate(hosts, now);
             let key = CertifiedKey::from_der(vec![issued.certificate], issued.key, &provider)?;
-            let key = of_cluster.insert(Arc::new(key));
-            peers = Some(PeerConfigs::new(secrets, key.clone(), &provider, withdrawn)?);
+            let key = cluster_cert.insert(Arc::new(key));
+            peers = Some(PeerConfigs::new(secrets, key.clone(), &provider, revoked)?);
         }
         let clients = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Choice { of_cluster, own }));
+            .with_cert_resolver(Arc::new(CertificateResolver { cluster_cert, user_cert }));
         Ok(Self { clients: Some(without_resumption(clients)), peers })
     }
 }
@@ -77,9 +77,9 @@ impl PeerConfigs {
         secrets: &Secrets,
         key: Arc<CertifiedKey>,
         provider: &Arc<CryptoProvider>,
-        withdrawn: CancellationToken,
+        revoked: CancellationToken,
     ) -> Result<Self, Error> {
-        let (roots, key) = (Arc::new(secrets.authorities()), Arc::new(SingleCertAndKey::from(key)));
+        let (roots, key) = (Arc::new(secrets.root_store()), Arc::new(SingleCertAndKey::from(key)));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
         let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
         let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedTime))
@@ -91,7 +91,7 @@ impl PeerConfigs {
             .with_root_certificates(roots)
             .with_client_cert_resolver(key);
         client.resumption = Resumption::disabled();
-        Ok(Self { server: without_resumption(server), client: Arc::new(client), withdrawn })
+        Ok(Self { server: without_resumption(server), client: Arc::new(client), revoked })
     }
 }
 
@@ -101,18 +101,19 @@ fn without_resumption(mut config: ServerConfig) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Chooses which certificate a client is shown. The user's certificate (`own`) is preferred, unless the client asks for
-/// the server name [`BROKER_NAME`]. Such a client trusts the cluster's authority, so it gets `of_cluster`.
+/// Chooses which certificate a client is shown. The user's certificate (`user_cert`) is preferred, unless the client
+/// requests the server name [`BROKER_NAME`]. Such a client trusts the cluster's authority, so it gets `cluster_cert`.
 #[derive(Debug)]
-struct Choice {
-    of_cluster: Option<Arc<CertifiedKey>>,
-    own: Option<Arc<CertifiedKey>>,
+struct CertificateResolver {
+    cluster_cert: Option<Arc<CertifiedKey>>,
+    user_cert: Option<Arc<CertifiedKey>>,
 }
 
-impl ResolvesServerCert for Choice {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let own = self.own.as_ref().filter(|_| hello.server_name() != Some(BROKER_NAME));
-        own.or(self.of_cluster.as_ref()).cloned()
+        let user_cert =
+            self.user_cert.as_ref().filter(|_| hello.server_name() != Some(BROKER_NAME));
+        user_cert.or(self.cluster_cert.as_ref()).cloned()
     }
 }
 

@@ -1,12 +1,12 @@
 //! TLS on a broker's ports.
 //!
 //! ```text
-//! cluster.secret, --tls-cert, --tls-key ─▶ Keeper ─▶ Configs ─┬─▶ Acceptor   clients: the line protocol and HTTP
-//!                                                             └─▶ PeerTls    other brokers, in both directions
+//! cluster.secret        ─▶ CertificateReloader ─▶ TlsConfigs ─┬─▶ Acceptor   clients
+//! --tls-cert, --tls-key                                       └─▶ PeerTls    other brokers
 //! ```
 //!
 //! - `configs` turns certificates into the settings of rustls.
-//! - `keeper` reads the files at the start and whenever they change, and renews the broker's certificate.
+//! - `reload` reads the files at the start and whenever they change, and renews the broker's certificate.
 //! - `acceptor` detects TLS by the first byte of a connection, and performs the handshake.
 //! - `peers` does the same between brokers, where both sides present a certificate.
 //!
@@ -15,12 +15,12 @@
 
 mod acceptor;
 mod configs;
-mod keeper;
 mod peers;
+mod reload;
 
-pub use acceptor::{Accepted, Acceptor};
-pub use keeper::CertificateError;
+pub use acceptor::{Acceptor, MaybeTlsStream};
 pub use peers::PeerTls;
+pub use reload::CertificateError;
 
-pub(crate) use keeper::{Keeper, Sources};
-pub(crate) use peers::{DialError, Proven};
+pub(crate) use peers::{DialError, PeerTlsStream};
+pub(crate) use reload::{CertificateReloader, CertificateSources};

@@ -1,19 +1,19 @@
 //! Mutual TLS 1.3 between brokers. Each side proves with its certificate that it knows a secret of the cluster.
 //!
-//! A client without the secret (a stranger) is recorded in the audit log. Only its handshake is ever parsed.
+//! A client without the secret is recorded in the audit log. Only its handshake is ever parsed.
 //!
 //! When a secret is removed from the file, all connections between brokers are closed. Those brokers that have a
 //! remaining secret connect again at once.
 //!
 //! A broker with `--insecure` and a secret also accepts plain text, and uses it for a broker that does not speak TLS.
-//! So a cluster gets its secret without an outage: all brokers are first restarted in turn with `--insecure` and the
+//! So a cluster gets its secret without an outage: all brokers are first restarted one by one with `--insecure` and the
 //! secret, and then without `--insecure`.
 
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use aklight_auth::{Denial, Gate};
+use aklight_auth::{AuthError, Authenticator};
 use aklight_common::tls::BROKER_NAME;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, Error};
@@ -24,7 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::acceptor::{Accepted, HANDSHAKE_MAX, begins_with_tls, handshake, refuse};
+use super::acceptor::{HANDSHAKE_TIMEOUT, MaybeTlsStream, begins_with_tls, handshake, refuse};
 use super::configs::{PeerConfigs, SharedConfigs};
 
 /// The refusal that is sent to a broker that connects without TLS. The refused broker shows this text in its own
@@ -33,10 +33,10 @@ const NO_PLAIN: &str =
     "that broker needs the cluster's secret, and this one has no secret: see --cluster-secret-file";
 
 /// A connection to another broker.
-pub(crate) struct Proven<S> {
+pub(crate) struct PeerTlsStream<S> {
     pub(crate) stream: S,
     /// Cancelled when the connection must be closed, because a secret was removed.
-    pub(crate) withdrawn: CancellationToken,
+    pub(crate) revoked: CancellationToken,
 }
 
 /// Why a handshake with another broker failed.
@@ -56,13 +56,17 @@ pub(crate) enum DialError {
 #[derive(Clone)]
 pub struct PeerTls {
     configs: SharedConfigs,
-    gate: Arc<Gate>,
+    authenticator: Arc<Authenticator>,
     allows_plain: bool,
 }
 
 impl PeerTls {
-    pub(super) const fn new(configs: SharedConfigs, gate: Arc<Gate>, allows_plain: bool) -> Self {
-        Self { configs, gate, allows_plain }
+    pub(super) const fn new(
+        configs: SharedConfigs,
+        authenticator: Arc<Authenticator>,
+        allows_plain: bool,
+    ) -> Self {
+        Self { configs, authenticator, allows_plain }
     }
 
     /// Whether plain text may be used with a broker that does not speak TLS.
@@ -76,42 +80,53 @@ impl PeerTls {
 
     /// Accepts a connection from another broker. Returns `None`, and closes the connection, if the other side does not
     /// prove that it has the cluster's secret. Plain text needs no proof if `allows_plain` is set.
-    pub(crate) async fn accept(&self, socket: TcpStream, from: IpAddr) -> Option<Proven<Accepted>> {
-        let is_tls = timeout(HANDSHAKE_MAX, begins_with_tls(&socket)).await.ok()?.ok()?;
-        let PeerConfigs { server, withdrawn, .. } = self.configs();
+    pub(crate) async fn accept(
+        &self,
+        socket: TcpStream,
+        peer_ip: IpAddr,
+    ) -> Option<PeerTlsStream<MaybeTlsStream>> {
+        let is_tls = timeout(HANDSHAKE_TIMEOUT, begins_with_tls(&socket)).await.ok()?.ok()?;
+        let PeerConfigs { server, revoked, .. } = self.configs();
         if !is_tls && self.allows_plain {
-            return Some(Proven { stream: Accepted::Plain(socket), withdrawn });
+            return Some(PeerTlsStream { stream: MaybeTlsStream::Plain(socket), revoked });
         }
         if !is_tls {
             // A connection that sends nothing is not recorded, because it only checks whether the port is open.
             if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
-                self.record(from, "it sent plain text, but brokers must use the cluster's secret");
+                self.audit_refusal(
+                    peer_ip,
+                    "it sent plain text, but brokers must use the cluster's secret",
+                );
                 refuse(socket, &go_away()).await;
             }
             return None;
         }
         let accepted = handshake(socket, server).await.inspect_err(|error| {
-            let why = match cause(error) {
+            let reason = match cause(error) {
                 Some(Error::NoCertificatesPresented) => "it has no certificate",
                 Some(cause) if is_other_secret(cause) => "it has another secret",
                 _ => "its TLS handshake failed",
             };
-            self.record(from, why);
+            self.audit_refusal(peer_ip, reason);
         });
-        Some(Proven { stream: accepted.ok()?.with_buffer(), withdrawn })
+        Some(PeerTlsStream { stream: accepted.ok()?.with_buffer(), revoked })
     }
 
     /// Records in the audit log that a connection from the address `from` was refused.
-    fn record(&self, from: IpAddr, why: &str) {
-        self.gate.refuse(from, "connect as a broker", &Denial::Unauthorized(why.to_owned()));
+    fn audit_refusal(&self, peer_ip: IpAddr, reason: &str) {
+        self.authenticator.record_denial(
+            peer_ip,
+            "connect as a broker",
+            &AuthError::Unauthorized(reason.to_owned()),
+        );
     }
 
     /// Performs the handshake with another broker.
     pub(crate) async fn dial(
         &self,
         socket: TcpStream,
-    ) -> Result<Proven<TlsStream<TcpStream>>, DialError> {
-        let PeerConfigs { client, withdrawn, .. } = self.configs();
+    ) -> Result<PeerTlsStream<TlsStream<TcpStream>>, DialError> {
+        let PeerConfigs { client, revoked, .. } = self.configs();
         let name = ServerName::try_from(BROKER_NAME).expect("the constant is a host name");
         let connecting = async {
             let mut stream = TlsConnector::from(client).connect(name, socket).await?;
@@ -120,9 +135,9 @@ impl PeerTls {
             stream.fill_buf().await?;
             Ok(stream)
         };
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer to the TLS handshake");
-        match timeout(HANDSHAKE_MAX, connecting).await.map_err(late).flatten() {
-            Ok(stream) => Ok(Proven { stream, withdrawn }),
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out");
+        match timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(timed_out).flatten() {
+            Ok(stream) => Ok(PeerTlsStream { stream, revoked }),
             Err(error) => Err(match (cause(&error), error.kind()) {
                 (Some(cause), _) if is_other_secret(cause) => DialError::OtherSecret,
                 (Some(Error::InvalidMessage(_)), _)

@@ -8,21 +8,21 @@ use aklight_auth::{SECRET_FILE, Secrets};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{BrokerProcess, PATIENCE, try_http, wait_for};
+use crate::support::{BrokerProcess, TIMEOUT, try_http, wait_for};
 
 /// A broker that requires a login, with the keys of `root` and of an account that may read no existing topic.
 struct Fixture {
     broker: BrokerProcess,
     root: String,
     viewer: String,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Fixture {
     fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let broker = BrokerProcess::start_with(folder.path(), &["--closed"]);
-        let secrets = Secrets::read(&folder.path().join(SECRET_FILE)).expect("readable");
+        let dir = tempfile::tempdir().expect("a directory");
+        let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+        let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
         let root = secrets.expect("a secret").key("root", 0);
         let head = format!(
             "POST /auth/keys HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {root}\r\n"
@@ -31,7 +31,7 @@ impl Fixture {
         let (_, key) = try_http(broker.http, &head, &key).expect("a response");
         let key: Value = serde_json::from_str(&key).expect("JSON");
         let viewer = key["key"].as_str().expect("a key").to_owned();
-        Self { broker, root, viewer, _folder: folder }
+        Self { broker, root, viewer, _dir: dir }
     }
 
     /// Sends an instant query, and does not read the response.
@@ -42,7 +42,7 @@ impl Fixture {
             query.len() + "query=".len()
         );
         let mut socket = TcpStream::connect(self.broker.http).expect("it listens");
-        socket.set_read_timeout(Some(2 * PATIENCE)).expect("set");
+        socket.set_read_timeout(Some(2 * TIMEOUT)).expect("set");
         socket.write_all(request.as_bytes()).expect("sent");
         socket
     }

@@ -8,7 +8,7 @@ use prost::encoding::{bytes, double, uint64};
 use serde_json::json;
 
 use crate::support::BrokerProcess;
-use crate::support::inside::Running;
+use crate::support::in_process::InProcessBroker;
 use crate::{HOUR_MS, MINUTE_MS, at, export, orders, point, this_hour};
 
 /// Sends samples of the series `m` by remote write. Returns the status.
@@ -42,8 +42,8 @@ fn records(broker: &BrokerProcess) -> u64 {
 
 #[test]
 fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (broker, ms) = (BrokerProcess::start(folder.path()), SystemClock::new().wall_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
     let samples: Vec<_> = (1..=101).map(|n| (ms - 100_000 + n * 1000, n as f64)).collect();
     assert_eq!(remote_write(&broker, &samples[99..100]), 204);
     for _ in 0..2 {
@@ -53,7 +53,7 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
         assert_eq!(at(broker.http, "m", ms), [100.0]);
     }
     broker.kill();
-    let broker = BrokerProcess::start(folder.path());
+    let broker = BrokerProcess::start(dir.path());
     for retry in [&samples[50..], &samples[..100], &samples[..]] {
         assert_eq!((remote_write(&broker, retry), records(&broker)), (204, 101));
     }
@@ -62,8 +62,8 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
 
 #[test]
 fn deltas_before_a_repeated_one_are_added_once() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     let points: Vec<_> = (0..100).map(|n| point(ms - 100_000 + n * 1000, 1, "a")).collect();
     export(broker.http, &orders("shop", 1, &points[99..]));
     for _ in 0..2 {
@@ -74,8 +74,8 @@ fn deltas_before_a_repeated_one_are_added_once() {
 
 #[test]
 fn a_delta_that_is_not_finite_is_refused() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = BrokerProcess::start(folder.path());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
     let nan = json!({"timeUnixNano": format!("{ms}000000"), "asDouble": "NaN"});
     let response = export(broker.http, &orders("shop", 1, &[nan]));
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
@@ -83,8 +83,8 @@ fn a_delta_that_is_not_finite_is_refused() {
 
 #[test]
 fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
-    let (folder, ms) = (tempfile::tempdir().expect("a folder"), this_hour());
-    let broker = Running::start(folder.path(), -2 * HOUR_MS.cast_signed());
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     let send = |received_ms, measured_ms, value| {
         broker.set_clock(received_ms);
         export(broker.http, &orders("shop", 2, &[point(measured_ms, value, "a")]));
@@ -100,5 +100,5 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
     send(ms + 6 * MINUTE_MS, ms - MINUTE_MS, 1);
     send(ms + 7 * MINUTE_MS, ms + 7 * MINUTE_MS, 4);
     assert_eq!(at(broker.http, "sum_over_time(orders_total[5m])", ms), [3.0]);
-    broker.end();
+    broker.shutdown();
 }

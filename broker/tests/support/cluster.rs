@@ -20,13 +20,13 @@ const SERVES: &str = "serves clients on ";
 
 /// Brokers that know each other. They are killed when this value is dropped.
 pub struct Cluster {
-    folder: TempDir,
+    dir: TempDir,
     flags: Vec<String>,
-    seats: BTreeMap<u64, Seat>,
+    nodes: BTreeMap<u64, ClusterNode>,
 }
 
 /// The addresses of a broker, and its process if it runs.
-struct Seat {
+struct ClusterNode {
     client: SocketAddr,
     http: SocketAddr,
     peer: SocketAddr,
@@ -46,11 +46,11 @@ impl Cluster {
         cluster
     }
 
-    /// Chooses ports and folders for brokers that are not started yet.
+    /// Chooses ports and directories for brokers that are not started yet.
     pub fn planned(brokers: u64, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut cluster = Self { folder, flags, seats: BTreeMap::new() };
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut cluster = Self { dir, flags, nodes: BTreeMap::new() };
         cluster.plan(1..=brokers);
         cluster
     }
@@ -60,10 +60,10 @@ impl Cluster {
     pub fn plan(&mut self, ids: impl IntoIterator<Item = u64>) -> SocketAddr {
         let free = || ports::reserve(0).expect("a port");
         for id in ids {
-            let seat = Seat { client: free(), http: free(), peer: free(), process: None };
-            self.seats.insert(id, seat);
+            let node = ClusterNode { client: free(), http: free(), peer: free(), process: None };
+            self.nodes.insert(id, node);
         }
-        self.seats.last_key_value().expect("a broker").1.peer
+        self.nodes.last_key_value().expect("a broker").1.peer
     }
 
     /// Sets the flags of the brokers that are started from now on.
@@ -72,34 +72,34 @@ impl Cluster {
     }
 
     pub fn ids(&self) -> Vec<u64> {
-        self.seats.keys().copied().collect()
+        self.nodes.keys().copied().collect()
     }
 
     /// Returns the brokers that run.
     pub fn running(&self) -> Vec<u64> {
-        let running = self.seats.iter().filter(|(_, seat)| seat.process.is_some());
+        let running = self.nodes.iter().filter(|(_, node)| node.process.is_some());
         running.map(|(id, _)| *id).collect()
     }
 
     pub fn data_dir(&self, id: u64) -> PathBuf {
-        self.folder.path().join(format!("broker{id}"))
+        self.dir.path().join(format!("broker{id}"))
     }
 
     /// Starts a broker, and does not wait until it serves clients.
     pub fn spawn(&mut self, id: u64) {
         let mut peers = String::new();
-        for (id, seat) in &self.seats {
-            write!(peers, "{id}@{},", seat.peer).expect("written");
+        for (id, node) in &self.nodes {
+            write!(peers, "{id}@{},", node.peer).expect("written");
         }
-        let seat = &self.seats[&id];
+        let node = &self.nodes[&id];
         let number = id.to_string();
-        let addresses = [seat.client, seat.http, seat.peer].map(|address| address.to_string());
+        let addresses = [node.client, node.http, node.peer].map(|address| address.to_string());
         let mut flags = vec!["--node-id", &number, "--peers", &peers];
         let names = ["--listen", "--listen-http", "--listen-peer"];
         flags.extend(names.into_iter().zip(&addresses).flat_map(|(name, at)| [name, at.as_str()]));
         flags.extend(self.flags.iter().map(String::as_str));
         let process = BrokerProcess::spawn(&self.data_dir(id), &flags);
-        self.seats.get_mut(&id).expect("planned").process = Some(process);
+        self.nodes.get_mut(&id).expect("planned").process = Some(process);
     }
 
     /// Starts a broker and waits until it serves clients.
@@ -109,11 +109,11 @@ impl Cluster {
     }
 
     pub fn process(&mut self, id: u64) -> &mut BrokerProcess {
-        self.seats.get_mut(&id).and_then(|seat| seat.process.as_mut()).expect("it runs")
+        self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it runs")
     }
 
     fn take(&mut self, id: u64) -> BrokerProcess {
-        self.seats.get_mut(&id).and_then(|seat| seat.process.take()).expect("it runs")
+        self.nodes.get_mut(&id).and_then(|node| node.process.take()).expect("it runs")
     }
 
     /// Kills a broker with `kill -9`.
@@ -134,20 +134,20 @@ impl Cluster {
     }
 
     pub fn client(&self, id: u64) -> SocketAddr {
-        self.seats[&id].client
+        self.nodes[&id].client
     }
 
     /// Returns the address at which other brokers reach a broker.
     pub fn peer(&self, id: u64) -> SocketAddr {
-        self.seats[&id].peer
+        self.nodes[&id].peer
     }
 
     pub fn http_address(&self, id: u64) -> SocketAddr {
-        self.seats[&id].http
+        self.nodes[&id].http
     }
 
     pub fn clients(&self) -> Vec<SocketAddr> {
-        self.seats.values().map(|seat| seat.client).collect()
+        self.nodes.values().map(|node| node.client).collect()
     }
 
     pub fn nc(&self, id: u64) -> Nc {
@@ -155,19 +155,19 @@ impl Cluster {
     }
 
     pub fn get(&self, id: u64, path: &str) -> (u16, String) {
-        get(self.seats[&id].http, path)
+        get(self.nodes[&id].http, path)
     }
 
-    /// Asks a broker to change something. Returns the status and the text of its answer.
+    /// Sends a broker a change request. Returns the status and the text of its response.
     pub fn post(&self, id: u64, path: &str, body: &Value) -> (u16, String) {
-        let (status, answer) = post(self.seats[&id].http, path, &body.to_string());
-        let answer: Value = serde_json::from_str(&answer).expect(&answer);
+        let (status, response) = post(self.nodes[&id].http, path, &body.to_string());
+        let response: Value = serde_json::from_str(&response).expect(&response);
         let field = if status == 200 { "done" } else { "error" };
-        (status, answer[field].as_str().expect("a text").to_owned())
+        (status, response[field].as_str().expect("a text").to_owned())
     }
 
-    /// Asks a broker to change something, and checks that it did.
-    pub fn done(&self, id: u64, path: &str, body: &Value) -> String {
+    /// Sends a broker a change request, and checks that it succeeds.
+    pub fn post_ok(&self, id: u64, path: &str, body: &Value) -> String {
         let (status, text) = self.post(id, path, body);
         assert_eq!(status, 200, "{path} {body}: {text}");
         text
@@ -175,13 +175,13 @@ impl Cluster {
 
     /// Sends an arbitrary HTTP request to a broker.
     pub fn http(&self, id: u64, head: &str, body: &str) -> (u16, String) {
-        try_http(self.seats[&id].http, head, body).expect("HTTP is served")
+        try_http(self.nodes[&id].http, head, body).expect("HTTP is served")
     }
 
     /// Returns a broker's reply to `GET /cluster`, or `None` if the request does not succeed.
     pub fn view(&self, id: u64) -> Option<Value> {
-        let answer = try_http(self.seats[&id].http, "GET /cluster HTTP/1.1\r\n", "").ok();
-        let (_, body) = answer.filter(|(status, _)| *status == 200)?;
+        let response = try_http(self.nodes[&id].http, "GET /cluster HTTP/1.1\r\n", "").ok();
+        let (_, body) = response.filter(|(status, _)| *status == 200)?;
         Some(serde_json::from_str(&body).expect("JSON"))
     }
 
@@ -195,8 +195,8 @@ impl Cluster {
     /// itself has reported that it leads.
     pub fn leader(&self, id: u64, group: &str) -> Option<u64> {
         let group = self.group(id, group)?;
-        let told = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
-        group["leader"].as_u64().filter(|_| told)
+        let has_leader = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
+        group["leader"].as_u64().filter(|_| has_leader)
     }
 
     /// Waits until all running brokers name the same running broker as the leader of a Raft group.
@@ -221,7 +221,7 @@ impl Cluster {
     }
 
     /// Returns every record of a broker as (partition, offset, the rest of the line), and checks
-    /// that the offsets have no gaps. First asks the broker for the end offset of each partition.
+    /// that the offsets have no gaps. First queries the broker for the end offset of each partition.
     /// The broker must then return all records up to those offsets.
     pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
         self.records_from(id, 0)
@@ -233,8 +233,8 @@ impl Cluster {
         let cluster = wait_until("the end of every partition is known", || {
             let cluster = nc.listing("CLUSTER");
             let mut partitions = cluster.iter().filter(|line| line.starts_with("PARTITION|"));
-            let told = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
-            partitions.all(told).then_some(cluster)
+            let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
+            partitions.all(has_leader).then_some(cluster)
         });
         let mut all = Vec::new();
         for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
@@ -265,7 +265,7 @@ fn partition_records(nc: &mut Nc, partition: u32, start: u64, end: u64) -> Vec<(
         }
         for message in listing {
             let fields: Vec<_> = message.splitn(6, '|').collect();
-            assert_eq!(fields[2], next.to_string(), "offsets have no hole: {message}");
+            assert_eq!(fields[2], next.to_string(), "offsets have no gap: {message}");
             records.push((partition, next, format!("{}|{}|{}", fields[1], fields[4], fields[5])));
             next += 1;
         }

@@ -4,11 +4,11 @@
 #![allow(dead_code, reason = "each test file uses its part of this")]
 
 pub mod cluster;
-pub mod inside;
+pub mod in_process;
 pub mod load;
+pub mod peer_client;
 pub mod tmpfs;
 pub mod tokens;
-pub mod voice;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -30,8 +30,8 @@ pub const TWO_SEGMENTS: [&str; 8] = [
     "none",
 ];
 
-/// The maximum time that a test waits for an event. It is far longer than a busy machine needs.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// The maximum time that a test waits for an event. It is far longer than a busy host needs.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running `aklight-broker`. It is killed when this value is dropped.
 pub struct BrokerProcess {
@@ -55,21 +55,21 @@ impl BrokerProcess {
 
     /// Starts the process, and does not wait until it serves clients.
     pub fn spawn(data_dir: &Path, flags: &[&str]) -> Self {
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         let mut child = command(data_dir, flags)
             .stderr(Stdio::piped())
             .spawn()
             .expect("the broker's binary is built");
         let stderr = child.stderr.take().expect("piped");
-        let (tell, log) = mpsc::channel();
+        let (sender, log) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
                 // The pipe of the broker's log must be read even when the test needs no more lines.
                 // Otherwise the broker would hang when the pipe is full.
-                let _ = tell.send(line);
+                let _ = sender.send(line);
             }
         });
-        Self { child, address: nowhere, http: nowhere, log }
+        Self { child, address: unspecified, http: unspecified, log }
     }
 
     pub fn connect(&self) -> Nc {
@@ -98,23 +98,23 @@ impl BrokerProcess {
 
     /// Waits for a line of the broker's log that contains `text`. The broker may have ended already.
     pub fn wait_for_log(&self, text: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
-        let mut said = Vec::new();
+        let deadline = Instant::now() + TIMEOUT;
+        let mut lines = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.log.recv_timeout(left) else {
-                panic!("{text:?} is not in the broker's log: {said:#?}");
+                panic!("{text:?} is not in the broker's log: {lines:#?}");
             };
             if line.contains(text) {
                 return line;
             }
-            said.push(line);
+            lines.push(line);
         }
     }
 
     /// Waits until the broker has ended by itself. Returns its exit status, and the part of its log
     /// that was not read yet.
-    pub fn wait_for_end(&mut self) -> (ExitStatus, String) {
+    pub fn wait_for_exit(&mut self) -> (ExitStatus, String) {
         let status = wait_until("the broker ends", || self.child.try_wait().expect("a child"));
         // This does not block, because the pipe of the broker's log was closed when the process ended.
         (status, self.log.iter().collect::<Vec<_>>().join("\n"))
@@ -136,11 +136,11 @@ impl BrokerProcess {
     }
 }
 
-/// Calls `look` again and again until it returns a value.
-pub fn wait_until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Calls `poll` again and again until it returns a value.
+pub fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(seen) = look() {
+        if let Some(seen) = poll() {
             return seen;
         }
         assert!(Instant::now() < deadline, "did not happen in time: {what}");
@@ -149,26 +149,26 @@ pub fn wait_until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 }
 
 /// Waits until a condition holds.
-pub fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
-    wait_until(what, || holds().then_some(()));
+pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_until(what, || condition().then_some(()));
 }
 
 /// Returns whether a file contains a text.
-pub fn holds(path: &Path, text: &[u8]) -> bool {
-    place_of(&std::fs::read(path).expect("there"), text).is_some()
+pub fn file_contains(path: &Path, text: &[u8]) -> bool {
+    find_bytes(&std::fs::read(path).expect("there"), text).is_some()
 }
 
 /// Flips a bit in the first occurrence of `text` in a file.
-pub fn damage(path: &Path, text: &[u8]) {
+pub fn corrupt(path: &Path, text: &[u8]) {
     let mut bytes = std::fs::read(path).expect("there");
-    let at = place_of(&bytes, text).expect("stored");
+    let at = find_bytes(&bytes, text).expect("stored");
     bytes[at] ^= 0x10;
     std::fs::write(path, &bytes).expect("written");
 }
 
-fn place_of(bytes: &[u8], text: &[u8]) -> Option<usize> {
+fn find_bytes(bytes: &[u8], text: &[u8]) -> Option<usize> {
     // The search skips the megabytes of preallocated zeros at the end of a segment. Searching them is slow in a debug
-    // build on a busy machine. If the test has isolated a leader, that leader would lose its leadership during the
+    // build on a busy host. If the test has isolated a leader, that leader would lose its leadership during the
     // search.
     const ZEROS: [u8; 4096] = [0; 4096];
     let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
@@ -217,11 +217,11 @@ impl Nc {
     }
 
     pub fn try_connect(address: SocketAddr) -> io::Result<Self> {
-        Self::over(TcpStream::connect(address)?)
+        Self::from_socket(TcpStream::connect(address)?)
     }
 
-    pub fn over(socket: TcpStream) -> io::Result<Self> {
-        socket.set_read_timeout(Some(PATIENCE))?;
+    pub fn from_socket(socket: TcpStream) -> io::Result<Self> {
+        socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_nodelay(true)?;
         let reader = BufReader::new(socket.try_clone()?);
         Ok(Self { socket, reader })
@@ -262,17 +262,17 @@ impl Nc {
         assert_eq!(self.line().as_deref(), Some(line));
     }
 
-    pub fn ask(&mut self, command: &str) -> String {
+    pub fn request(&mut self, command: &str) -> String {
         self.send(command);
-        self.line().expect("an answer")
+        self.line().expect("a reply")
     }
 
-    /// Sends a command. Returns all lines of its answer, including the END.
+    /// Sends a command. Returns all lines of its reply, including the END.
     pub fn listing(&mut self, command: &str) -> Vec<String> {
         self.send(command);
         let mut lines = Vec::new();
         loop {
-            let line = self.line().expect("an answer");
+            let line = self.line().expect("a reply");
             let ends = line.starts_with("END|") || line.starts_with("ERR|");
             lines.push(line);
             if ends {
@@ -281,11 +281,11 @@ impl Nc {
         }
     }
 
-    /// Sends a command that is answered with `ERR|code|…`. Returns the text after the code.
+    /// Sends a command that gets the reply `ERR|code|…`. Returns the text after the code.
     pub fn refused(&mut self, command: &str, code: &str) -> String {
-        let answer = self.ask(command);
-        let text = answer.strip_prefix(&format!("ERR|{code}|"));
-        text.unwrap_or_else(|| panic!("{command}: wanted {code}, got {answer}")).to_owned()
+        let response = self.request(command);
+        let text = response.strip_prefix(&format!("ERR|{code}|"));
+        text.unwrap_or_else(|| panic!("{command}: expected {code}, got {response}")).to_owned()
     }
 }
 
@@ -311,14 +311,14 @@ pub fn post(address: SocketAddr, path: &str, body: &str) -> (u16, String) {
 /// status and the body of the response.
 pub fn try_http(address: SocketAddr, head: &str, body: &str) -> io::Result<(u16, String)> {
     let mut socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let length = body.len();
     let host = if head.contains("\r\nHost: ") { "" } else { "Host: x\r\n" };
     write!(socket, "{head}{host}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}")?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer)?;
-    let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| io::Error::other("no status"))?;
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned();
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned();
     Ok((status, body))
 }

@@ -13,7 +13,7 @@ impl Tmpfs {
             eprintln!("not run: mounting a tmpfs needs root");
             return None;
         }
-        std::fs::create_dir_all(at).expect("a folder");
+        std::fs::create_dir_all(at).expect("a directory");
         let size = format!("size={size}");
         let status =
             Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at).status();

@@ -1,6 +1,8 @@
 //! Makes valid and invalid access tokens of `root`.
 
-use aklight_auth::{ACCESS_SECONDS, Attempt, Credential, Gate, GateConfig, ROOT, Secrets};
+use aklight_auth::{
+    ACCESS_SECONDS, AuthConfig, AuthRequest, Authenticator, Credential, ROOT, Secrets,
+};
 use aklight_common::clock::{ManualClock, SystemClock};
 use aws_lc_rs::hmac;
 use base64::Engine;
@@ -10,10 +12,18 @@ use serde_json::json;
 /// Returns an access token of `root` that was issued some seconds ago.
 pub fn token_of(secrets: &Secrets, age_seconds: u64) -> String {
     let clock = ManualClock::at(SystemClock::shared().wall_us() - age_seconds * 1_000_000);
-    let config = GateConfig { is_open: false, secrets: Some(secrets.clone()), ..GateConfig::OPEN };
+    let config = AuthConfig {
+        allows_anonymous: false,
+        secrets: Some(secrets.clone()),
+        ..AuthConfig::DISABLED
+    };
     let key = secrets.key(ROOT, 0);
-    let attempt = Attempt { credential: Credential::of(&key), from: [0; 4].into(), action: "" };
-    Gate::new(config, clock).admit(&attempt).and_then(|root| root.access_token()).expect("a token")
+    let attempt =
+        AuthRequest { credential: Credential::parse(&key), from: [0; 4].into(), action: "" };
+    Authenticator::new(config, clock)
+        .authenticate(&attempt)
+        .and_then(|root| root.access_token())
+        .expect("a token")
 }
 
 /// Returns tokens that a broker with these secrets must refuse, each after its description.

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, all_of, list, remove, set};
+use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, remove, set};
 use crate::connect::block_on;
 use crate::output::printable;
 
@@ -29,20 +29,20 @@ A program presents its key with --key-file, as `Authorization: Bearer ID.SECRET`
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct KeysArgs {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<KeysCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum KeysCommand {
     /// List the keys, without their secrets
     List(CommonArgs),
     /// Create a key, and print it as ID.SECRET
     Add(AddArgs),
     /// Print a key as ID.SECRET
     Show(NameArgs),
-    /// Replace all rights of a key, or change some of its limits
+    /// Replace all permissions of a key, or change some of its limits
     Set(SetArgs),
     /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
     Renew(NameArgs),
@@ -64,23 +64,27 @@ pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
         match &args.what {
             None => list(Key, &args.list).await,
-            Some(What::List(args)) => list(Key, args).await,
-            Some(What::Add(AddArgs { key, grants })) => {
+            Some(KeysCommand::List(args)) => list(Key, args).await,
+            Some(KeysCommand::Add(AddArgs { key, grants })) => {
                 let mut fields = grants.fields(Map::new());
                 fields["id"] = key.name.clone().into();
                 let http = key.common.http()?;
-                print(key, &http.order(Method::POST, &all_of(Key), Some(&fields)).await?)
+                print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
             }
-            Some(What::Show(key)) => print(key, &key.common.http()?.get(&key.path(Key)).await?),
-            Some(What::Set(args)) => set(Key, args).await,
-            Some(What::Renew(key)) => print(key, &key.patch(Key, &json!({ "renew": true })).await?),
-            Some(What::Remove(key)) => remove(Key, key).await,
+            Some(KeysCommand::Show(key)) => {
+                print(key, &key.common.http()?.get(&key.path(Key)).await?)
+            }
+            Some(KeysCommand::Set(args)) => set(Key, args).await,
+            Some(KeysCommand::Renew(key)) => {
+                print(key, &key.patch(Key, &json!({ "renew": true })).await?)
+            }
+            Some(KeysCommand::Remove(key)) => remove(Key, key).await,
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn print(args: &NameArgs, account: &Value) -> anyhow::Result<()> {
-    let key = account["key"].as_str().context("the broker's answer holds no key")?;
+    let key = account["key"].as_str().context("the broker's response contains no key")?;
     args.common.print(account, &printable(key.as_bytes()))
 }

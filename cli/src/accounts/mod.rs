@@ -1,10 +1,10 @@
 //! `aklight users` and `aklight keys`: manage the accounts of a cluster, over HTTP.
 //!
-//! Users ([`users`]) and keys ([`keys`]) have the same rights and limits. This module holds what both commands share.
-//! The broker decides what is allowed, so nothing here checks a right.
+//! Users ([`users`]) and keys ([`keys`]) have the same permissions and limits. This module holds what both commands
+//! share. The broker decides what is allowed, so nothing here checks a permission.
 //!
 //! A command that prints a key or a login link prints nothing else on standard output, so that the output can be
-//! redirected into a file. Remarks go to standard error.
+//! redirected into a file. Other messages go to standard error.
 
 pub mod keys;
 mod password;
@@ -16,7 +16,7 @@ use clap::{ArgGroup, Args};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use crate::http::{Http, HttpArgs};
+use crate::http::{AdminClient, HttpArgs};
 use crate::output::{Format, Output, OutputArgs, printable};
 
 /// The flags of every subcommand.
@@ -32,26 +32,26 @@ struct CommonArgs {
 #[derive(Debug, Args)]
 struct NameArgs {
     /// The name of the user, or the id of the key
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_name)]
     name: String,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-/// The flags that set rights and limits.
+/// The flags that set permissions and limits.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Rights and limits")]
+#[command(next_help_heading = "Permissions and limits")]
 struct GrantArgs {
     /// A role; may be repeated
     #[arg(long, value_parser = ["admin", "viewer", "producer", "consumer"])]
     role: Vec<String>,
-    /// A right; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or producer
-    /// or consumer and the ids that may be used ('producer web-*')
-    #[arg(long, value_parser = right)]
+    /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
+    /// producer or consumer and the ids that may be used ('producer web-*')
+    #[arg(long, value_parser = parse_permission)]
     right: Vec<String>,
-    /// Allow a producer with this --id to report its machine, its containers, its local exporters and its StatsD
-    /// metrics, and nothing about other machines; may be repeated
-    #[arg(long, value_name = "ID", value_parser = |id: &str| right(&format!("machine {id}")))]
+    /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
+    /// metrics, and nothing about other hosts; may be repeated
+    #[arg(long, value_name = "ID", value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
     machine: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
     #[arg(long, value_name = "N")]
@@ -76,7 +76,7 @@ struct SetArgs {
 }
 
 /// Parses a name. The broker checks the details. This check only makes sure that the name is one segment of a path.
-pub fn name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
@@ -84,7 +84,7 @@ pub fn name(text: &str) -> Result<String, String> {
     })
 }
 
-fn right(text: &str) -> Result<String, String> {
+fn parse_permission(text: &str) -> Result<String, String> {
     text.parse::<Grant>().map(|grant| grant.to_string()).map_err(|error| error.to_string())
 }
 
@@ -104,49 +104,49 @@ impl GrantArgs {
             }
         }
         let mut fields = json!({ "limits": limits });
-        let rights = [&self.role[..], &self.right, &self.machine].concat();
-        if !rights.is_empty() {
-            fields["rights"] = rights.into();
+        let permissions = [&self.role[..], &self.right, &self.machine].concat();
+        if !permissions.is_empty() {
+            fields["rights"] = permissions.into();
         }
         fields
     }
 }
 
 /// Returns the URL path under which the broker lists all users or all keys.
-fn all_of(kind: AccountKind) -> String {
+fn collection_path(kind: AccountKind) -> String {
     format!("/auth/{}s", kind.name())
 }
 
 impl NameArgs {
     fn path(&self, kind: AccountKind) -> String {
-        format!("{}/{}", all_of(kind), self.name)
+        format!("{}/{}", collection_path(kind), self.name)
     }
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http()?.order(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common.http()?.mutate(Method::PATCH, &self.path(kind), Some(fields)).await
     }
 }
 
 impl CommonArgs {
-    fn http(&self) -> anyhow::Result<Http> {
+    fn http(&self) -> anyhow::Result<AdminClient> {
         self.http.any()
     }
 
-    /// Prints the broker's `answer` if the output format is JSON, and `line` otherwise.
-    fn print(&self, answer: &Value, line: &str) -> anyhow::Result<()> {
+    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
+    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
         let mut output = Output::new(&self.output);
         match output.format() {
-            Format::Json => Ok(output.line(&format!("{answer:#}"))?),
+            Format::Json => Ok(output.line(&format!("{response:#}"))?),
             Format::Table => Ok(output.line(line)?),
         }
     }
 
-    /// Prints the broker's `answer` if the output format is JSON, and a table of `accounts` otherwise.
-    fn table(&self, kind: AccountKind, accounts: &[Value], answer: &Value) -> anyhow::Result<()> {
+    /// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
+    fn table(&self, kind: AccountKind, accounts: &[Value], response: &Value) -> anyhow::Result<()> {
         let header: &[&str] = match kind {
-            AccountKind::User => &["NAME", "RIGHTS", "LIMITS", "PASSWORD"],
-            AccountKind::Key => &["ID", "RIGHTS", "LIMITS", "NOTE"],
+            AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
+            AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
         };
         let row = |account: &Value| {
             let limits = account["limits"].as_object().into_iter().flatten();
@@ -157,21 +157,21 @@ impl CommonArgs {
                 AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
                 AccountKind::Key => "-",
             };
-            vec![text(&account["name"]), rights(account), joined(limits), last.to_owned()]
+            vec![text(&account["name"]), permissions(account), joined(limits), last.to_owned()]
         };
         let rows: Vec<_> = accounts.iter().map(row).collect();
-        Ok(Output::new(&self.output).table(header, &rows, answer)?)
+        Ok(Output::new(&self.output).table(header, &rows, response)?)
     }
 }
 
 async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
-    let accounts = args.http()?.get(&all_of(kind)).await?;
+    let accounts = args.http()?.get(&collection_path(kind)).await?;
     args.table(kind, items(&accounts), &accounts)
 }
 
 async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
-    // The list is read instead of the one account, because the answer for one key includes its secret.
-    let all = account.common.http()?.get(&all_of(kind)).await?;
+    // The list is read instead of the one account, because the response for one key includes its secret.
+    let all = account.common.http()?.get(&collection_path(kind)).await?;
     let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
         format!(
             "there is no {0} {1} that you may change: see `aklight {0}s`",
@@ -185,8 +185,8 @@ async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
-    let answer = args.common.http()?.order(Method::DELETE, &args.path(kind), None).await?;
-    args.common.print(&answer, &format!("The {} {} is removed.", kind.name(), args.name))
+    let response = args.common.http()?.mutate(Method::DELETE, &args.path(kind), None).await?;
+    args.common.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -197,7 +197,7 @@ fn text(value: &Value) -> String {
     printable(value.as_str().unwrap_or_default().as_bytes())
 }
 
-fn rights(account: &Value) -> String {
+fn permissions(account: &Value) -> String {
     joined(items(&account["rights"]).iter().map(text))
 }
 

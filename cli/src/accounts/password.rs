@@ -1,6 +1,6 @@
 //! Reads a new password: from a terminal twice and without an echo, or else from the first line of standard input.
 //!
-//! A password is never an argument, because other users of the machine can read arguments, and shells store them.
+//! A password is never an argument, because other users of the host can read arguments, and shells store them.
 
 use std::io::{self, BufRead, IsTerminal, Read};
 
@@ -20,8 +20,11 @@ const BACKSPACE: u8 = 0x7f;
 /// Reads the new password of the user `name`.
 pub fn read(name: &str) -> anyhow::Result<String> {
     if io::stdin().is_terminal() {
-        let password = ask(&format!("New password of {name}: "))?;
-        ensure!(password == ask("Again: ")?, "the two passwords differ: nothing was changed");
+        let password = prompt_for(&format!("New password of {name}: "))?;
+        ensure!(
+            password == prompt_for("Again: ")?,
+            "the two passwords differ: nothing was changed"
+        );
         return Ok(password);
     }
     let line = io::stdin().lock().take(BYTES_MAX).lines().next();
@@ -30,18 +33,18 @@ pub fn read(name: &str) -> anyhow::Result<String> {
     line.context("the password cannot be read")
 }
 
-fn ask(prompt: &str) -> anyhow::Result<String> {
+fn prompt_for(prompt: &str) -> anyhow::Result<String> {
     // The echo is turned off first, so that nothing that is typed after the prompt is shown.
     enable_raw_mode().context("the terminal's echo cannot be turned off")?;
     anstream::eprint!("{prompt}");
-    let password = typed(io::stdin().lock());
+    let password = read_raw_line(io::stdin().lock());
     disable_raw_mode().context("the terminal cannot be restored: run `reset`")?;
     anstream::eprintln!();
     password
 }
 
 /// Returns the text that is typed up to the key Enter.
-fn typed(keys: impl BufRead) -> anyhow::Result<String> {
+fn read_raw_line(keys: impl BufRead) -> anyhow::Result<String> {
     let mut line = Vec::new();
     for key in keys.take(BYTES_MAX).bytes() {
         match key? {
@@ -62,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_typed_password_can_be_corrected_and_cancelled() {
-        assert_eq!(typed("wrong\x15naï\x7five\rmore".as_bytes()).expect("typed"), "naive");
-        assert!(typed("secret\x03\r".as_bytes()).is_err());
+        assert_eq!(read_raw_line("wrong\x15naï\x7five\rmore".as_bytes()).expect("typed"), "naive");
+        assert!(read_raw_line("secret\x03\r".as_bytes()).is_err());
     }
 }

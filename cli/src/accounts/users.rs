@@ -1,4 +1,4 @@
-//! `aklight users`: manages the people who may log in, and their sessions. A session is the login of one browser.
+//! `aklight users`: manages users and their sessions. A session is the login of one browser.
 
 use std::process::ExitCode;
 
@@ -9,13 +9,13 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::{
-    CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, name, password, remove, rights, set,
-    text,
+    CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, parse_name, password, permissions,
+    remove, set, text,
 };
 use crate::connect::block_on;
-use crate::login_link::{self, PageArgs};
+use crate::login_link::{self, PublicUrlArgs};
+use crate::merge_reader::zoned;
 use crate::output::Output;
-use crate::stored::zoned;
 
 const SESSIONS: &str = "/auth/sessions";
 
@@ -32,18 +32,18 @@ Examples:
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct UsersArgs {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<UsersCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum UsersCommand {
     /// List the users
     List(CommonArgs),
     /// Create a user, by default a viewer, and print a login link unless the user gets a password
     Add(AddArgs),
-    /// Replace all rights of a user, or change some of the limits
+    /// Replace all permissions of a user, or change some of the limits
     Set(SetArgs),
     /// Set a user's password, from the terminal or the first line of standard input; this ends the user's sessions
     Password(NameArgs),
@@ -61,7 +61,7 @@ struct AddArgs {
     #[arg(long)]
     with_password: bool,
     #[command(flatten)]
-    page: PageArgs,
+    page: PublicUrlArgs,
     #[command(flatten)]
     user: NameArgs,
     #[command(flatten)]
@@ -71,7 +71,7 @@ struct AddArgs {
 #[derive(Debug, Args)]
 struct LogoutArgs {
     /// The user; except for root, the user's tokens and unused links become invalid too
-    #[arg(value_parser = name, required_unless_present = "session")]
+    #[arg(value_parser = parse_name, required_unless_present = "session")]
     name: Option<String>,
     /// The id of one session, as `aklight users sessions` shows it
     #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = session)]
@@ -90,23 +90,25 @@ pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
         match &args.what {
             None => list(User, &args.list).await,
-            Some(What::List(args)) => list(User, args).await,
-            Some(What::Add(args)) => add(args).await,
-            Some(What::Set(args)) => set(User, args).await,
-            Some(What::Password(user)) => {
+            Some(UsersCommand::List(args)) => list(User, args).await,
+            Some(UsersCommand::Add(args)) => add(args).await,
+            Some(UsersCommand::Set(args)) => set(User, args).await,
+            Some(UsersCommand::Password(user)) => {
                 let fields = json!({ "password": password::read(&user.name)? });
                 let changed = user.patch(User, &fields).await?;
                 user.common.print(&changed, &format!("The password of {} is set.", user.name))
             }
-            Some(What::Remove(user)) => remove(User, user).await,
-            Some(What::Sessions(args)) => sessions(args).await,
-            Some(What::Logout(args)) => logout(args).await,
+            Some(UsersCommand::Remove(user)) => remove(User, user).await,
+            Some(UsersCommand::Sessions(args)) => sessions(args).await,
+            Some(UsersCommand::Logout(args)) => logout(args).await,
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn add(AddArgs { with_password, page, user, grants }: &AddArgs) -> anyhow::Result<()> {
+async fn add(
+    AddArgs { with_password, page: public_url_args, user, grants }: &AddArgs,
+) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
     let mut fields = grants.fields(Map::new());
     fields["username"] = name.clone().into();
@@ -114,19 +116,20 @@ async fn add(AddArgs { with_password, page, user, grants }: &AddArgs) -> anyhow:
         fields["password"] = password::read(name)?.into();
     }
     let http = common.http()?;
-    let mut account = http.order(Method::POST, "/auth/register", Some(&fields)).await?;
-    let added = format!("The user {name} is added, with the rights: {}.", rights(&account));
+    let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
+    let added =
+        format!("The user {name} is added, with the permissions: {}.", permissions(&account));
     if *with_password {
         return common.print(&account, &added);
     }
     anstream::eprintln!("{added}");
-    let link = login_link::from_broker(&http, name, page).await?;
+    let conn = login_link::from_broker(&http, name, public_url_args).await?;
     anstream::eprintln!(
         "{} `aklight login-link --user {name}` prints another one.",
-        login_link::TERMS
+        login_link::VALIDITY_NOTE
     );
-    account["link"] = link.clone().into();
-    common.print(&account, &link)
+    account["link"] = conn.clone().into();
+    common.print(&account, &conn)
 }
 
 async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
@@ -157,12 +160,12 @@ async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Re
         }
         Some(name) => {
             let (path, fields) = (format!("/auth/users/{name}"), json!({ "renew": true }));
-            http.order(Method::PATCH, &path, Some(&fields)).await?;
+            http.mutate(Method::PATCH, &path, Some(&fields)).await?;
         }
         None => {}
     }
     for id in ids {
-        http.order(Method::DELETE, &format!("{SESSIONS}/{id}"), None).await?;
+        http.mutate(Method::DELETE, &format!("{SESSIONS}/{id}"), None).await?;
     }
     let done = match name {
         Some(name) => format!("All sessions of {name} are ended."),

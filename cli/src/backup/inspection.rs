@@ -1,6 +1,6 @@
-//! Finds the damage in the folders of brokers, and the credentials that a restore makes valid again.
+//! Finds the corruption in the directories of brokers, and the credentials that a restore makes valid again.
 //!
-//! A broker skips damaged records, so such damage does not prevent a backup or a restore. Both commands report it.
+//! A broker skips corrupt records, so such corruption does not prevent a backup or a restore. Both commands report it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{ProblemKind, RealDisk};
 use anyhow::Context;
 
-use crate::verify::{Findings, folders::logs};
+use crate::verify::{Findings, dirs::logs};
 
 /// The result of reading all logs of some brokers.
 #[derive(Debug, Default)]
@@ -20,44 +20,44 @@ pub struct IntegrityReport {
     pub logs: u64,
     /// The number of intact records.
     pub records: u64,
-    /// The damage. Paths are relative to the inspected folder.
-    pub damage: Findings,
-    /// Whether anything other than log entries is damaged. A broker may then refuse to start.
-    pub has_damaged_state: bool,
+    /// The corruption. Paths are relative to the inspected directory.
+    pub corruption: Findings,
+    /// Whether anything other than log entries is corrupt. A broker may then refuse to start.
+    pub has_corrupt_state: bool,
 }
 
-/// Reads all logs of the brokers, whose folders are relative to `dir`. The brokers may be running.
+/// Reads all logs of the brokers, whose directories are relative to `dir`. The brokers may be running.
 pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
-    use ProblemKind::{Damaged, LostEnd, Missing};
+    use ProblemKind::{Corrupt, Missing, MissingTail};
     let mut inspection = IntegrityReport::default();
     for broker in brokers {
-        super::folders::identity(&dir.join(broker))?;
+        super::dirs::identity(&dir.join(broker))?;
         for (_, log) in logs(&dir.join(broker))? {
             let verified = aklight_log::verify(&RealDisk, &log)?;
             inspection.logs += 1;
             inspection.records += verified.records;
             for mut problem in verified.problems {
                 problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
-                inspection.has_damaged_state |=
-                    !matches!(problem.kind, Damaged | Missing | LostEnd);
-                inspection.damage.add(problem.to_string());
+                inspection.has_corrupt_state |=
+                    !matches!(problem.kind, Corrupt | Missing | MissingTail);
+                inspection.corruption.add(problem.to_string());
             }
         }
     }
     Ok(inspection)
 }
 
-/// Reads the accounts in the folder of a broker that is not running.
+/// Reads the accounts in the directory of a broker that is not running.
 pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
     let log = broker.join("metadata.log");
     aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
         .context("the users and keys cannot be read from metadata.log")
 }
 
-/// Returns one line for each credential that is valid in `restored` and not in the broker's folder `replaced`, with
+/// Returns one line for each credential that is valid in `restored` and not in the broker's directory `replaced`, with
 /// the command that revokes it.
 pub fn restored_access(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
-    // If the folder is new or damaged, nothing is known about revocations, and every account is listed.
+    // If the directory is new or corrupt, nothing is known about revocations, and every account is listed.
     let replaced = accounts(replaced).unwrap_or_default();
     let restored_access =
         restored.restored_access(&replaced, SystemClock::new().wall_us() / 1_000_000);

@@ -1,18 +1,18 @@
-//! `aklight backup` and `aklight restore`: copy all data of a machine into one file, and back.
+//! `aklight backup` and `aklight restore`: copy all data of a host into one file, and back.
 //!
 //! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the
-//! brokers' folders below `--dir`, and the state files of the consumers ([`folders`]). A broker that is
+//! brokers' directories below `--dir`, and the state files of the consumers ([`dirs`]). A broker that is
 //! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
-//! restored ([`unpack`]). Both commands report damaged records and copy all others ([`inspection`]).
+//! restored ([`unpack`]). Both commands report corrupt records and copy all others ([`inspection`]).
 //!
-//! The folder `spool/` holds the records that producers could not send yet. It is not part of the
+//! The directory `spool/` holds the records that producers could not send yet. It is not part of the
 //! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
 //! them.
 //!
 //! The cluster's secret and the files of keys are not part of the backup either, so a stolen backup gives no access to
-//! the cluster. Users, their password hashes and the rights of keys are in the metadata, and are restored.
+//! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
 
-mod folders;
+mod dirs;
 mod inspection;
 mod pack;
 mod unpack;
@@ -24,19 +24,19 @@ use std::process::ExitCode;
 
 use aklight_auth::SECRET_FILE;
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_common::private;
+use aklight_common::file_mode;
 use aklight_common::settings::state_dir;
 use anyhow::{Context, bail};
 use clap::Args;
 
-use self::pack::Packed;
-use self::unpack::Unpacked;
+use self::pack::BackupSummary;
+use self::unpack::RestoreSummary;
 use crate::verify::Findings;
 
 /// The file name that stands for standard input or output.
-const STREAM: &str = "-";
+const STDIO: &str = "-";
 
-/// The exit code of a backup or restore that has copied everything but damaged data. restic uses the same code.
+/// The exit code of a backup or restore that has copied everything but corrupt data. restic uses the same code.
 const EXIT_INCOMPLETE: u8 = 3;
 
 /// The arguments of `aklight backup`.
@@ -46,7 +46,7 @@ pub struct BackupArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    folder: FolderArgs,
+    folder: DataDirArgs,
 }
 
 /// The arguments of `aklight restore`.
@@ -55,16 +55,16 @@ pub struct RestoreArgs {
     /// The file that `aklight backup` wrote; - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Delete the records that the folder holds now, after the backup has been checked
+    /// Delete the records that the directory holds now, after the backup has been checked
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    folder: FolderArgs,
+    folder: DataDirArgs,
 }
 
 #[derive(Debug, Args)]
-struct FolderArgs {
-    /// The folder of `aklight serve`, or the --data-dir of a broker [default: /var/lib/aklight for root,
+struct DataDirArgs {
+    /// The directory of `aklight serve`, or the --data-dir of a broker [default: /var/lib/aklight for root,
     /// ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
           value_name = "DIR")]
@@ -74,9 +74,9 @@ struct FolderArgs {
 /// Writes a backup.
 pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
-    private::keep();
+    file_mode::set_private_umask();
     let dir = &args.folder.dir;
-    let packed = if args.file == Path::new(STREAM) {
+    let summary = if args.file == Path::new(STDIO) {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
         }
@@ -85,50 +85,50 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         into_file(dir, &args.file)?
     };
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    let Packed { logs, bytes } = packed;
+    let BackupSummary { logs, bytes } = summary;
     // Printed to standard error, because the backup may go to standard output.
     anstream::eprintln!("{logs} logs of {} copied in {seconds:.1} s: {bytes} bytes", dir.display());
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
-    let inspection = inspection::inspect(dir, &folders::brokers(dir)?)
+    let inspection = inspection::inspect(dir, &dirs::brokers(dir)?)
         .context("the backup was written, but a restore would refuse it")?;
-    let heading = match inspection.has_damaged_state {
+    let heading = match inspection.has_corrupt_state {
         true => {
-            "The backup was written, but this data was already damaged. It can be restored only into an empty directory:"
+            "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
         }
         false => {
-            "The backup was written, but this data was already damaged. A restore brings back everything else:"
+            "The backup was written, but this data was already corrupt. A restore brings back everything else:"
         }
     };
-    Ok(report_damage(&inspection.damage, heading))
+    Ok(report_corruption(&inspection.corruption, heading))
 }
 
-/// Prints the damage under a heading, if there is any. Returns the exit code of the command.
-fn report_damage(damage: &Findings, heading: &str) -> ExitCode {
-    if damage.count() == 0 {
+/// Prints the corruption under a heading, if there is any. Returns the exit code of the command.
+fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
+    if corruption.count() == 0 {
         return ExitCode::SUCCESS;
     }
     anstream::eprintln!("{heading}");
-    damage.lines().for_each(|line| anstream::eprintln!("  {line}"));
+    corruption.lines().for_each(|line| anstream::eprintln!("  {line}"));
     ExitCode::from(EXIT_INCOMPLETE)
 }
 
 /// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
-fn into_file(dir: &Path, path: &Path) -> anyhow::Result<Packed> {
+fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
     if path.is_dir() {
-        bail!("{0} is a folder: name a file in it, as {0}/aklight.tar.gz", path.display());
+        bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
     }
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".unfinished");
     let unfinished = PathBuf::from(unfinished);
-    let unwritable = || format!("{} cannot be written", path.display());
-    let file = File::create(&unfinished).with_context(unwritable)?;
-    let written = pack::pack(dir, BufWriter::new(file)).and_then(|(packed, buffer)| {
+    let write_error = || format!("{} cannot be written", path.display());
+    let file = File::create(&unfinished).with_context(write_error)?;
+    let written = pack::pack(dir, BufWriter::new(file)).and_then(|(summary, buffer)| {
         let file = buffer.into_inner().map_err(io::IntoInnerError::into_error);
-        file.and_then(|file| file.sync_all()).with_context(unwritable)?;
-        fs::rename(&unfinished, path).with_context(unwritable)?;
-        Ok(packed)
+        file.and_then(|file| file.sync_all()).with_context(write_error)?;
+        fs::rename(&unfinished, path).with_context(write_error)?;
+        Ok(summary)
     });
     if written.is_err() {
         // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
@@ -140,15 +140,15 @@ fn into_file(dir: &Path, path: &Path) -> anyhow::Result<Packed> {
 
 /// Restores a backup.
 pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
-    private::keep();
+    file_mode::set_private_umask();
     let dir = &args.folder.dir;
-    let file: Box<dyn io::Read> = if args.file == Path::new(STREAM) {
+    let file: Box<dyn io::Read> = if args.file == Path::new(STDIO) {
         Box::new(io::stdin().lock())
     } else {
         let open = OpenOptions::new().read(true).open(&args.file);
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
-    let Unpacked { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
+    let RestoreSummary { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
     let mut out = anstream::stdout();
     writeln!(
         out,
@@ -158,7 +158,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         dir.display()
     )?;
     let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
-    if !folders::brokers(dir)?.iter().all(has_secret) {
+    if !dirs::brokers(dir)?.iter().all(has_secret) {
         writeln!(
             out,
             "A backup holds no {SECRET_FILE}. If the broker had one, put your copy back before the start. With \
@@ -174,13 +174,13 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         )?;
         restored_access.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
     }
-    let heading = match inspection.has_damaged_state {
+    let heading = match inspection.has_corrupt_state {
         true => {
-            "This data is damaged in the backup. If the broker does not start, its error says what to do:"
+            "This data is corrupt in the backup. If the broker does not start, its error says what to do:"
         }
         false => {
-            "This data is damaged in the backup, and is missing. Everything else was restored:"
+            "This data is corrupt in the backup, and is missing. Everything else was restored:"
         }
     };
-    Ok(report_damage(&inspection.damage, heading))
+    Ok(report_corruption(&inspection.corruption, heading))
 }

@@ -15,30 +15,30 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use aklight_store::data_dir::{self, IDENTITY};
+use aklight_store::data_dir::{self, IDENTITY_FILE};
 use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, Header};
 
-use super::folders::{OFFSETS, brokers, identity, is_running, names};
+use super::dirs::{OFFSETS, brokers, identity, is_running, names};
 
 /// The name of the file that records which log entries were acknowledged. If a log ends before the last acknowledged
 /// entry, it is treated as having lost entries.
 const COMMITTED: &str = "committed";
 
 /// The names of a log's small state files. Their copies must be consistent with the segments and with each other.
-const MARKS: [&str; 3] = ["vote", "purged", "checkpoint"];
+const STATE_FILES: [&str; 3] = ["vote", "purged", "checkpoint"];
 
 /// The number of bytes that are read at once when a file is searched backwards for its last non-zero byte.
-const PIECE_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// The maximum number of attempts to read a log that changes during the read.
-const TRIES_MAX: usize = 100;
+const ATTEMPTS_MAX: usize = 100;
 
 /// The size of a backup.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Packed {
+pub struct BackupSummary {
     /// The number of logs: one for each partition, and one for the metadata.
     pub logs: u64,
     /// The number of bytes before compression.
@@ -46,67 +46,67 @@ pub struct Packed {
 }
 
 /// Writes a backup of `dir` to the writer, and returns the writer.
-pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(Packed, W)> {
-    let unreadable = || format!("{} cannot be read", dir.display());
-    let brokers = brokers(dir).with_context(unreadable)?;
+pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W)> {
+    let read_error = || format!("{} cannot be read", dir.display());
+    let brokers = brokers(dir).with_context(read_error)?;
     if brokers.is_empty() {
         bail!(
-            "{} holds no records of a broker: name with --dir the folder that `aklight serve` or `aklight broker \
+            "{} holds no records of a broker: name with --dir the directory that `aklight serve` or `aklight broker \
              --data-dir` uses",
             dir.display()
         );
     }
     for broker in &brokers {
-        let folder = dir.join(broker);
-        if is_running(&folder) && !identity(&folder)?.others.is_empty() {
+        let broker_dir = dir.join(broker);
+        if is_running(&broker_dir) && !identity(&broker_dir)?.peers.is_empty() {
             bail!(
-                "the broker in {} belongs to a cluster: stop all of its brokers before you copy their folders. A \
+                "the broker in {} belongs to a cluster: stop all of its brokers before you copy their directories. A \
                  broker that is lost needs no backup, because the others send its records to a new one",
-                folder.display()
+                broker_dir.display()
             );
         }
     }
     // Fast compression is enough: sealed segments are already compressed, and the rest is mostly preallocated space.
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
-    let mut packing = Packing { dir, archive, packed: Packed::default() };
+    let mut backup = BackupWriter { dir, archive, summary: BackupSummary::default() };
     // The positions of consumers are copied before the logs, so that no position lies past the end of a log.
-    packing.folder(Path::new(OFFSETS), |_| true)?;
+    backup.add_dir(Path::new(OFFSETS), |_| true)?;
     for broker in brokers {
-        packing.broker(&broker)?;
+        backup.add_broker(&broker)?;
     }
-    let Packing { archive, packed, .. } = packing;
+    let BackupWriter { archive, summary, .. } = backup;
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
-    Ok((packed, writer))
+    Ok((summary, writer))
 }
 
-struct Packing<'a, W: Write> {
+struct BackupWriter<'a, W: Write> {
     dir: &'a Path,
     archive: Builder<GzEncoder<W>>,
-    packed: Packed,
+    summary: BackupSummary,
 }
 
-impl<W: Write> Packing<'_, W> {
-    fn broker(&mut self, at: &Path) -> anyhow::Result<()> {
-        self.folder(at, |name| name == IDENTITY)?;
-        for name in names(&self.dir.join(at))? {
-            let log = at.join(&name);
-            // The name is checked so that only logs are copied. The broker's folder may hold other entries, such as
-            // `lost+found` if the folder is the root of a file system.
-            if data_dir::is_ours(&name) && name.ends_with(".log") {
-                self.log(&log)?;
-                self.packed.logs += 1;
+impl<W: Write> BackupWriter<'_, W> {
+    fn add_broker(&mut self, relative: &Path) -> anyhow::Result<()> {
+        self.add_dir(relative, |name| name == IDENTITY_FILE)?;
+        for name in names(&self.dir.join(relative))? {
+            let log = relative.join(&name);
+            // The name is checked so that only logs are copied. The broker's directory may hold other entries, such as
+            // `lost+found` if the directory is the root of a file system.
+            if data_dir::is_expected_entry(&name) && name.ends_with(".log") {
+                self.add_log(&log)?;
+                self.summary.logs += 1;
             }
         }
         Ok(())
     }
 
-    /// Adds the files of a folder to the backup, if `is_wanted` accepts their names. No file is copied
+    /// Adds the files of a directory to the backup, if `filter` accepts their names. No file is copied
     /// half-written, because brokers and consumers always replace these files atomically.
-    fn folder(&mut self, at: &Path, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-        for name in names(&self.dir.join(at))? {
-            let path = at.join(&name);
-            if is_wanted(&name) && is_kept(&name) && self.dir.join(&path).is_file() {
+    fn add_dir(&mut self, relative: &Path, filter: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+        for name in names(&self.dir.join(relative))? {
+            let path = relative.join(&name);
+            if filter(&name) && is_included(&name) && self.dir.join(&path).is_file() {
                 let file = self.open(&path)?;
                 self.add(&path, file)?;
             }
@@ -114,17 +114,18 @@ impl<W: Write> Packing<'_, W> {
         Ok(())
     }
 
-    fn log(&mut self, at: &Path) -> anyhow::Result<()> {
-        let unreadable = || format!("{} cannot be read", self.dir.join(at).display());
-        let Snapshot { small, files } = snapshot(&self.dir.join(at)).with_context(unreadable)?;
-        for (name, bytes) in &small {
+    fn add_log(&mut self, relative: &Path) -> anyhow::Result<()> {
+        let read_error = || format!("{} cannot be read", self.dir.join(relative).display());
+        let LogSnapshot { state_files, files } =
+            snapshot(&self.dir.join(relative)).with_context(read_error)?;
+        for (name, bytes) in &state_files {
             let mut header = Header::new_gnu();
             header.set_mode(0o600);
             header.set_size(bytes.len() as u64);
-            self.archive.append_data(&mut header, at.join(name), bytes.as_slice())?;
+            self.archive.append_data(&mut header, relative.join(name), bytes.as_slice())?;
         }
         for (name, file) in files {
-            self.add(&at.join(name), file)?;
+            self.add(&relative.join(name), file)?;
         }
         Ok(())
     }
@@ -142,32 +143,32 @@ impl<W: Write> Packing<'_, W> {
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         header.set_size(metadata.len());
-        let written = written(&file, metadata.len())?;
-        let bytes = file.take(written).chain(io::repeat(0)).take(metadata.len());
+        let data_len = data_end(&file, metadata.len())?;
+        let bytes = file.take(data_len).chain(io::repeat(0)).take(metadata.len());
         self.archive
             .append_data(&mut header, path, bytes)
             .with_context(|| format!("{} cannot be copied", path.display()))?;
-        self.packed.bytes += metadata.len();
+        self.summary.bytes += metadata.len();
         Ok(())
     }
 }
 
 /// Returns the position at which the trailing zeros of a file begin.
-fn written(file: &File, size: u64) -> io::Result<u64> {
+fn data_end(file: &File, size: u64) -> io::Result<u64> {
     let mut end = size;
     while end > 0 {
-        let begin = end.saturating_sub(PIECE_BYTES);
-        let mut piece = vec![0; usize::try_from(end - begin).map_err(io::Error::other)?];
+        let begin = end.saturating_sub(CHUNK_BYTES);
+        let mut chunk = vec![0; usize::try_from(end - begin).map_err(io::Error::other)?];
         let mut filled = 0;
-        while filled < piece.len() {
-            match file.read_at(&mut piece[filled..], begin + filled as u64)? {
+        while filled < chunk.len() {
+            match file.read_at(&mut chunk[filled..], begin + filled as u64)? {
                 // The file has become shorter, because the broker sealed the segment and released its preallocated
                 // space. The missing bytes count as zeros.
                 0 => break,
                 read => filled += read,
             }
         }
-        if let Some(last) = piece.iter().rposition(|byte| *byte != 0) {
+        if let Some(last) = chunk.iter().rposition(|byte| *byte != 0) {
             return Ok(begin + last as u64 + 1);
         }
         end = begin;
@@ -176,35 +177,38 @@ fn written(file: &File, size: u64) -> io::Result<u64> {
 }
 
 /// A consistent set of the files of one log. A copy of these files can be opened as a log.
-struct Snapshot {
+struct LogSnapshot {
     /// The names and contents of the log's small state files, such as `vote` and `committed`.
-    small: Vec<(&'static str, Vec<u8>)>,
+    state_files: Vec<(&'static str, Vec<u8>)>,
     /// The segments and their auxiliary files. The files are kept open, so that they remain readable even if
     /// the broker deletes them.
     files: Vec<(String, File)>,
 }
 
-fn snapshot(log: &Path) -> io::Result<Snapshot> {
-    for _ in 0..TRIES_MAX {
-        let mut small = vec![(COMMITTED, read(log, COMMITTED)?)];
-        for name in MARKS {
-            small.push((name, read(log, name)?));
+fn snapshot(log: &Path) -> io::Result<LogSnapshot> {
+    for _ in 0..ATTEMPTS_MAX {
+        let mut state_files = vec![(COMMITTED, read(log, COMMITTED)?)];
+        for name in STATE_FILES {
+            state_files.push((name, read(log, name)?));
         }
         let Some(files) = open_all(log)? else { continue };
-        let mut is_steady = true;
-        for name in MARKS {
-            is_steady &= read(log, name)? == small_file(&small, name);
+        let mut is_stable = true;
+        for name in STATE_FILES {
+            is_stable &= read(log, name)? == state_file(&state_files, name);
         }
-        if is_steady {
-            small.retain(|(_, bytes)| !bytes.is_empty());
-            return Ok(Snapshot { small, files });
+        if is_stable {
+            state_files.retain(|(_, bytes)| !bytes.is_empty());
+            return Ok(LogSnapshot { state_files, files });
         }
     }
     Err(io::Error::other("its files changed during each attempt to copy: run the command again"))
 }
 
-fn small_file(small: &[(&str, Vec<u8>)], name: &str) -> Vec<u8> {
-    small.iter().find(|(known, _)| *known == name).map_or_else(Vec::new, |(_, bytes)| bytes.clone())
+fn state_file(state_files: &[(&str, Vec<u8>)], name: &str) -> Vec<u8> {
+    state_files
+        .iter()
+        .find(|(file_name, _)| *file_name == name)
+        .map_or_else(Vec::new, |(_, bytes)| bytes.clone())
 }
 
 /// Reads a small file. Returns no bytes if the file does not exist.
@@ -220,7 +224,7 @@ fn read(log: &Path, name: &str) -> io::Result<Vec<u8>> {
 fn open_all(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
     let mut files = Vec::new();
     for name in names(log)? {
-        if name == COMMITTED || MARKS.contains(&name.as_str()) || !is_kept(&name) {
+        if name == COMMITTED || STATE_FILES.contains(&name.as_str()) || !is_included(&name) {
             continue;
         }
         match File::open(log.join(&name)) {
@@ -232,6 +236,6 @@ fn open_all(log: &Path) -> io::Result<Option<Vec<(String, File)>>> {
 }
 
 /// Whether a file belongs in a backup. Lock files and unfinished files do not.
-fn is_kept(name: &str) -> bool {
+fn is_included(name: &str) -> bool {
     !matches!(name.rsplit('.').next(), Some("lock" | "new"))
 }

@@ -1,4 +1,4 @@
-//! Restores a backup: unpacks it into a separate folder, checks it, and only then replaces the old data.
+//! Restores a backup: unpacks it into a separate directory, checks it, and only then replaces the old data.
 //!
 //! A restored broker has forgotten everything since the backup, including its votes in elections and the
 //! entries that it confirmed. This is harmless for a single broker. But in a cluster the other brokers
@@ -20,23 +20,23 @@ use flate2::read::GzDecoder;
 use nix::unistd::syncfs;
 use tar::Archive;
 
-use super::folders::{OFFSETS, brokers, identity, names};
+use super::dirs::{OFFSETS, brokers, identity, names};
 use super::inspection::{IntegrityReport, accounts, inspect, restored_access};
 
-/// The name of the temporary folder into which a backup is unpacked. It is created inside the target
-/// folder.
-const BESIDE: &str = "restoring";
+/// The name of the temporary directory into which a backup is unpacked. It is created inside the target
+/// directory.
+const STAGING_DIR: &str = "restoring";
 
-/// The subfolder that holds the old data until the restored files have replaced it.
+/// The subdirectory that holds the old data until the restored files have replaced it.
 const REPLACED: &str = "replaced";
 
 /// How long the command waits for a connection to another broker of the cluster.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The contents of a restored backup.
 #[derive(Debug)]
-pub struct Unpacked {
-    /// The size of the logs, and their damage.
+pub struct RestoreSummary {
+    /// The size of the logs, and their corruption.
     pub inspection: IntegrityReport,
     /// The credentials that the restore makes valid, each with the command that revokes it.
     pub restored_access: BTreeSet<String>,
@@ -46,110 +46,116 @@ pub struct Unpacked {
 ///
 /// # Errors
 /// When a broker runs in `dir`, when `dir` contains data and `replace` is not set, when the archive is corrupt or was
-/// made of a folder with another layout, or when it would replace data and a broker may not start from it. Nothing
+/// made of a directory with another layout, or when it would replace data and a broker may not start from it. Nothing
 /// is changed in these cases.
-pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<Unpacked> {
-    let unwritable = || format!("{} cannot be written", dir.display());
-    fs::create_dir_all(dir).with_context(unwritable)?;
-    let (beside, replaced) = (dir.join(BESIDE), dir.join(REPLACED));
+pub fn unpack(file: impl Read, dir: &Path, replace: bool) -> anyhow::Result<RestoreSummary> {
+    let write_error = || format!("{} cannot be written", dir.display());
+    fs::create_dir_all(dir).with_context(write_error)?;
+    let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED));
     if replaced.exists() {
         bail!(
             "an earlier restore was interrupted: {} holds the old data. Move it back, or delete it",
             replaced.display()
         );
     }
-    let old = brokers(dir).with_context(unwritable)?;
+    let old = brokers(dir).with_context(write_error)?;
     // The locks are held until the restore is complete, so that no broker can start in the meantime.
     let mut locks = Vec::new();
     for broker in &old {
-        let folder = dir.join(broker);
-        let Ok(lock) = RealDisk.lock(&folder.join("lock")) else {
-            bail!("a broker runs in {}: stop AKLight first", folder.display());
+        let broker_dir = dir.join(broker);
+        let Ok(lock) = RealDisk.lock(&broker_dir.join("lock")) else {
+            bail!("a broker runs in {}: stop AKLight first", broker_dir.display());
         };
         locks.push(lock);
     }
-    let is_empty = old.is_empty() && names(&dir.join(OFFSETS)).with_context(unwritable)?.is_empty();
+    let is_empty =
+        old.is_empty() && names(&dir.join(OFFSETS)).with_context(write_error)?.is_empty();
     if !is_empty && !replace {
         bail!(
-            "{} already holds data: choose another folder with --dir, or replace the data with --replace",
+            "{} already holds data: choose another directory with --dir, or replace the data with --replace",
             dir.display()
         );
     }
-    let unpacked = unpack_beside(file, dir, &beside).and_then(|unpacked| {
-        let new = brokers(&beside)?;
-        if !old.is_empty() && unpacked.inspection.has_damaged_state {
+    let summary = unpack_to_staging(file, dir, &staging).and_then(|summary| {
+        let new = brokers(&staging)?;
+        if !old.is_empty() && summary.inspection.has_corrupt_state {
             bail!(
                 "a broker may not start from this backup, so nothing was changed. To get its intact records, restore \
-                 it into an empty folder with --dir. The damage:\n{}",
-                unpacked.inspection.damage.lines().collect::<Vec<_>>().join("\n")
+                 it into an empty directory with --dir. Corrupt data:\n{}",
+                summary.inspection.corruption.lines().collect::<Vec<_>>().join("\n")
             );
         }
         if !old.is_empty() && old != new {
             bail!(
-                "the backup was made of a folder with another layout: {} holds {}, and the backup holds {}. Name a \
-                 folder like the original one with --dir",
+                "the backup was made of a directory with another layout: {} holds {}, and the backup holds {}. Name a \
+                 directory like the original one with --dir",
                 dir.display(),
-                told(&old),
-                told(&new)
+                format_brokers(&old),
+                format_brokers(&new)
             );
         }
-        exchange(dir, &beside, &replaced, &new)?;
-        Ok(unpacked)
+        swap_in(dir, &staging, &replaced, &new)?;
+        Ok(summary)
     });
-    // Removes `beside`, the temporary folder into which the backup was unpacked. A failure to remove it is ignored, so
-    // that it cannot hide an error of the restore itself.
-    let _ = fs::remove_dir_all(&beside);
-    unpacked
+    // A failure to remove the staging directory is ignored, so that it cannot hide an error of the restore itself.
+    let _ = fs::remove_dir_all(&staging);
+    summary
 }
 
-fn told(brokers: &[PathBuf]) -> String {
-    let folders = brokers.iter().map(|folder| format!("{}/broker.json", folder.display()));
-    folders.collect::<Vec<_>>().join(", ").replace("//", "/")
+fn format_brokers(brokers: &[PathBuf]) -> String {
+    let dirs = brokers.iter().map(|broker_dir| format!("{}/broker.json", broker_dir.display()));
+    dirs.collect::<Vec<_>>().join(", ").replace("//", "/")
 }
 
-fn unpack_beside(file: impl Read, dir: &Path, beside: &Path) -> anyhow::Result<Unpacked> {
-    if beside.exists() {
-        fs::remove_dir_all(beside)
-            .with_context(|| format!("{} cannot be removed", beside.display()))?;
+fn unpack_to_staging(
+    file: impl Read,
+    dir: &Path,
+    staging: &Path,
+) -> anyhow::Result<RestoreSummary> {
+    if staging.exists() {
+        fs::remove_dir_all(staging)
+            .with_context(|| format!("{} cannot be removed", staging.display()))?;
     }
-    fs::create_dir(beside).with_context(|| format!("{} cannot be created", beside.display()))?;
+    fs::create_dir(staging).with_context(|| format!("{} cannot be created", staging.display()))?;
     let mut archive = Archive::new(GzDecoder::new(file));
     archive
-        .unpack(beside)
-        // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt file from an intact
-        // copy of a damaged log.
+        .unpack(staging)
+        // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact
+        // copy of a corrupt log.
         .and_then(|()| io::copy(&mut archive.into_inner(), &mut io::sink()))
         .context("the backup cannot be unpacked; nothing was changed")?;
-    let brokers = brokers(beside)?;
+    let brokers = brokers(staging)?;
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
-    let mut unpacked =
-        Unpacked { inspection: inspect(beside, &brokers)?, restored_access: BTreeSet::new() };
+    let mut summary = RestoreSummary {
+        inspection: inspect(staging, &brokers)?,
+        restored_access: BTreeSet::new(),
+    };
     for broker in &brokers {
-        let folder = beside.join(broker);
-        refuse_beside_others(&folder)?;
-        match accounts(&folder) {
+        let broker_dir = staging.join(broker);
+        ensure_no_live_peers(&broker_dir)?;
+        match accounts(&broker_dir) {
             Ok(restored) => {
-                unpacked.restored_access.extend(restored_access(&restored, &dir.join(broker)))
+                summary.restored_access.extend(restored_access(&restored, &dir.join(broker)))
             }
             Err(error) => {
-                unpacked.inspection.has_damaged_state = true;
-                unpacked.inspection.damage.add(format!("{error:#}"));
+                summary.inspection.has_corrupt_state = true;
+                summary.inspection.corruption.add(format!("{error:#}"));
             }
         }
     }
-    give_to_owner_of(dir, beside)?;
-    syncfs(File::open(beside)?).context("the backup cannot be written to the disk")?;
-    Ok(unpacked)
+    chown_like(dir, staging)?;
+    syncfs(File::open(staging)?).context("the backup cannot be written to the disk")?;
+    Ok(summary)
 }
 
 /// Refuses to restore a broker while another broker of its cluster is running.
-fn refuse_beside_others(folder: &Path) -> anyhow::Result<()> {
-    let identity = identity(folder)?;
-    for (other, address) in &identity.others {
+fn ensure_no_live_peers(broker_dir: &Path) -> anyhow::Result<()> {
+    let identity = identity(broker_dir)?;
+    for (other, address) in &identity.peers {
         let mut addresses = address.to_socket_addrs().into_iter().flatten();
-        if addresses.any(|address| TcpStream::connect_timeout(&address, ANSWERS_WITHIN).is_ok()) {
+        if addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
             bail!(
                 "broker {other} of the same cluster runs at {address}. It relies on records that broker {0} \
                  acknowledged after this backup. To bring one broker back, let the others send it their \
@@ -162,21 +168,21 @@ fn refuse_beside_others(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves the old data to the folder `replaced`, and moves the unpacked backup into its place. Files are
-/// moved one by one, because a folder may be a mount point or a link, and may hold files of other
+/// Moves the old data to the directory `replaced`, and moves the unpacked backup into its place. Files are
+/// moved one by one, because a directory may be a mount point or a link, and may hold files of other
 /// programs. If a step fails, all files are moved back.
-fn exchange(dir: &Path, beside: &Path, replaced: &Path, brokers: &[PathBuf]) -> anyhow::Result<()> {
+fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> anyhow::Result<()> {
     let mut moved = Vec::new();
-    let done = move_all(dir, beside, replaced, brokers, &mut moved);
-    let stuck = if done.is_ok() { 0 } else { move_back(&moved) };
-    if stuck == 0 {
-        // An error is ignored here, because the next restore reports any files that remain in this folder.
+    let done = move_all(dir, staging, replaced, brokers, &mut moved);
+    let unmoved = if done.is_ok() { 0 } else { move_back(&moved) };
+    if unmoved == 0 {
+        // An error is ignored here, because the next restore reports any files that remain in this directory.
         let _ = fs::remove_dir_all(replaced);
     }
-    done.with_context(|| match stuck {
+    done.with_context(|| match unmoved {
         0 => format!("{} cannot be replaced; nothing was changed", dir.display()),
         _ => format!(
-            "{} cannot be replaced, and {stuck} files could not be moved back. If there are files in {}, move them back before you start AKLight, and then delete that folder",
+            "{} cannot be replaced, and {unmoved} files could not be moved back. If there are files in {}, move them back before you start AKLight, and then delete that directory",
             dir.display(),
             replaced.display()
         ),
@@ -188,52 +194,52 @@ fn move_back(moved: &[(PathBuf, PathBuf)]) -> usize {
     moved.iter().rev().filter(|(from, to)| fs::rename(to, from).is_err()).count()
 }
 
-/// Creates a folder if it does not exist, with the same owner as `dir`.
-fn make(dir: &Path, folder: &Path) -> io::Result<()> {
-    if !folder.exists() {
-        fs::create_dir_all(folder)?;
+/// Creates a directory if it does not exist, with the same owner as `dir`.
+fn create_dir_like(dir: &Path, broker_dir: &Path) -> io::Result<()> {
+    if !broker_dir.exists() {
+        fs::create_dir_all(broker_dir)?;
         let owner = fs::metadata(dir)?;
         // `chown` may fail if this process is not root, as in a container. The error is ignored: a container has only
-        // one user, so there the folder already has the right owner.
-        let _ = chown(folder, Some(owner.uid()), Some(owner.gid()));
+        // one user, so there the directory already has the right owner.
+        let _ = chown(broker_dir, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(())
 }
 
 fn move_all(
     dir: &Path,
-    beside: &Path,
+    staging: &Path,
     replaced: &Path,
     brokers: &[PathBuf],
     moved: &mut Vec<(PathBuf, PathBuf)>,
 ) -> io::Result<()> {
     fs::create_dir(replaced)?;
-    let mut go = |from: PathBuf, to: PathBuf| {
+    let mut move_file = |from: PathBuf, to: PathBuf| {
         fs::rename(&from, &to)?;
         moved.push((from, to));
         Ok::<_, io::Error>(())
     };
-    let folders = brokers.iter().map(PathBuf::as_path).chain([Path::new(OFFSETS)]);
-    for folder in folders.filter(|folder| beside.join(folder).is_dir()) {
-        let (here, aside) = (dir.join(folder), replaced.join(folder));
-        make(dir, &here)?;
-        fs::create_dir_all(&aside)?;
-        let is_broker = folder != Path::new(OFFSETS);
+    let dirs = brokers.iter().map(PathBuf::as_path).chain([Path::new(OFFSETS)]);
+    for broker_dir in dirs.filter(|broker_dir| staging.join(broker_dir).is_dir()) {
+        let (target, old_dir) = (dir.join(broker_dir), replaced.join(broker_dir));
+        create_dir_like(dir, &target)?;
+        fs::create_dir_all(&old_dir)?;
+        let is_broker = broker_dir != Path::new(OFFSETS);
         // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it belongs
         // to the file system. The cluster's secret stays, because no backup holds it.
         let is_replaced = |name: &str| {
             !is_broker
-                || data_dir::is_ours(name)
+                || data_dir::is_expected_entry(name)
                     && !matches!(name, "lock" | "lost+found" | aklight_auth::SECRET_FILE)
         };
-        for name in names(&here)?.into_iter().filter(|name| is_replaced(name)) {
-            go(here.join(&name), aside.join(&name))?;
+        for name in names(&target)?.into_iter().filter(|name| is_replaced(name)) {
+            move_file(target.join(&name), old_dir.join(&name))?;
         }
-        let new = beside.join(folder);
+        let new = staging.join(broker_dir);
         for name in names(&new)?.into_iter().filter(|name| is_replaced(name)) {
-            go(new.join(&name), here.join(&name))?;
+            move_file(new.join(&name), target.join(&name))?;
         }
-        File::open(&here)?.sync_all()?;
+        File::open(&target)?.sync_all()?;
     }
     Ok(())
 }
@@ -241,11 +247,11 @@ fn move_all(
 /// Changes the owner of the restored files to the owner of `dir`, because root may restore data for a service that runs
 /// as another user. Does nothing if the process lacks the permission. That is harmless in a container, where one user
 /// both restores the data and runs the service.
-fn give_to_owner_of(dir: &Path, path: &Path) -> anyhow::Result<()> {
+fn chown_like(dir: &Path, path: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(dir)?;
     let is_ours = |path: &Path| {
         fs::symlink_metadata(path)
-            .is_ok_and(|here| (here.uid(), here.gid()) == (owner.uid(), owner.gid()))
+            .is_ok_and(|metadata| (metadata.uid(), metadata.gid()) == (owner.uid(), owner.gid()))
     };
     if !is_ours(path) && chown(path, Some(owner.uid()), Some(owner.gid())).is_err() {
         return Ok(());
@@ -253,7 +259,7 @@ fn give_to_owner_of(dir: &Path, path: &Path) -> anyhow::Result<()> {
     for name in names(path)? {
         let inner = path.join(name);
         if inner.is_dir() {
-            give_to_owner_of(dir, &inner)?;
+            chown_like(dir, &inner)?;
         } else if !is_ours(&inner) {
             chown(&inner, Some(owner.uid()), Some(owner.gid()))?;
         }
@@ -266,9 +272,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_cannot_be_moved_back_does_not_keep_the_others_away() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = |name: &str| folder.path().join(name);
+    fn rollback_continues_after_a_failed_move() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| dir.path().join(name);
         fs::write(path("aside"), "old").expect("a file");
         let moved = [(path("here"), path("aside")), (path("other"), path("missing"))];
         assert_eq!(move_back(&moved), 1);

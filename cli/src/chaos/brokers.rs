@@ -1,19 +1,19 @@
 //! The brokers of an `aklight chaos` run. Each is a child process that runs this same program and listens on the
 //! loopback interface.
 //!
-//! Each broker has a folder for its data. Its ports are reserved, so that no other socket gets them while the broker is
-//! dead.
+//! Each broker has a directory for its data. Its ports are reserved, so that no other socket gets them while the broker
+//! is dead.
 
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use aklight_broker::config::HTTP_ABOVE;
+use aklight_broker::config::HTTP_PORT_OFFSET;
 use aklight_common::{BrokerId, ports};
 use anyhow::Context;
 
-use super::process::Process;
+use super::process::ChildProcess;
 
 /// The size of a log segment. It is the smallest size that brokers accept, so that they start many new
 /// segments within minutes. Each new segment needs disk space, so a broker soon notices that its disk is
@@ -21,26 +21,26 @@ use super::process::Process;
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A broker of the test cluster. Its process may be running or stopped.
-pub struct Broker {
+pub struct TestBroker {
     /// The broker's id.
     pub id: BrokerId,
-    /// The folder of the broker. If the broker has a disk of its own, the disk is mounted here.
+    /// The directory of the broker. If the broker has a disk of its own, the disk is mounted here.
     pub home: PathBuf,
-    /// The folder for the data of the broker, inside `home`.
+    /// The directory for the data of the broker, inside `home`.
     pub data: PathBuf,
     /// The address for the line protocol.
     pub line: SocketAddr,
     /// The address for HTTP.
     pub http: SocketAddr,
     /// The process.
-    pub process: Process,
+    pub process: ChildProcess,
 }
 
 /// Prepares `count` brokers with their data in `dir`. Does not start them.
 ///
 /// # Errors
-/// When there are not enough free ports, or a folder cannot be created.
-pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<Broker>> {
+/// When there are not enough free ports, or a directory cannot be created.
+pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
     let peer_addresses: io::Result<Vec<_>> = (0..count).map(|_| ports::reserve(0)).collect();
     let peer_addresses = peer_addresses.context("no port is free")?;
     let peers: Vec<String> =
@@ -51,9 +51,9 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<Broker>> {
         fs::create_dir_all(&home)
             .with_context(|| format!("{} cannot be created", home.display()))?;
         let data = home.join("data");
-        let port = ports::reserve_with(&[HTTP_ABOVE]).context("no port is free")?;
+        let port = ports::reserve_with_offsets(&[HTTP_PORT_OFFSET]).context("no port is free")?;
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let (line, http) = (local(port), local(port + HTTP_ABOVE));
+        let (line, http) = (local(port), local(port + HTTP_PORT_OFFSET));
         let mut args = vec![
             "broker".to_owned(),
             format!("--node-id={id}"),
@@ -67,22 +67,22 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<Broker>> {
             args.push(format!("--peers={}", peers.join(",")));
             args.push("--allow-faults".to_owned());
         }
-        let process = Process::new(dir, format!("broker{id}"), None, args);
-        brokers.push(Broker { id: BrokerId(id), home, data, line, http, process });
+        let process = ChildProcess::new(dir, format!("broker{id}"), None, args);
+        brokers.push(TestBroker { id: BrokerId(id), home, data, line, http, process });
     }
     Ok(brokers)
 }
 
-impl Broker {
+impl TestBroker {
     /// Returns the number of bytes that the broker's data takes on the disk.
     pub fn disk_bytes(&self) -> u64 {
         disk_bytes(&self.data)
     }
 }
 
-fn disk_bytes(folder: &Path) -> u64 {
+fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),

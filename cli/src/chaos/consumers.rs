@@ -1,13 +1,12 @@
 //! Persistent consumers, which connect to one broker after another and must receive every record.
 //!
-//! A visit is one connection. The consumer registers, subscribes and receives records. From time to time it
-//! acknowledges the highest record of each partition and then sends a PING. After some seconds it disconnects without
-//! notice, so that the next visit begins with the records that were not acknowledged. After the producers have stopped,
-//! a visit lasts until the connection is lost or the run is over.
+//! In each session (one connection) the consumer registers, subscribes and receives records. From time to time it
+//! acknowledges the highest record of each partition and then sends a PING. After some seconds it disconnects abruptly,
+//! so that the next session begins with the unacknowledged records. After the producers have stopped, a session lasts
+//! until the connection is lost or the run is over.
 //!
-//! This module does not use the client library's `Subscription`, because that type reconnects by itself.
-//! It would hide details that the oracle (the checker that finds lost records) must know exactly. The
-//! module `link` explains this.
+//! This module does not use the client library's `Subscription`, which reconnects by itself and would hide details that
+//! the oracle needs. See the module `connection`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,15 +18,15 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 
-use super::course::{Course, Stage};
-use super::link::Link;
-use super::witness::Topics;
+use super::connection::LineConnection;
+use super::context::{ChaosContext, Stage};
+use super::recorder::TopicSet;
 
-/// How long a consumer keeps a connection (a visit) while producers send records.
-const VISIT_MS: std::ops::Range<u64> = 2_000..20_000;
+/// How long a consumer keeps a connection while producers send records.
+const SESSION_MS: std::ops::Range<u64> = 2_000..20_000;
 
 /// How long a consumer waits for a reply.
-const PATIENCE_MS: std::ops::Range<u64> = 3_000..10_000;
+const REPLY_TIMEOUT_MS: std::ops::Range<u64> = 3_000..10_000;
 
 /// The longest pause between two connections.
 const PAUSE_MS_MAX: u64 = 500;
@@ -40,91 +39,91 @@ const TICK: Duration = Duration::from_millis(50);
 const TOKEN: &[u8] = b"acks";
 
 /// For each partition, the highest offset that a consumer has received.
-pub type Reached = BTreeMap<PartitionId, Offset>;
+pub type ConsumedOffsets = BTreeMap<PartitionId, Offset>;
 
 /// One persistent consumer. This state is kept from one connection to the next.
 pub struct ConsumerTask {
-    course: Course,
+    context: ChaosContext,
     number: u32,
-    topics: Topics,
+    topics: TopicSet,
     /// How long the consumer collects records before it acknowledges them.
     acks_every_ms: std::ops::Range<u64>,
     rng: SmallRng,
     broker: usize,
-    reached: watch::Sender<Reached>,
+    progress: watch::Sender<ConsumedOffsets>,
 }
 
 /// The state of one connection of a consumer.
 #[derive(Default)]
-struct Visit {
+struct Session {
     subscribed: bool,
     /// For each partition, the topic and offset of the latest received record, if that record is not
     /// acknowledged yet.
-    taken: BTreeMap<PartitionId, (String, Offset)>,
+    unacked: BTreeMap<PartitionId, (String, Offset)>,
     /// The acknowledgements that were sent before the last PING. `None` if no PING is waiting for its reply.
-    on_the_way: Option<Vec<(PartitionId, Offset)>>,
+    acks_in_flight: Option<Vec<(PartitionId, Offset)>>,
 }
 
 impl ConsumerTask {
     /// Creates a consumer that has never connected. Also returns a receiver that reports how far the consumer has read.
     pub fn new(
-        course: Course,
+        context: ChaosContext,
         number: u32,
-        topics: Topics,
+        topics: TopicSet,
         acks_every_ms: std::ops::Range<u64>,
-    ) -> (Self, watch::Receiver<Reached>) {
-        let rng = SmallRng::seed_from_u64(course.seed ^ u64::from(number) << 40);
-        let broker = usize::try_from(number).unwrap_or(0) % course.addresses.len();
-        let (reached, watched) = watch::channel(Reached::new());
-        (Self { course, number, topics, acks_every_ms, rng, broker, reached }, watched)
+    ) -> (Self, watch::Receiver<ConsumedOffsets>) {
+        let rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 40);
+        let broker = usize::try_from(number).unwrap_or(0) % context.addresses.len();
+        let (progress, receiver) = watch::channel(ConsumedOffsets::new());
+        (Self { context, number, topics, acks_every_ms, rng, broker, progress }, receiver)
     }
 
     /// Connects to one broker after another until the run is over.
     pub async fn run(mut self) {
-        let mut course = self.course.clone();
+        let mut context = self.context.clone();
         tokio::select! {
-            () = self.visits() => {}
-            () = course.reaches(Stage::Over) => {}
+            () = self.run_sessions() => {}
+            () = context.wait_for(Stage::Finished) => {}
         }
     }
 
-    async fn visits(&mut self) {
+    async fn run_sessions(&mut self) {
         loop {
-            if let Err(reason) = self.visit().await {
+            if let Err(reason) = self.run_session().await {
                 tracing::debug!(consumer = self.number, %reason, "the connection ended");
             }
-            self.broker = (self.broker + 1) % self.course.addresses.len();
+            self.broker = (self.broker + 1) % self.context.addresses.len();
             sleep(Duration::from_millis(self.rng.random_range(0..PAUSE_MS_MAX))).await;
         }
     }
 
-    async fn visit(&mut self) -> Result<(), String> {
-        let patience = Duration::from_millis(self.rng.random_range(PATIENCE_MS));
-        let until_ms = self.course.clock.monotonic_ms() + self.rng.random_range(VISIT_MS);
-        let address = self.course.addresses[self.broker].clone();
-        let mut link = Link::open(&address, patience, &self.course.clock).await?;
-        self.register(&mut link).await?;
-        let pattern = self.course.witness.pattern(self.topics).map_err(|e| e.to_string())?;
-        link.say(&Command::Subscribe { pattern: pattern.as_str() });
-        let mut visit = Visit::default();
+    async fn run_session(&mut self) -> Result<(), String> {
+        let timeout = Duration::from_millis(self.rng.random_range(REPLY_TIMEOUT_MS));
+        let until_ms = self.context.clock.monotonic_ms() + self.rng.random_range(SESSION_MS);
+        let address = self.context.addresses[self.broker].clone();
+        let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
+        self.register(&mut conn).await?;
+        let pattern = self.context.recorder.pattern(self.topics).map_err(|e| e.to_string())?;
+        conn.enqueue(&Command::Subscribe { pattern: pattern.as_str() });
+        let mut session = Session::default();
         let mut tick = interval(TICK);
         let mut acks_at_ms = 0;
         loop {
-            while let Some(line) = link.next_line()? {
+            while let Some(line) = conn.next_line()? {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
-                self.take(&reply, &mut visit)?;
+                self.handle_reply(&reply, &mut session)?;
             }
             tokio::select! {
-                done = link.step() => done?,
+                done = conn.drive_io() => done?,
                 _ = tick.tick() => {
-                    let now_ms = self.course.clock.monotonic_ms();
-                    if now_ms >= until_ms && !self.course.is_at(Stage::Draining) {
+                    let now_ms = self.context.clock.monotonic_ms();
+                    if now_ms >= until_ms && !self.context.has_reached(Stage::Draining) {
                         return Ok(());
                     }
-                    if visit.on_the_way.is_some() || !visit.subscribed {
-                        link.check_patience()?;
+                    if session.acks_in_flight.is_some() || !session.subscribed {
+                        conn.check_timeout()?;
                     } else if now_ms >= acks_at_ms {
-                        self.acknowledge(&mut link, &mut visit);
+                        self.acknowledge(&mut conn, &mut session);
                         acks_at_ms = now_ms + self.rng.random_range(self.acks_every_ms.clone());
                     }
                 }
@@ -132,45 +131,49 @@ impl ConsumerTask {
         }
     }
 
-    async fn register(&mut self, link: &mut Link) -> Result<(), String> {
-        let id = format!("chaos-{}-c{}", self.course.run, self.number);
+    async fn register(&mut self, conn: &mut LineConnection) -> Result<(), String> {
+        let id = format!("chaos-{}-c{}", self.context.run_id, self.number);
         let mut positions = None;
-        link.ask(&Command::RegisterConsumer { id: &id, persistent: true }, |reply| match reply {
-            Reply::OkPositions(told) => {
-                positions = Some(told);
-                Ok(true)
-            }
-            other => Err(format!("the broker answers REGISTER_CONSUMER with {other:?}")),
-        })
+        conn.request(
+            &Command::RegisterConsumer { id: &id, persistent: true },
+            |reply| match reply {
+                Reply::OkPositions(offsets) => {
+                    positions = Some(offsets);
+                    Ok(true)
+                }
+                other => Err(format!("unexpected reply to REGISTER_CONSUMER: {other:?}")),
+            },
+        )
         .await?;
-        self.course.witness.registered(self.number, self.topics, positions.unwrap_or_default());
+        self.context.recorder.registered(self.number, self.topics, positions.unwrap_or_default());
         Ok(())
     }
 
-    fn take(&self, reply: &Reply<'_>, visit: &mut Visit) -> Result<(), String> {
-        if let (Some(seen), Reply::Message { topic, .. }) = (self.course.witness.read(reply), reply)
+    fn handle_reply(&self, reply: &Reply<'_>, session: &mut Session) -> Result<(), String> {
+        if let (Some(seen), Reply::Message { topic, .. }) =
+            (self.context.recorder.parse_record(reply), reply)
         {
-            self.course.witness.delivered(self.number, seen);
-            visit.taken.insert(seen.partition, ((*topic).to_owned(), seen.offset));
-            self.reached.send_modify(|reached| {
-                let highest = reached.entry(seen.partition).or_insert(seen.offset);
+            self.context.recorder.delivered(self.number, seen);
+            session.unacked.insert(seen.partition, ((*topic).to_owned(), seen.offset));
+            self.progress.send_modify(|progress| {
+                let highest = progress.entry(seen.partition).or_insert(seen.offset);
                 *highest = (*highest).max(seen.offset);
             });
             return Ok(());
         }
         match reply {
-            Reply::Ok if !visit.subscribed => visit.subscribed = true,
+            Reply::Ok if !session.subscribed => session.subscribed = true,
             Reply::Pong(TOKEN) => {
-                for (partition, upto) in visit.on_the_way.take().unwrap_or_default() {
-                    self.course.witness.confirmed(self.number, partition, upto);
+                for (partition, upto) in session.acks_in_flight.take().unwrap_or_default() {
+                    self.context.recorder.confirmed(self.number, partition, upto);
                 }
             }
             // The broker has refused an acknowledgement or the subscription with a temporary error. The consumer
             // tries again on its next connection.
-            Reply::Err(error) if error.code.is_passing() => return Err(error.to_string()),
+            Reply::Err(error) if error.code.is_retryable() => return Err(error.to_string()),
             Reply::Err(error) => {
-                let text = format!("consumer {} was refused for good: {error}", self.number);
-                self.course.witness.wrong(text.clone());
+                let text = format!("consumer {} got a permanent error: {error}", self.number);
+                self.context.recorder.record_error(text.clone());
                 return Err(text);
             }
             other => return Err(format!("the broker sent an unexpected reply: {other:?}")),
@@ -179,16 +182,16 @@ impl ConsumerTask {
     }
 
     /// Acknowledges the received records and sends a PING. If there are no new records, the PING only checks that the
-    /// broker answers.
-    fn acknowledge(&self, link: &mut Link, visit: &mut Visit) {
-        let mut on_the_way = Vec::new();
-        for (partition, (topic, offset)) in std::mem::take(&mut visit.taken) {
-            self.course.witness.acking(self.number, partition, offset);
-            link.say(&Command::Ack { topic: &topic, offset, partition });
-            on_the_way.push((partition, offset));
+    /// broker responds.
+    fn acknowledge(&self, conn: &mut LineConnection, session: &mut Session) {
+        let mut acks_in_flight = Vec::new();
+        for (partition, (topic, offset)) in std::mem::take(&mut session.unacked) {
+            self.context.recorder.acking(self.number, partition, offset);
+            conn.enqueue(&Command::Ack { topic: &topic, offset, partition });
+            acks_in_flight.push((partition, offset));
         }
-        link.say(&Command::Ping { token: TOKEN });
-        link.begins_to_wait();
-        visit.on_the_way = Some(on_the_way);
+        conn.enqueue(&Command::Ping { token: TOKEN });
+        conn.start_reply_timer();
+        session.acks_in_flight = Some(acks_in_flight);
     }
 }

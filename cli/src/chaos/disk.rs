@@ -15,35 +15,35 @@ use nix::sched::{CloneFlags, unshare};
 
 /// The number of bytes in each write to the file that fills the disk. The writes get smaller when the
 /// disk is almost full.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// A disk that is small enough to be filled, mounted on the folder of a broker.
+/// A disk that is small enough to be filled, mounted on the directory of a broker.
 pub struct SmallDisk {
-    folder: PathBuf,
+    dir: PathBuf,
     ballast: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts a disk of `bytes` on a folder. Must be called while this process has only one thread, and before the
+    /// Mounts a disk of `bytes` on a directory. Must be called while this process has only one thread, and before the
     /// brokers are started.
     ///
     /// # Errors
     /// The reason why the disk cannot be mounted.
-    pub fn mount(folder: &Path, bytes: u64) -> Result<Self, String> {
+    pub fn mount(dir: &Path, bytes: u64) -> Result<Self, String> {
         let failed = |what: &str| {
             let what = what.to_owned();
             move |error: Errno| format!("{what}: {}", error.desc())
         };
         unshare(CloneFlags::CLONE_NEWNS)
             .map_err(failed("a mount namespace cannot be created (only root may do this)"))?;
-        let nothing = None::<&str>;
-        mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
             .map_err(failed("mounts cannot be made private"))?;
         let options = format!("size={bytes},mode=0700");
         let tmpfs = Some("tmpfs");
-        mount(tmpfs, folder, tmpfs, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
+        mount(tmpfs, dir, tmpfs, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
             .map_err(failed("tmpfs cannot be mounted"))?;
-        Ok(Self { folder: folder.to_owned(), ballast: folder.join("ballast") })
+        Ok(Self { dir: dir.to_owned(), ballast: dir.join("ballast") })
     }
 
     /// Fills the disk completely. Returns the number of bytes that were written.
@@ -53,13 +53,13 @@ impl SmallDisk {
     pub fn fill(&self) -> Result<u64, String> {
         let opened = OpenOptions::new().create(true).append(true).open(&self.ballast);
         let mut file = opened.map_err(|error| format!("the disk cannot be filled: {error}"))?;
-        let mut piece = vec![0_u8; PIECE_BYTES];
+        let mut chunk = vec![0_u8; CHUNK_BYTES];
         let mut filled = 0;
-        while !piece.is_empty() {
-            match file.write(&piece) {
+        while !chunk.is_empty() {
+            match file.write(&chunk) {
                 Ok(written) => filled += written as u64,
-                // There is no room for a piece of this size, but there may be room for half of it.
-                Err(_) => piece.truncate(piece.len() / 2),
+                // A chunk of this size does not fit, but half of it may.
+                Err(_) => chunk.truncate(chunk.len() / 2),
             }
         }
         Ok(filled)
@@ -75,11 +75,11 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // If a file on the disk is still open, the disk is removed when that file is closed.
-        let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
+        let _ = umount2(&self.dir, MntFlags::MNT_DETACH);
     }
 }
 
-/// Copies a folder with all its contents to another place.
+/// Copies a directory recursively.
 ///
 /// # Errors
 /// When a file cannot be read or written.

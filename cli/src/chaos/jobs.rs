@@ -1,9 +1,9 @@
 //! `aklight chaos --jobs`: kills brokers, jobs servers and workers in random order while four clients run queries.
 //!
-//! A client runs `aklight sql` and `aklight job run` in turn, as a user would. The output of a query is compared with
-//! the right answer at once. Each job writes to its client's topic. At the end, that topic must hold each result row of
-//! the client's jobs exactly once, and no other rows. A query or job during which two servers were killed fails, and
-//! the client repeats it.
+//! A client runs `aklight sql` and `aklight job run` alternately, as a user would. The output of a query is compared
+//! with the expected result at once. Each job writes to its client's topic. At the end, that topic must hold each
+//! result row of the client's jobs exactly once, and no other rows. A query or job during which two servers were killed
+//! fails, and the client repeats it.
 
 use std::cell::Cell;
 use std::fs;
@@ -13,9 +13,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_common::Pattern;
-use aklight_common::client::{ClientConfig, Pool};
+use aklight_common::client::{ClientConfig, ConnectionPool};
 use aklight_common::jobs::Status;
-use aklight_common::settings::EXIT_DONE;
+use aklight_common::settings::EXIT_SUCCESS;
 use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
@@ -23,111 +23,118 @@ use rand::seq::index;
 use rand::{Rng, SeedableRng};
 use tokio::time::{sleep, timeout};
 
-use super::brokers::Broker;
-use super::process::{LOOK_EVERY, Process};
+use super::brokers::TestBroker;
+use super::process::{ChildProcess, POLL_INTERVAL};
 use super::sales::{self, Sales};
-use super::{Chaos, FORMING_MAX, Wishes};
+use super::{ChaosRun, STARTUP_TIMEOUT, ShutdownSignals};
 
 const CLIENTS: [&str; 4] = ["ada", "bob", "cy", "di"];
 
-/// `REST_MS` is how long all processes run before the next kill. `AWAY_MS` is how long a killed process stays down.
-const REST_MS: Range<u64> = 1_000..5_000;
-const AWAY_MS: Range<u64> = 0..3_000;
+/// `QUIET_MS` is how long all processes run before the next kill. `DOWNTIME_MS` is how long a killed process stays
+/// down.
+const QUIET_MS: Range<u64> = 1_000..5_000;
+const DOWNTIME_MS: Range<u64> = 0..3_000;
 
 /// The time after which a command counts as hung. A command needs less than a minute, even if several kills interrupt
 /// it.
-const ANSWER_MAX: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The state that is shared by the clients and by the task that kills processes.
-struct Run<'a> {
-    chaos: &'a Chaos,
+struct JobsTest<'a> {
+    chaos: &'a ChaosRun,
     dir: &'a Path,
     /// The flags by which a command finds the brokers and `aklight-jobs`.
     flags: [String; 2],
-    pool: Pool,
+    pool: ConnectionPool,
     sales: Sales,
-    is_ending: Cell<bool>,
+    is_stopping: Cell<bool>,
     kills: Cell<u64>,
-    answers: Cell<u64>,
+    results: Cell<u64>,
     longest_ms: Cell<u64>,
 }
 
 /// Runs the test. Returns the exit code, and whether no error was found.
 pub async fn run(
-    chaos: &Chaos,
+    chaos: &ChaosRun,
     dir: &Path,
-    brokers: Vec<Broker>,
+    brokers: Vec<TestBroker>,
     program: &Path,
     mut rng: SmallRng,
 ) -> anyhow::Result<(ExitCode, bool)> {
     let addresses: Vec<_> = brokers.iter().map(|broker| broker.line.to_string()).collect();
     let list = addresses.join(",");
     let mut processes: Vec<_> = brokers.into_iter().map(|broker| broker.process).collect();
-    processes.iter_mut().try_for_each(Process::start)?;
-    chaos.all_serve(&addresses, FORMING_MAX.as_millis() as u64).await.map_err(|it| anyhow!(it))?;
-    let run = Run {
+    processes.iter_mut().try_for_each(ChildProcess::start)?;
+    chaos
+        .wait_until_serving(&addresses, STARTUP_TIMEOUT.as_millis() as u64)
+        .await
+        .map_err(|it| anyhow!(it))?;
+    let run = JobsTest {
         chaos,
         dir,
         flags: [format!("--brokers={list}"), format!("--jobs-program={}", program.display())],
-        pool: Pool::new(ClientConfig::new(addresses, "chaos")),
+        pool: ConnectionPool::new(ClientConfig::new(addresses, "chaos")),
         sales: Sales::new(&mut rng),
-        is_ending: Cell::default(),
+        is_stopping: Cell::default(),
         kills: Cell::default(),
-        answers: Cell::default(),
+        results: Cell::default(),
         longest_ms: Cell::default(),
     };
     processes.extend(services(dir, program, &list));
     let mut problems = Vec::new();
     let exit = run.test(&mut processes, rng).await.unwrap_or_else(|error| {
         problems.push(format!("{error:#}"));
-        EXIT_DONE
+        EXIT_SUCCESS
     });
-    problems.extend(processes.iter().flat_map(Process::panics));
-    let (story, longest_s) = (&chaos.story, run.longest_ms.get() as f64 / 1000.0);
-    story.line(&format!("\nkills        {}", run.kills.get()));
-    story.line(&format!("answers      {}, the slowest in {longest_s:.1} s", run.answers.get()));
-    problems.iter().for_each(|problem| story.line(&format!("wrong        {problem}")));
+    problems.extend(processes.iter().flat_map(ChildProcess::panics));
+    let (timeline, longest_s) = (&chaos.timeline, run.longest_ms.get() as f64 / 1000.0);
+    timeline.line(&format!("\nkills        {}", run.kills.get()));
+    timeline.line(&format!("results      {}, the slowest in {longest_s:.1} s", run.results.get()));
+    problems.iter().for_each(|problem| timeline.line(&format!("error        {problem}")));
     if !problems.is_empty() {
         return Ok((ExitCode::FAILURE, false));
     }
-    story.line("every answer was right, came once, and went to the client that asked");
+    timeline.line("every result was correct and was delivered once, to the right client");
     Ok((ExitCode::from(exit), true))
 }
 
 /// Prepares the `aklight-jobs` processes of the test, two servers and two workers, without starting them.
-fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<Process> {
+fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<ChildProcess> {
     let work = format!("--work-dir={}", dir.join("work").display());
     let server = ["server", "--listen=127.0.0.1:0", "--brokers", brokers];
     let worker = ["worker", "--slots=1", &work, "--join", brokers];
-    let service = |(number, own): (u8, &[&str])| {
-        let name = format!("{}{number}", own[0]);
-        let args = own.iter().map(|&arg| arg.to_owned()).chain([format!("--id={name}")]).collect();
-        Process::new(dir, name, Some(program.to_owned()), args)
+    let service = |(number, role_args): (u8, &[&str])| {
+        let name = format!("{}{number}", role_args[0]);
+        let args =
+            role_args.iter().map(|&arg| arg.to_owned()).chain([format!("--id={name}")]).collect();
+        ChildProcess::new(dir, name, Some(program.to_owned()), args)
     };
     [(1, &server[..]), (2, &server), (1, &worker), (2, &worker)].map(service).into()
 }
 
-impl Run<'_> {
+impl JobsTest<'_> {
     /// Stores the test data, runs the clients while processes are killed, and checks the results. Returns the exit
     /// code, or the first problem as an error.
-    async fn test(&self, processes: &mut [Process], mut rng: SmallRng) -> anyhow::Result<u8> {
-        let mut wishes = Wishes::new()?;
+    async fn test(&self, processes: &mut [ChildProcess], mut rng: SmallRng) -> anyhow::Result<u8> {
+        let mut signals = ShutdownSignals::new()?;
         let payloads = self.sales.payloads();
         let payloads: Vec<_> = payloads.iter().map(String::as_bytes).collect();
         self.pool.produce_once("chaos", 1, (sales::TOPIC, b""), &payloads).await?;
         self.command("table", &["sql", &Sales::definition()]).await?;
-        processes.iter_mut().try_for_each(Process::start)?;
-        self.chaos.story.tell(&format!("{} sales are stored; the clients begin", payloads.len()));
+        processes.iter_mut().try_for_each(ChildProcess::start)?;
+        self.chaos
+            .timeline
+            .event(&format!("{} sales are stored; the clients begin", payloads.len()));
         let clients = CLIENTS.map(|name| self.client(name, SmallRng::from_rng(&mut rng)));
         let killer = async {
             let exit = tokio::select! {
                 Err(error) = self.kill_at_random(processes, &mut rng) => return Err(error),
-                () = sleep(Duration::from_millis(self.chaos.minutes_ms)) => EXIT_DONE,
-                exit = wishes.next() => exit,
+                () = sleep(Duration::from_millis(self.chaos.duration_ms)) => EXIT_SUCCESS,
+                exit = signals.next() => exit,
             };
-            self.is_ending.set(true);
-            self.chaos.story.tell("waiting for the last answers");
-            processes.iter_mut().try_for_each(Process::start).map(|()| exit)
+            self.is_stopping.set(true);
+            self.chaos.timeline.event("waiting for the last results");
+            processes.iter_mut().try_for_each(ChildProcess::start).map(|()| exit)
         };
         let (published, exit) = tokio::try_join!(try_join_all(clients), killer)?;
         for (name, expected) in CLIENTS.iter().zip(published) {
@@ -140,51 +147,62 @@ impl Run<'_> {
     }
 
     /// Kills one or two processes and starts them again, without end.
-    async fn kill_at_random(&self, all: &mut [Process], rng: &mut SmallRng) -> anyhow::Result<()> {
+    async fn kill_at_random(
+        &self,
+        all: &mut [ChildProcess],
+        rng: &mut SmallRng,
+    ) -> anyhow::Result<()> {
         loop {
-            sleep(Duration::from_millis(rng.random_range(REST_MS))).await;
-            all.iter_mut().try_for_each(Process::check).map_err(|reason| anyhow!(reason))?;
+            sleep(Duration::from_millis(rng.random_range(QUIET_MS))).await;
+            all.iter_mut().try_for_each(ChildProcess::check).map_err(|reason| anyhow!(reason))?;
             let count = rng.random_range(1..=2);
             for victim in index::sample(rng, all.len(), count) {
-                self.chaos.story.tell(&format!("kill -9    {}", all[victim].name));
+                self.chaos.timeline.event(&format!("kill -9    {}", all[victim].name));
                 all[victim].kill();
                 self.kills.update(|kills| kills + 1);
             }
-            sleep(Duration::from_millis(rng.random_range(AWAY_MS))).await;
-            all.iter_mut().try_for_each(Process::start)?;
+            sleep(Duration::from_millis(rng.random_range(DOWNTIME_MS))).await;
+            all.iter_mut().try_for_each(ChildProcess::start)?;
         }
     }
 
     /// Runs queries and jobs until the test ends. Returns the rows that the client's topic must hold.
     async fn client(&self, name: &str, mut rng: SmallRng) -> anyhow::Result<Vec<String>> {
         let (mut published, file) = (Vec::new(), self.dir.join(format!("{name}.toml")));
-        for number in (1_u64..).take_while(|_| !self.is_ending.get()) {
-            let question = self.sales.question(&format!("{name}-{number}"), &mut rng);
-            let (sql, began_ms) = (&question.sql, self.chaos.clock.monotonic_ms());
+        for number in (1_u64..).take_while(|_| !self.is_stopping.get()) {
+            let query = self.sales.random_query(&format!("{name}-{number}"), &mut rng);
+            let (sql, start_ms) = (&query.sql, self.chaos.clock.monotonic_ms());
             if number % 2 == 1 {
-                let output = self.repeated(name, &["sql", sql], &["sql", sql]).await?;
+                let output = self.run_with_retry(name, &["sql", sql], &["sql", sql]).await?;
                 let rows = output.lines().skip(1).map(str::to_owned).collect();
-                compare(rows, question.answer).with_context(|| format!("the answer to {sql}"))?;
+                compare(rows, query.expected).with_context(|| format!("the result of {sql}"))?;
             } else {
                 fs::write(
                     &file,
                     format!("sql = {sql:?}\ninto = {:?}\nformat = 'csv'", topic(name)),
                 )?;
                 let file = file.to_string_lossy();
-                self.repeated(name, &["job", "run", &file], &["job", "retry", &file]).await?;
-                published.extend(question.answer);
+                self.run_with_retry(name, &["job", "run", &file], &["job", "retry", &file]).await?;
+                published.extend(query.expected);
             }
-            self.answers.update(|answers| answers + 1);
-            self.longest_ms.update(|ms| ms.max(self.chaos.clock.monotonic_ms() - began_ms));
+            self.results.update(|results| results + 1);
+            self.longest_ms.update(|ms| ms.max(self.chaos.clock.monotonic_ms() - start_ms));
         }
         Ok(published)
     }
 
     /// Runs the command `first`, and then `retry` for as long as the job fails because its servers were killed.
-    async fn repeated(&self, name: &str, first: &[&str], retry: &[&str]) -> anyhow::Result<String> {
+    async fn run_with_retry(
+        &self,
+        name: &str,
+        first: &[&str],
+        retry: &[&str],
+    ) -> anyhow::Result<String> {
         let mut result = self.command(name, first).await;
         while result.as_ref().is_err_and(|error| error.to_string().contains(Status::SERVERS_DIED)) {
-            self.chaos.story.tell(&format!("{name} repeats a run during which two servers died"));
+            self.chaos
+                .timeline
+                .event(&format!("{name} repeats a run during which two servers died"));
             result = self.command(name, retry).await;
         }
         result
@@ -193,21 +211,22 @@ impl Run<'_> {
     /// Runs `aklight` with these arguments, and returns its output. The output is also kept in the file `NAME.log`.
     async fn command(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
         let all = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
-        let mut process = Process::new(self.dir, name.to_owned(), None, all);
-        fs::write(&process.said, "")?;
+        let mut process = ChildProcess::new(self.dir, name.to_owned(), None, all);
+        fs::write(&process.log_path, "")?;
         process.start()?;
         let ended = async {
             loop {
-                match process.ended_by_itself() {
+                match process.try_exit_status() {
                     Some(status) => return status,
-                    None => sleep(LOOK_EVERY).await,
+                    None => sleep(POLL_INTERVAL).await,
                 }
             }
         };
         let command = format!("aklight {}", args.join(" "));
-        let status = timeout(ANSWER_MAX, ended).await;
-        let status = status.map_err(|_| anyhow!("{command} has not ended after {ANSWER_MAX:?}"))?;
-        let output = fs::read_to_string(&process.said)?;
+        let status = timeout(COMMAND_TIMEOUT, ended).await;
+        let status =
+            status.map_err(|_| anyhow!("{command} has not ended after {COMMAND_TIMEOUT:?}"))?;
+        let output = fs::read_to_string(&process.log_path)?;
         ensure!(status.success(), "{command} has failed: {}", output.trim());
         Ok(output)
     }
@@ -224,10 +243,10 @@ fn compare(mut found: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<
     let same =
         found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
     let row = |rows: &[String]| rows.get(same).cloned().unwrap_or_else(|| "no row".to_owned());
-    let (has, needs) = (found.len(), expected.len());
+    let (found_len, expected_len) = (found.len(), expected.len());
     ensure!(
         found == expected,
-        "{has} rows for {needs}, and {} in place of {}",
+        "{found_len} rows for {expected_len}, and {} instead of {}",
         row(&found),
         row(&expected)
     );
@@ -239,12 +258,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_that_is_missing_doubled_or_foreign_is_named() {
+    fn a_missing_duplicate_or_foreign_row_is_reported() {
         let rows = |text: &str| text.split(' ').map(str::to_owned).collect();
-        let verdict = |found| compare(rows(found), rows("a b")).map_err(|error| error.to_string());
-        assert_eq!(verdict("b a"), Ok(()));
-        assert_eq!(verdict("a"), Err("1 rows for 2, and no row in place of b".to_owned()));
-        assert_eq!(verdict("a b a"), Err("3 rows for 2, and a in place of b".to_owned()));
-        assert_eq!(verdict("a c"), Err("2 rows for 2, and c in place of b".to_owned()));
+        let outcome = |found| compare(rows(found), rows("a b")).map_err(|error| error.to_string());
+        assert_eq!(outcome("b a"), Ok(()));
+        assert_eq!(outcome("a"), Err("1 rows for 2, and no row instead of b".to_owned()));
+        assert_eq!(outcome("a b a"), Err("3 rows for 2, and a instead of b".to_owned()));
+        assert_eq!(outcome("a c"), Err("2 rows for 2, and c instead of b".to_owned()));
     }
 }

@@ -1,50 +1,51 @@
-//! `aklight chaos`: breaks a cluster on purpose while it is under load, and checks that it loses nothing.
+//! `aklight chaos`: injects faults into a cluster under load, and checks that it loses no data.
 //!
-//! The command creates a cluster on this machine, sends records to it, and causes faults in an order
+//! The command creates a cluster on this host, sends records to it, and causes faults in an order
 //! that a random seed determines. Then the command repairs the cluster, and checks that each broker's
-//! records match the replies that clients received. It also compares the brokers' folders with each
+//! records match the replies that clients received. It also compares the brokers' directories with each
 //! other. With `--against`, the command only sends records to an existing cluster and checks them, while
-//! somebody else causes the faults.
+//! another tool injects the faults.
 //!
 //! ```text
-//!  producers, product ──records──► brokers ──records, offsets, leaders──► consumers, watch, ending
-//!                                     ▲
-//!                                     └── nemesis (kill -9, SIGSTOP, isolation, full disks …)
+//!  producers, client_workload ─records─► brokers ─records, offsets─► consumers, watch, final_check
+//!                                           ▲
+//!                                           └── nemesis (kill -9, SIGSTOP, isolation, full disks …)
 //!
-//!  all clients of the brokers ──what they observe──► witness ──► oracle ──► violations
+//!  all clients of the brokers ──observations──► recorder ──► oracle ──► violations
 //! ```
 //!
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
 //! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
-//! [`producers`], [`product`] and [`consumers`] create the load. `product` uses AKLight's client library, and the other
-//! two use [`link`] for their connections. [`queue`] adds a sender and workers. It is not used with `--against`,
-//! because its queue would remain in the user's cluster. [`watch`] observes the brokers. [`witness`] reports what all
-//! of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and repeated records. [`ending`] waits
-//! until the repaired cluster has settled and reads it, and [`story`] prints the events of the run.
+//! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
+//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers. It is not
+//! used with `--against`, because its queue would remain in the user's cluster. [`watch`] observes the brokers.
+//! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
+//! repeated records. [`final_check`] waits until the repaired cluster has settled and reads it, and [`timeline`] prints
+//! the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
-//! A seed gives the same faults in the same order, but their timing depends on the machine. For runs that can be
+//! A seed gives the same faults in the same order, but their timing depends on the host. For runs that can be
 //! repeated exactly, use the simulation in `sim/`.
 
 mod brokers;
+mod client_workload;
+mod connection;
 mod consumers;
-mod course;
+mod context;
 mod disk;
-mod ending;
+mod final_check;
 mod jobs;
-mod link;
 mod nemesis;
 mod process;
 mod producers;
-mod product;
 mod queue;
+mod recorder;
 mod report;
 mod sales;
-mod story;
+mod timeline;
 mod watch;
-mod witness;
 
 use std::fs;
 use std::path::PathBuf;
@@ -54,8 +55,8 @@ use std::time::Duration;
 
 use aklight_common::client::parse_brokers;
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_common::private;
-use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
+use aklight_common::file_mode;
+use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use anyhow::{Context, bail};
 use clap::Args;
 use rand::SeedableRng;
@@ -65,31 +66,31 @@ use tokio::sync::watch::Sender;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::brokers::Broker;
+use self::brokers::TestBroker;
 use self::consumers::ConsumerTask;
-use self::course::{Course, Stage};
+use self::context::{ChaosContext, Stage};
 use self::disk::SmallDisk;
-use self::ending::Follower;
+use self::final_check::ConsumerProgress;
 use self::nemesis::Nemesis;
 use self::producers::ProducerTask;
-use self::report::Report;
-use self::story::Story;
-use self::watch::Http;
-use self::witness::{Topics, Witness};
+use self::recorder::{HistoryRecorder, TopicSet};
+use self::report::ChaosReport;
+use self::timeline::Timeline;
+use self::watch::ChaosHttpClient;
 use crate::connect::block_on;
 use crate::job::program::ProgramArgs;
 use crate::verify::Findings;
-use crate::verify::folders::{self, Checked};
+use crate::verify::dirs::{self, CheckStats};
 
 /// How long a new cluster may take until it serves clients.
-const FORMING_MAX: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
-const AGAINST_ANSWER_MAX_MS: u64 = 180_000;
+const EXTERNAL_RECOVERY_TIMEOUT_MS: u64 = 180_000;
 
 /// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
 const PLAIN_PRODUCERS: u32 = 3;
-const ONCE_PRODUCERS: u32 = 2;
+const IDEMPOTENT_PRODUCERS: u32 = 2;
 
 /// The base size of the small disk that one broker gets for disk-full faults. The actual size is this
 /// value plus the space for the producers' records. The base size covers the open log segments and a
@@ -106,27 +107,27 @@ pub struct ChaosArgs {
     /// How many brokers to run
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     brokers: u8,
-    /// How long to cause faults, in minutes; fractions are allowed
+    /// How long to inject faults, in minutes; fractions are allowed
     #[arg(long, default_value_t = 2.0, value_name = "MINUTES", value_parser = minutes)]
     minutes: f64,
     /// The seed for the order of the faults [default: another one each time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// The folder for the data, which must not exist yet [default: a new one in /tmp]
+    /// The directory for the data, which must not exist yet [default: a new one in /tmp]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// How many records to send per second, all producers together
     #[arg(long, default_value_t = 500, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..=20_000))]
     records_per_second: u32,
-    /// Keep the folder; it is always kept if a problem is found
+    /// Keep the directory; it is always kept if a problem is found
     #[arg(long)]
     keep: bool,
     /// Load and check these running brokers, without causing any faults
     #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses,
           conflicts_with_all = ["brokers", "dir", "keep"])]
     against: Option<Addresses>,
-    /// Test SQL and jobs: four clients ask while brokers, jobs servers and workers are killed
+    /// Test SQL and jobs: four clients run queries while brokers, jobs servers and workers are killed
     #[arg(long, conflicts_with_all = ["brokers", "against", "records_per_second"])]
     jobs: bool,
     #[command(flatten)]
@@ -152,45 +153,45 @@ fn minutes(text: &str) -> Result<f64, String> {
 pub fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let seed = args.seed.unwrap_or_else(|| clock.wall_us() % 1_000_000);
-    let chaos = Chaos {
-        minutes_ms: (args.minutes * 60_000.0) as u64,
+    let chaos = ChaosRun {
+        duration_ms: (args.minutes * 60_000.0) as u64,
         records_per_second: f64::from(args.records_per_second),
         seed,
         // Each run has a name of its own, so that several runs against one cluster use different topics and clients.
-        run: format!("{:x}", clock.wall_us()),
-        story: Story::new(clock.clone()),
+        run_id: format!("{:x}", clock.wall_us()),
+        timeline: Timeline::new(clock.clone()),
         clock,
     };
     match &args.against {
         Some(Addresses(addresses)) => {
-            chaos.story.line(&format!("load and checks only, seed {seed}"));
-            block_on(chaos.against(addresses.clone()))
+            chaos.timeline.line(&format!("load and checks only, seed {seed}"));
+            block_on(chaos.run_external(addresses.clone()))
         }
-        None => own_cluster(&chaos, args),
+        None => run_local_cluster(&chaos, args),
     }
 }
 
-fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
+fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let dir =
-        args.dir.clone().unwrap_or_else(|| format!("/tmp/aklight-chaos-{}", chaos.run).into());
+        args.dir.clone().unwrap_or_else(|| format!("/tmp/aklight-chaos-{}", chaos.run_id).into());
     if dir.exists() {
-        bail!("{} exists: chaos needs a folder of its own, choose another one", dir.display());
+        bail!("{} exists: chaos needs a directory of its own, choose another one", dir.display());
     }
     let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
-    private::keep();
+    file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
     let (count, seed) = (usize::from(args.brokers), chaos.seed);
-    chaos.story.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
+    chaos.timeline.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
     let rng = SmallRng::seed_from_u64(seed);
     let brokers = brokers::prepare(&dir, count)?;
     let (exit, is_clean) = match jobs_program {
         Some(program) => block_on(jobs::run(chaos, &dir, brokers, &program, rng))?,
-        None => with_records(chaos, brokers, rng, args.keep)?,
+        None => run_record_workload(chaos, brokers, rng, args.keep)?,
     };
     if args.keep || !is_clean {
-        let folder = dir.display();
-        chaos.story.line(&format!("kept data and logs of the brokers in {folder}, seed {seed}"));
+        let path = dir.display();
+        chaos.timeline.line(&format!("kept data and logs of the brokers in {path}, seed {seed}"));
     } else {
         fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
     }
@@ -198,17 +199,18 @@ fn own_cluster(chaos: &Chaos, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Breaks the brokers under a load of records. Returns the exit code, and whether no error was found.
-fn with_records(
-    chaos: &Chaos,
-    brokers: Vec<Broker>,
+fn run_record_workload(
+    chaos: &ChaosRun,
+    brokers: Vec<TestBroker>,
     rng: SmallRng,
     keep: bool,
 ) -> anyhow::Result<(ExitCode, bool)> {
     let small = small_disk(chaos, &brokers);
-    let (http, clock, story) = (Http::new()?, chaos.clock.clone(), chaos.story.clone());
-    let mut nemesis = Nemesis::new(brokers, small, http, clock, story, rng);
-    let (exit, is_clean) = block_on(chaos.with_nemesis(&mut nemesis))?;
-    if let Some(victim) = nemesis.small_victim().filter(|_| keep || !is_clean) {
+    let (http, clock, timeline) =
+        (ChaosHttpClient::new()?, chaos.clock.clone(), chaos.timeline.clone());
+    let mut nemesis = Nemesis::new(brokers, small, http, clock, timeline, rng);
+    let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
+    if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
         // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
         let home = &nemesis.brokers[victim].home;
         disk::copy(home, &home.with_extension("disk"))
@@ -218,149 +220,156 @@ fn with_records(
 }
 
 /// Gives the last broker a small disk that can be filled, if this process may mount one.
-fn small_disk(chaos: &Chaos, brokers: &[Broker]) -> Option<(usize, SmallDisk)> {
+fn small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, SmallDisk)> {
     let victim = brokers.len().checked_sub(1)?;
     let per_second = chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX;
-    let records = chaos.minutes_ms as f64 / 1000.0 * per_second;
+    let records = chaos.duration_ms as f64 / 1000.0 * per_second;
     let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
     match SmallDisk::mount(&brokers[victim].home, bytes) {
         Ok(disk) => {
             let (name, mib) = (brokers[victim].id, bytes >> 20);
-            chaos.story.line(&format!("broker{name} has a {mib} MiB disk that is filled at times"));
+            chaos
+                .timeline
+                .line(&format!("broker{name} has a {mib} MiB disk that is filled at times"));
             Some((victim, disk))
         }
         Err(reason) => {
-            chaos.story.line(&format!("the test does not fill a disk: {reason}"));
+            chaos.timeline.line(&format!("the test does not fill a disk: {reason}"));
             None
         }
     }
 }
 
-struct Chaos {
+struct ChaosRun {
     clock: SharedClock,
-    story: Story,
+    timeline: Timeline,
     seed: u64,
-    run: String,
-    minutes_ms: u64,
+    run_id: String,
+    duration_ms: u64,
     records_per_second: f64,
 }
 
 /// The tasks of a run and their shared state. The task that injects faults into the brokers is not included.
-struct Cast {
-    course: Course,
+struct Workload {
+    context: ChaosContext,
     stage: Sender<Stage>,
     producers: JoinSet<()>,
-    followers: Vec<Follower>,
-    others: JoinSet<()>,
+    consumers: Vec<ConsumerProgress>,
+    background: JoinSet<()>,
 }
 
-impl Chaos {
+impl ChaosRun {
     /// Forms a cluster, lets `nemesis` inject faults into it, and checks the results. Returns the exit code, and
     /// whether no error was found.
-    async fn with_nemesis(&self, nemesis: &mut Nemesis) -> anyhow::Result<(ExitCode, bool)> {
-        let mut wishes = Wishes::new()?;
+    async fn run_with_nemesis(&self, nemesis: &mut Nemesis) -> anyhow::Result<(ExitCode, bool)> {
+        let mut signals = ShutdownSignals::new()?;
         let formed = async {
             nemesis.heal().await?;
-            nemesis.all_answer(FORMING_MAX).await
+            nemesis.wait_until_serving(STARTUP_TIMEOUT).await
         };
         let formed = tokio::select! {
             formed = formed => formed,
-            exit = wishes.next() => return Ok((ExitCode::from(exit), true)),
+            exit = signals.next() => return Ok((ExitCode::from(exit), true)),
         };
         if let Err(reason) = formed {
-            self.story.tell(&format!("the cluster did not start: {reason}"));
+            self.timeline.event(&format!("the cluster did not start: {reason}"));
             return Ok((ExitCode::FAILURE, false));
         }
-        self.story.tell("the cluster serves; the load begins");
+        self.timeline.event("the cluster is ready; starting the load");
         let addresses = nemesis.brokers.iter().map(|broker| broker.line.to_string()).collect();
-        let mut cast = self.cast(addresses, Http::new()?);
-        queue::start(&cast.course, &mut cast.producers);
-        let witness = Arc::clone(&cast.course.witness);
-        let mut exit = EXIT_DONE;
-        let until_ms = self.clock.monotonic_ms() + self.minutes_ms;
+        let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
+        queue::start(&workload.context, &mut workload.producers);
+        let recorder = Arc::clone(&workload.context.recorder);
+        let mut exit = EXIT_SUCCESS;
+        let until_ms = self.clock.monotonic_ms() + self.duration_ms;
         tokio::select! {
-            ended = nemesis.run(until_ms) => ended.unwrap_or_else(|reason| {
-                self.story.tell(&reason);
-                witness.wrong(reason);
+            result = nemesis.run(until_ms) => result.unwrap_or_else(|reason| {
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
             }),
-            ended = wishes.next() => exit = ended,
+            result = signals.next() => exit = result,
         }
-        self.story.tell("repairing all faults");
-        let ended = async {
+        self.timeline.event("repairing all faults");
+        let result = async {
             let healed = async {
                 nemesis.heal().await?;
-                nemesis.all_answer(FORMING_MAX).await
+                nemesis.wait_until_serving(STARTUP_TIMEOUT).await
             };
             if let Err(reason) = healed.await {
-                self.story.tell(&reason);
-                witness.wrong(reason);
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
             }
-            self.end(&mut cast).await
+            self.final_check(&mut workload).await
         };
-        let copies = tokio::select! {
-            copies = ended => copies,
+        let replica_records = tokio::select! {
+            replica_records = result => replica_records,
             // A signal at this point ends the run without the final checks of the records.
-            exit = wishes.next() => return Ok((ExitCode::from(exit), true)),
+            exit = signals.next() => return Ok((ExitCode::from(exit), true)),
         };
         for broker in &mut nemesis.brokers {
-            if let Err(reason) = broker.process.end().await {
-                witness.wrong(reason);
+            if let Err(reason) = broker.process.terminate().await {
+                recorder.record_error(reason);
             }
-            broker.process.panics().into_iter().for_each(|line| witness.wrong(line));
+            broker.process.panics().into_iter().for_each(|line| recorder.record_error(line));
         }
-        self.check_folders(nemesis, &witness);
-        let disk_bytes = nemesis.brokers.iter().map(Broker::disk_bytes).collect();
-        let report = Report { broken: Some(nemesis.broken), copies, disk_bytes };
-        Ok(self.close(cast, witness, &report, exit))
+        self.check_data_dirs(nemesis, &recorder);
+        let disk_bytes = nemesis.brokers.iter().map(TestBroker::disk_bytes).collect();
+        let report =
+            ChaosReport { fault_counts: Some(nemesis.fault_counts), replica_records, disk_bytes };
+        Ok(self.finish(workload, recorder, &report, exit))
     }
 
-    /// Checks that the folders of the brokers are undamaged and hold the same records.
-    fn check_folders(&self, nemesis: &Nemesis, witness: &Witness) {
+    /// Checks that the directories of the brokers are undamaged and hold the same records.
+    fn check_data_dirs(&self, nemesis: &Nemesis, recorder: &HistoryRecorder) {
         let dirs: Vec<_> = nemesis.brokers.iter().map(|broker| broker.data.clone()).collect();
         let mut findings = Findings::default();
-        match folders::check(&dirs, &mut findings) {
-            Ok(Checked { batches, compared, .. }) => self.story.tell(&format!(
-                "the folders hold {batches} batches; {compared} entries compared between brokers"
+        match dirs::check(&dirs, &mut findings) {
+            Ok(CheckStats { batches, compared, .. }) => self.timeline.event(&format!(
+                "the data directories hold {batches} batches; {compared} entries compared between brokers"
             )),
-            Err(error) => witness.wrong(format!("the folders cannot be checked: {error:#}")),
+            Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
         }
-        findings.lines().for_each(|line| witness.wrong(line));
+        findings.lines().for_each(|line| recorder.record_error(line));
     }
 
     /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
-    async fn against(&self, addresses: Vec<String>) -> anyhow::Result<ExitCode> {
-        let mut wishes = Wishes::new()?;
-        if let Err(reason) = self.all_serve(&addresses, FORMING_MAX.as_millis() as u64).await {
+    async fn run_external(&self, addresses: Vec<String>) -> anyhow::Result<ExitCode> {
+        let mut signals = ShutdownSignals::new()?;
+        if let Err(reason) =
+            self.wait_until_serving(&addresses, STARTUP_TIMEOUT.as_millis() as u64).await
+        {
             bail!("{reason}: every broker must serve before the load begins");
         }
-        self.story.tell("the cluster serves; the load begins");
-        let mut cast = self.cast(addresses.clone(), Http::new()?);
-        let witness = Arc::clone(&cast.course.witness);
-        let mut exit = EXIT_DONE;
+        self.timeline.event("the cluster is ready; starting the load");
+        let mut workload = self.start_workload(addresses.clone(), ChaosHttpClient::new()?);
+        let recorder = Arc::clone(&workload.context.recorder);
+        let mut exit = EXIT_SUCCESS;
         tokio::select! {
-            () = sleep(Duration::from_millis(self.minutes_ms)) => {}
-            ended = wishes.next() => exit = ended,
+            () = sleep(Duration::from_millis(self.duration_ms)) => {}
+            result = signals.next() => exit = result,
         }
-        self.story.tell("waiting for every broker to serve");
-        let ended = async {
-            if let Err(reason) = self.all_serve(&addresses, AGAINST_ANSWER_MAX_MS).await {
-                self.story.tell(&reason);
-                witness.wrong(reason);
+        self.timeline.event("waiting for every broker to serve");
+        let result = async {
+            if let Err(reason) =
+                self.wait_until_serving(&addresses, EXTERNAL_RECOVERY_TIMEOUT_MS).await
+            {
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
             }
-            self.end(&mut cast).await
+            self.final_check(&mut workload).await
         };
-        let copies = tokio::select! {
-            copies = ended => copies,
-            exit = wishes.next() => return Ok(ExitCode::from(exit)),
+        let replica_records = tokio::select! {
+            replica_records = result => replica_records,
+            exit = signals.next() => return Ok(ExitCode::from(exit)),
         };
-        let report = Report { broken: None, copies, disk_bytes: Vec::new() };
-        Ok(self.close(cast, witness, &report, exit).0)
+        let report = ChaosReport { fault_counts: None, replica_records, disk_bytes: Vec::new() };
+        Ok(self.finish(workload, recorder, &report, exit).0)
     }
 
-    async fn all_serve(&self, addresses: &[String], limit_ms: u64) -> Result<(), String> {
+    async fn wait_until_serving(&self, addresses: &[String], limit_ms: u64) -> Result<(), String> {
         let until_ms = self.clock.monotonic_ms() + limit_ms;
         for address in addresses {
-            while let Err(reason) = nemesis::serves(address, &self.clock).await {
+            while let Err(reason) = nemesis::check_serving(address, &self.clock).await {
                 if self.clock.monotonic_ms() >= until_ms {
                     return Err(format!("{address} does not serve ({reason})"));
                 }
@@ -371,66 +380,70 @@ impl Chaos {
     }
 
     /// Starts the producers, the consumers, and the tasks that observe the brokers.
-    fn cast(&self, addresses: Vec<String>, http: Http) -> Cast {
+    fn start_workload(&self, addresses: Vec<String>, http: ChaosHttpClient) -> Workload {
         let count = addresses.len();
-        let witness = Arc::new(Witness::new(&self.run, self.clock.clone()));
-        let (course, stage) =
-            Course::new(addresses, witness, self.clock.clone(), &self.run, self.seed);
-        let (mut producers, mut others) = (JoinSet::new(), JoinSet::new());
-        let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + ONCE_PRODUCERS + 1);
-        for number in 0..PLAIN_PRODUCERS + ONCE_PRODUCERS {
-            let once = number >= PLAIN_PRODUCERS;
-            producers.spawn(ProducerTask::new(course.clone(), number, once, rate).run());
+        let recorder = Arc::new(HistoryRecorder::new(&self.run_id, self.clock.clone()));
+        let (context, stage) =
+            ChaosContext::new(addresses, recorder, self.clock.clone(), &self.run_id, self.seed);
+        let (mut producers, mut background) = (JoinSet::new(), JoinSet::new());
+        let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
+        for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
+            let idempotent = number >= PLAIN_PRODUCERS;
+            producers.spawn(ProducerTask::new(context.clone(), number, idempotent, rate).run());
         }
-        let number = PLAIN_PRODUCERS + ONCE_PRODUCERS;
-        producers.spawn(product::run(course.clone(), number, rate));
-        let mut followers = Vec::new();
+        let number = PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS;
+        producers.spawn(client_workload::run(context.clone(), number, rate));
+        let mut consumers = Vec::new();
         // One consumer acknowledges records soon after it receives them, and the other two wait longer.
-        let habits =
-            [(Topics::All, 200..800), (Topics::Even, 1_000..4_000), (Topics::Odd, 500..6_000)];
-        for (number, (topics, acks_every_ms)) in (1..).zip(habits) {
-            let (task, reached) = ConsumerTask::new(course.clone(), number, topics, acks_every_ms);
-            others.spawn(task.run());
-            followers.push((topics, reached));
+        let profiles = [
+            (TopicSet::All, 200..800),
+            (TopicSet::Even, 1_000..4_000),
+            (TopicSet::Odd, 500..6_000),
+        ];
+        for (number, (topics, acks_every_ms)) in (1..).zip(profiles) {
+            let (task, progress) =
+                ConsumerTask::new(context.clone(), number, topics, acks_every_ms);
+            background.spawn(task.run());
+            consumers.push((topics, progress));
         }
         for number in 0..count {
-            others.spawn(watch::ends(course.clone(), number));
+            background.spawn(watch::poll_end_offsets(context.clone(), number));
         }
-        others.spawn(watch::leaders(course.clone(), self.story.clone(), http));
-        Cast { course, stage, producers, followers, others }
+        background.spawn(watch::poll_leaders(context.clone(), self.timeline.clone(), http));
+        Workload { context, stage, producers, consumers, background }
     }
 
-    /// Waits until the repaired cluster has answered all clients and its brokers agree. Then reads each broker's copy
-    /// of the records, and returns how many records each broker holds.
-    async fn end(&self, cast: &mut Cast) -> Vec<u64> {
-        let Cast { course, stage, producers, followers, .. } = cast;
-        ending::settle(course, stage, producers, followers, &self.story).await;
-        self.story.tell("reading every broker's copy from start to end");
-        ending::read_copies(course).await
+    /// Waits until the healed cluster has responded to all clients and its brokers agree. Then reads every replica, and
+    /// returns how many records each broker holds.
+    async fn final_check(&self, workload: &mut Workload) -> Vec<u64> {
+        let Workload { context, stage, producers, consumers, .. } = workload;
+        final_check::settle(context, stage, producers, consumers, &self.timeline).await;
+        self.timeline.event("reading every replica from start to end");
+        final_check::read_replicas(context).await
     }
 
     /// Prints the report. Returns the exit code, and true if the run found no error.
-    fn close(
+    fn finish(
         &self,
-        mut cast: Cast,
-        witness: Arc<Witness>,
-        report: &Report,
+        mut workload: Workload,
+        recorder: Arc<HistoryRecorder>,
+        report: &ChaosReport,
         exit: u8,
     ) -> (ExitCode, bool) {
-        cast.others.abort_all();
-        self.story.tell("judging");
-        let is_clean = report.tell(&self.story, &witness, self.seed);
+        workload.background.abort_all();
+        self.timeline.event("checking the history");
+        let is_clean = report.print(&self.timeline, &recorder, self.seed);
         (if is_clean { ExitCode::from(exit) } else { ExitCode::FAILURE }, is_clean)
     }
 }
 
 /// Receives the signals that end a run: Ctrl-C and SIGTERM.
-struct Wishes {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Wishes {
+impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         let interrupt = signal(SignalKind::interrupt())?;
         Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
@@ -440,7 +453,7 @@ impl Wishes {
     async fn next(&mut self) -> u8 {
         tokio::select! {
             _ = self.interrupt.recv() => EXIT_INTERRUPTED,
-            _ = self.terminate.recv() => EXIT_DONE,
+            _ = self.terminate.recv() => EXIT_SUCCESS,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Starts, kills and restarts a child process of an `aklight chaos` run. Its output goes to a file.
 //!
-//! Invariant: no child outlives this process. Dropping a [`Process`] kills it. If this process dies unexpectedly, the
-//! kernel kills all children, including paused ones.
+//! Invariant: no child outlives this process. Dropping a [`ChildProcess`] kills it. If this process dies unexpectedly,
+//! the kernel kills all children, including paused ones.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -16,30 +16,30 @@ use tokio::time::{sleep, timeout};
 use crate::child;
 
 /// How long a process may take to shut down. `docker stop` allows the same time in the project's compose file.
-const END_MAX: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The interval between checks whether a process has ended.
-pub const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A child process that can be started, killed and started again.
-pub struct Process {
+pub struct ChildProcess {
     /// The name of the process in the output of the run, such as `broker1`.
     pub name: String,
     /// The file that receives the standard output and standard error of the process.
-    pub said: PathBuf,
+    pub log_path: PathBuf,
     program: Option<PathBuf>,
     args: Vec<String>,
     child: Option<Child>,
     /// Whether the process was asked to end and may still be running.
-    is_ending: bool,
+    is_stopping: bool,
 }
 
-impl Process {
+impl ChildProcess {
     /// Prepares a process without starting it. If `program` is `None`, the process runs `aklight` itself. Its output
     /// goes to a file in `dir`.
     pub fn new(dir: &Path, name: String, program: Option<PathBuf>, args: Vec<String>) -> Self {
-        let said = dir.join(format!("{name}.log"));
-        Self { name, said, program, args, child: None, is_ending: false }
+        let log_path = dir.join(format!("{name}.log"));
+        Self { name, log_path, program, args, child: None, is_stopping: false }
     }
 
     /// Starts the process. Does nothing if it is running.
@@ -47,25 +47,25 @@ impl Process {
     /// # Errors
     /// When the process cannot be started.
     pub fn start(&mut self) -> anyhow::Result<()> {
-        if self.is_ending {
+        if self.is_stopping {
             self.kill();
         }
         if self.child.is_some() {
             return Ok(());
         }
-        let said = OpenOptions::new().create(true).append(true).open(&self.said);
-        let said: File =
-            said.with_context(|| format!("{} cannot be opened", self.said.display()))?;
+        let log = OpenOptions::new().create(true).append(true).open(&self.log_path);
+        let log: File =
+            log.with_context(|| format!("{} cannot be opened", self.log_path.display()))?;
         // If this process dies, the kernel sends the child SIGKILL, because a paused child reacts to no other signal.
         let mut command = match &self.program {
-            Some(program) => child::command_of(program, &self.args, Signal::SIGKILL),
+            Some(program) => child::command_for(program, &self.args, Signal::SIGKILL),
             None => child::command(&self.args, Signal::SIGKILL),
         };
         let child = command
             // The environment is cleared, because the user may have set variables for other brokers.
             .env_clear()
-            .stdout(Stdio::from(said.try_clone()?))
-            .stderr(Stdio::from(said))
+            .stdout(Stdio::from(log.try_clone()?))
+            .stderr(Stdio::from(log))
             .spawn()
             .with_context(|| format!("{} cannot be started", self.name))?;
         self.child = Some(child);
@@ -73,7 +73,7 @@ impl Process {
     }
 
     /// Returns the exit status if the process has ended without being asked to.
-    pub fn ended_by_itself(&mut self) -> Option<ExitStatus> {
+    pub fn try_exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         Some(status)
@@ -81,13 +81,17 @@ impl Process {
 
     /// Fails if the process has ended without being asked to.
     pub fn check(&mut self) -> Result<(), String> {
-        let Some(status) = self.ended_by_itself() else { return Ok(()) };
-        Err(format!("{} ended by itself ({status}): see {}", self.name, self.said.display()))
+        let Some(status) = self.try_exit_status() else { return Ok(()) };
+        Err(format!(
+            "{} exited unexpectedly ({status}): see {}",
+            self.name,
+            self.log_path.display()
+        ))
     }
 
     /// Kills the process with SIGKILL and waits until it has ended.
     pub fn kill(&mut self) {
-        self.is_ending = false;
+        self.is_stopping = false;
         if let Some(mut child) = self.child.take() {
             // Errors are ignored, because the process may already be dead.
             let _ = child.kill();
@@ -108,8 +112,8 @@ impl Process {
     ///
     /// # Errors
     /// When the process did not end in time and was killed, or when it ended with an error.
-    pub async fn end(&mut self) -> Result<(), String> {
-        self.is_ending = true;
+    pub async fn terminate(&mut self) -> Result<(), String> {
+        self.is_stopping = true;
         self.signal(Signal::SIGCONT);
         self.signal(Signal::SIGTERM);
         let Some(child) = &mut self.child else { return Ok(()) };
@@ -118,28 +122,28 @@ impl Process {
                 if let Ok(Some(status)) = child.try_wait() {
                     return status;
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let ended = timeout(END_MAX, ended).await;
+        let ended = timeout(SHUTDOWN_TIMEOUT, ended).await;
         self.kill();
         match ended {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(format!("{} ended with {status} after SIGTERM", self.name)),
-            Err(_) => Err(format!("{} still runs {END_MAX:?} after SIGTERM", self.name)),
+            Err(_) => Err(format!("{} still runs {SHUTDOWN_TIMEOUT:?} after SIGTERM", self.name)),
         }
     }
 
     /// Returns the lines of the output that report a panic.
     pub fn panics(&self) -> Vec<String> {
-        let said = fs::read(&self.said).unwrap_or_default();
-        let said = String::from_utf8_lossy(&said);
-        let panics = said.lines().filter(|line| line.contains("panicked at"));
+        let log = fs::read(&self.log_path).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let panics = log.lines().filter(|line| line.contains("panicked at"));
         panics.map(|line| format!("{}: {line}", self.name)).collect()
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         self.kill();
     }

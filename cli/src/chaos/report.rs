@@ -2,93 +2,99 @@
 
 use aklight_oracle::{QueueCounts, Rule};
 
-use super::nemesis::Broken;
-use super::story::Story;
-use super::witness::{Silence, Witness};
+use super::nemesis::FaultCounts;
+use super::recorder::{AckGap, HistoryRecorder};
+use super::timeline::Timeline;
 
 /// The results of a chaos run, apart from what its clients observed.
-pub struct Report {
+pub struct ChaosReport {
     /// The number of injected faults of each kind, or `None` if this program did not inject faults itself.
-    pub broken: Option<Broken>,
+    pub fault_counts: Option<FaultCounts>,
     /// The number of records that each broker holds at the end.
-    pub copies: Vec<u64>,
+    pub replica_records: Vec<u64>,
     /// The number of bytes that each broker's data takes on the disk.
     pub disk_bytes: Vec<u64>,
 }
 
-impl Report {
+impl ChaosReport {
     /// Prints the report. Returns true if nothing is wrong.
-    pub fn tell(&self, story: &Story, witness: &Witness, seed: u64) -> bool {
-        let elections = witness.elections();
-        let (counts, silence) = witness.counts();
-        let messages = witness.queue_counts();
-        let (others, violations, left_out) = witness.finish();
-        story.line("");
+    pub fn print(&self, timeline: &Timeline, recorder: &HistoryRecorder, seed: u64) -> bool {
+        let elections = recorder.elections();
+        let (counts, ack_gap) = recorder.counts();
+        let messages = recorder.queue_counts();
+        let (errors, violations, omitted) = recorder.finish();
+        timeline.line("");
         let sent = counts.sent;
-        story.line(&format!(
+        timeline.line(&format!(
             "records      {sent} sent, {} acknowledged, {} with an unknown result, {} refused",
             counts.acked, counts.unknown, counts.refused
         ));
-        story.line(&format!("consumers    {} records delivered, with repeats", counts.delivered));
-        tell_queue(story, messages);
-        let copies: Vec<_> = self.copies.iter().map(u64::to_string).collect();
-        story.line(&format!("copies       {} records, read at the end", copies.join(", ")));
-        if let Some(broken) = &self.broken {
-            story.line(&format!(
-                "broken       {} kills, {} kills of all at once, {} restarts, {} pauses, \
+        timeline
+            .line(&format!("consumers    {} records delivered, with repeats", counts.delivered));
+        print_queue(timeline, messages);
+        let replica_records: Vec<_> = self.replica_records.iter().map(u64::to_string).collect();
+        timeline
+            .line(&format!("replicas     {} records, read at the end", replica_records.join(", ")));
+        if let Some(fault_counts) = &self.fault_counts {
+            timeline.line(&format!(
+                "faults       {} kills, {} kills of all at once, {} restarts, {} pauses, \
                  {} isolations, {} slow, {} full disks",
-                broken.kills,
-                broken.kills_of_all,
-                broken.restarts,
-                broken.pauses,
-                broken.isolations,
-                broken.slows,
-                broken.full_disks
+                fault_counts.kills,
+                fault_counts.cluster_kills,
+                fault_counts.restarts,
+                fault_counts.pauses,
+                fault_counts.isolations,
+                fault_counts.slowdowns,
+                fault_counts.full_disks
             ));
         }
-        story.line(&format!("elections    {elections} observed after the first ones"));
-        let Silence { longest_us, ended_us } = silence;
+        timeline.line(&format!("elections    {elections} observed after the first ones"));
+        let AckGap { longest_us, ended_us } = ack_gap;
         let seconds = |us: u64| us as f64 / 1e6;
-        story.line(&format!(
-            "silence      {:.2} s at most between two ACKs, until {:.1} s",
+        timeline.line(&format!(
+            "ack gap      {:.2} s at most between two ACKs, until {:.1} s",
             seconds(longest_us),
             seconds(ended_us)
         ));
         let disk_bytes: u64 = self.disk_bytes.iter().sum();
         if disk_bytes > 0 && sent > 0 {
-            story.line(&format!(
-                "disk         {} MiB on all brokers, {} bytes per record and copy",
+            timeline.line(&format!(
+                "disk         {} MiB on all brokers, {} bytes per record and replica",
                 disk_bytes >> 20,
                 disk_bytes / sent / self.disk_bytes.len().max(1) as u64
             ));
         }
         // If there are very many violations, only the first ones are listed, so the counts below may be too low.
-        let at_least = if left_out > 0 { "at least " } else { "" };
-        let of = |rules: &[Rule]| violations.iter().filter(|v| rules.contains(&v.rule)).count();
-        let lost = of(&[Rule::Durable, Rule::Delivered, Rule::Worked]);
-        story.line(&format!("lost         {at_least}{lost}"));
-        story.line(&format!("doubled      {at_least}{}", of(&[Rule::Once, Rule::DeadOnce])));
-        for text in &others {
-            story.line(&format!("WRONG        {text}"));
+        let at_least = if omitted > 0 { "at least " } else { "" };
+        let count_violations =
+            |rules: &[Rule]| violations.iter().filter(|v| rules.contains(&v.rule)).count();
+        let lost = count_violations(&[Rule::Durable, Rule::Delivered, Rule::NoLoss]);
+        timeline.line(&format!("lost         {at_least}{lost}"));
+        timeline.line(&format!(
+            "duplicated   {at_least}{}",
+            count_violations(&[Rule::StoredOnce, Rule::DeadLetterOnce])
+        ));
+        for text in &errors {
+            timeline.line(&format!("ERROR        {text}"));
         }
         for violation in &violations {
-            story.line(&format!("VIOLATION    {violation}"));
+            timeline.line(&format!("VIOLATION    {violation}"));
         }
-        if left_out > 0 {
-            story.line(&format!("VIOLATION    and {left_out} more"));
+        if omitted > 0 {
+            timeline.line(&format!("VIOLATION    and {omitted} more"));
         }
-        let wrong = (others.len() + violations.len()) as u64 + left_out;
-        match wrong {
-            0 => story.line("every promise was kept"),
-            _ => story.line(&format!("{wrong} findings with seed {seed}")),
+        let total = (errors.len() + violations.len()) as u64 + omitted;
+        match total {
+            0 => timeline.line("no violations found"),
+            _ => timeline.line(&format!("{total} findings with seed {seed}")),
         }
-        wrong == 0
+        total == 0
     }
 }
 
-fn tell_queue(story: &Story, QueueCounts { sent, finished, dead, received }: QueueCounts) {
+fn print_queue(timeline: &Timeline, QueueCounts { sent, finished, dead, received }: QueueCounts) {
     if sent > 0 {
-        story.line(&format!(
+        timeline.line(&format!(
             "queue        {sent} messages sent, {finished} finished, {dead} of them as dead letters; {received} attempts"
         ));
     }

@@ -1,7 +1,7 @@
 //! The data and the queries of `aklight chaos --jobs`.
 //!
-//! The expected answers are computed here, without the SQL engine. Each query reads its own range of sales, and puts a
-//! unique mark into each result row. The test therefore notices an answer that was meant for another query.
+//! The expected results are computed here, without the SQL engine. Each query reads its own range of sales, and puts a
+//! unique tag into each result row. The test therefore notices a result that was meant for another query.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -29,10 +29,10 @@ struct Sale {
 /// The generated test data. The id of a sale is its index in the list.
 pub struct Sales(Vec<Sale>);
 
-/// A query, and the lines of its answer as CSV, sorted.
-pub struct Question {
+/// A query, and the lines of its result as CSV, sorted.
+pub struct TestQuery {
     pub sql: String,
-    pub answer: Vec<String>,
+    pub expected: Vec<String>,
 }
 
 impl Sales {
@@ -57,33 +57,32 @@ impl Sales {
         self.0.iter().enumerate().map(line).collect()
     }
 
-    /// Generates a random query with its answer: a filter, sums, or a ranking.
-    pub fn question(&self, mark: &str, rng: &mut impl Rng) -> Question {
+    /// Generates a random query with its result: a filter, sums, or a ranking.
+    pub fn random_query(&self, tag: &str, rng: &mut impl Rng) -> TestQuery {
         let first = rng.random_range(0..SALES / 2);
-        let (sales, chosen) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
+        let (sales, selected_index) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
         let (sql, rows) = match rng.random_range(0..3) {
             0 => (
                 format!("SELECT id, cents FROM {sales} AND cents >= {CENTS_LARGE}"),
-                large(first, chosen),
+                large(first, selected_index),
             ),
             1 => (
                 format!("SELECT store, count(*), sum(cents) FROM {sales} GROUP BY 1"),
-                sums(chosen),
+                sums(selected_index),
             ),
             _ => {
                 let counts =
                     format!("SELECT store, buyer, count(*) AS n FROM {sales} GROUP BY 1, 2");
-                let place =
-                    "row_number() OVER (PARTITION BY store ORDER BY n DESC, buyer) AS place";
+                let rank = "row_number() OVER (PARTITION BY store ORDER BY n DESC, buyer) AS place";
                 (
-                    format!("SELECT * FROM (SELECT *, {place} FROM ({counts})) WHERE place <= 3"),
-                    best(chosen),
+                    format!("SELECT * FROM (SELECT *, {rank} FROM ({counts})) WHERE place <= 3"),
+                    top_buyers(selected_index),
                 )
             }
         };
-        let mut answer: Vec<_> = rows.iter().map(|row| format!("{mark},{row}")).collect();
-        answer.sort();
-        Question { sql: format!("SELECT '{mark}' AS mark, * FROM ({sql})"), answer }
+        let mut expected: Vec<_> = rows.iter().map(|row| format!("{tag},{row}")).collect();
+        expected.sort();
+        TestQuery { sql: format!("SELECT '{tag}' AS mark, * FROM ({sql})"), expected }
     }
 }
 
@@ -101,14 +100,14 @@ fn sums(sales: &[Sale]) -> Vec<String> {
     sums.iter().map(|(store, (count, cents))| format!("{store},{count},{cents}")).collect()
 }
 
-fn best(sales: &[Sale]) -> Vec<String> {
+fn top_buyers(sales: &[Sale]) -> Vec<String> {
     let mut counts = vec![vec![0_u32; USERS as usize]; STORES as usize];
     sales.iter().for_each(|sale| counts[sale.store as usize][sale.user as usize] += 1);
     let mut rows = Vec::new();
     for (store, counts) in counts.iter().enumerate() {
         let mut users: Vec<_> = counts.iter().enumerate().collect();
         users.sort_by_key(|&(user, count)| (Reverse(count), user));
-        let row = |(place, (user, count))| format!("{store},{user},{count},{place}");
+        let row = |(rank, (user, count))| format!("{store},{user},{count},{rank}");
         rows.extend((1..=3).zip(users).map(row));
     }
     rows

@@ -1,5 +1,4 @@
-//! Observes the brokers: which end offset each of them reports for each partition, and which broker leads in which term
-//! (the time between two elections).
+//! Polls the brokers for the end offset of each partition, and for the leader of each Raft term.
 //!
 //! The end offsets are read over the line protocol, on a connection that is closed when its broker
 //! stops. On one connection the reported offsets never decrease, and they include every record that was
@@ -13,66 +12,77 @@ use aklight_common::{BrokerId, Term};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::course::Course;
-use super::link::Link;
-use super::story::Story;
-use crate::connect::http_beside;
+use super::connection::LineConnection;
+use super::context::ChaosContext;
+use super::timeline::Timeline;
+use crate::connect::default_http_address;
 
-/// How often the brokers are asked for their end offsets and leaders.
-const ASK_EVERY: Duration = Duration::from_millis(700);
+/// How often the brokers are polled for their end offsets and leaders.
+const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// How long a broker may take to answer. The time is long, because the broker may have to wait for other
+/// How long a broker may take to respond. The time is long, because the broker may have to wait for other
 /// brokers.
-const PATIENCE: Duration = Duration::from_secs(7);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How long an HTTP request may take. A broker that takes longer is paused or dead.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks one broker for the end offset of each partition, until the task is cancelled.
-pub async fn ends(course: Course, number: usize) {
+/// Polls one broker for the end offset of each partition, until the task is cancelled.
+pub async fn poll_end_offsets(context: ChaosContext, number: usize) {
     let broker = BrokerId(number as u64 + 1);
     loop {
-        if let Err(reason) = ends_of_one_life(&course, number, broker).await {
-            tracing::debug!(%broker, %reason, "the broker does not say where its partitions end");
+        if let Err(reason) = poll_one_incarnation(&context, number, broker).await {
+            tracing::debug!(%broker, %reason, "the broker did not report its end offsets");
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn ends_of_one_life(course: &Course, number: usize, broker: BrokerId) -> Result<(), String> {
-    let mut link = Link::open(&course.addresses[number], PATIENCE, &course.clock).await?;
-    let life = course.witness.connection();
+async fn poll_one_incarnation(
+    context: &ChaosContext,
+    number: usize,
+    broker: BrokerId,
+) -> Result<(), String> {
+    let mut conn =
+        LineConnection::open(&context.addresses[number], REPLY_TIMEOUT, &context.clock).await?;
+    let incarnation = context.recorder.next_connection_id();
     loop {
-        let question = course.witness.asks_ends();
+        let request_id = context.recorder.record_end_offsets_request();
         // Partitions without a known leader are skipped. For such a partition, the broker reports the end offset
-        // of its own copy, which may be incomplete.
-        let sure = |partition: &PartitionInfo| partition.leader.is_some();
-        for partition in link.partitions().await?.into_iter().filter(sure) {
-            course.witness.end_seen(broker, life, (partition.id, partition.end), question);
+        // of its own replica, which may be incomplete.
+        let has_leader = |partition: &PartitionInfo| partition.leader.is_some();
+        for partition in conn.partitions().await?.into_iter().filter(has_leader) {
+            context.recorder.record_end_offset(
+                broker,
+                incarnation,
+                (partition.id, partition.end),
+                request_id,
+            );
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Asks all brokers in turn for the leaders of the partitions and of the metadata, and prints each new leader.
-pub async fn leaders(course: Course, story: Story, http: Http) {
+/// Polls all brokers for the leaders of the partitions and of the metadata, and prints each new leader.
+pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: ChaosHttpClient) {
     let addresses: Vec<String> =
-        course.addresses.iter().filter_map(|address| http_beside(address)).collect();
+        context.addresses.iter().filter_map(|address| default_http_address(address)).collect();
     loop {
         for address in &addresses {
             for seen in http.leaders(address).await {
-                if course.witness.led(seen.number, seen.term, seen.leader) {
-                    let Leader { group, leader, term, .. } = seen;
-                    story.tell(&format!("           broker{leader} leads {group} in term {term}"));
+                if context.recorder.record_leader(seen.number, seen.term, seen.leader) {
+                    let GroupLeader { group, leader, term, .. } = seen;
+                    timeline
+                        .event(&format!("           broker{leader} leads {group} in term {term}"));
                 }
             }
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The leader of a partition or of the metadata.
-struct Leader {
+struct GroupLeader {
     group: String,
     number: u32,
     leader: BrokerId,
@@ -81,32 +91,32 @@ struct Leader {
 
 /// Sends HTTP requests to brokers. Cheap to clone.
 #[derive(Clone)]
-pub struct Http {
+pub struct ChaosHttpClient {
     client: reqwest::Client,
 }
 
-impl Http {
+impl ChaosHttpClient {
     /// # Errors
     /// When the HTTP client cannot be created.
     pub fn new() -> anyhow::Result<Self> {
-        // Brokers are asked directly, even if the environment names a proxy.
+        // Brokers are contacted directly, even if the environment names a proxy.
         Ok(Self { client: reqwest::Client::builder().no_proxy().timeout(HTTP_TIMEOUT).build()? })
     }
 
-    /// Returns the leaders that a broker knows, or an empty list if it does not answer.
-    async fn leaders(&self, address: &str) -> Vec<Leader> {
-        let Ok(answer) = self.client.get(format!("http://{address}/cluster")).send().await else {
+    /// Returns the leaders that a broker knows, or an empty list if it does not respond.
+    async fn leaders(&self, address: &str) -> Vec<GroupLeader> {
+        let Ok(response) = self.client.get(format!("http://{address}/cluster")).send().await else {
             return Vec::new();
         };
-        let cluster: Value = answer.json().await.unwrap_or_default();
+        let cluster: Value = response.json().await.unwrap_or_default();
         let groups = cluster["groups"].as_array().cloned().unwrap_or_default();
-        groups.iter().filter_map(leader).collect()
+        groups.iter().filter_map(parse_leader).collect()
     }
 
-    /// Tells a broker to simulate a failure. If `fault` is `alive`, the broker stops simulating it.
+    /// Instructs a broker to simulate a failure. If `fault` is `alive`, the broker stops simulating it.
     ///
     /// # Errors
-    /// The reason why the broker refused or did not answer.
+    /// The reason why the broker refused or did not respond.
     pub async fn fault(
         &self,
         broker: BrokerId,
@@ -114,29 +124,34 @@ impl Http {
         fault: &str,
         ms: Option<u64>,
     ) -> Result<(), String> {
-        let mut order = json!({ "broker": broker.get(), "fault": fault });
+        let mut request = json!({ "broker": broker.get(), "fault": fault });
         if let Some(ms) = ms {
-            order["ms"] = json!(ms);
+            request["ms"] = json!(ms);
         }
-        let sent = self.client.post(format!("http://{address}/fault")).json(&order).send().await;
-        let answer = sent.map_err(|error| format!("POST /fault: {error}"))?;
-        let status = answer.status();
+        let sent = self.client.post(format!("http://{address}/fault")).json(&request).send().await;
+        let response = sent.map_err(|error| format!("POST /fault: {error}"))?;
+        let status = response.status();
         if !status.is_success() {
-            let text = answer.text().await.unwrap_or_default();
-            return Err(format!("POST /fault is answered with {status}: {text}"));
+            let text = response.text().await.unwrap_or_default();
+            return Err(format!("POST /fault returned {status}: {text}"));
         }
         Ok(())
     }
 }
 
-fn leader(group: &Value) -> Option<Leader> {
+fn parse_leader(group: &Value) -> Option<GroupLeader> {
     let name = group["group"].as_str()?;
     let number = match name.strip_prefix("partition ") {
         Some(partition) => partition.parse::<u32>().ok()? + 1,
         None => 0,
     };
     let leader = BrokerId(group["leader"].as_u64()?);
-    Some(Leader { group: name.to_owned(), number, leader, term: Term(group["term"].as_u64()?) })
+    Some(GroupLeader {
+        group: name.to_owned(),
+        number,
+        leader,
+        term: Term(group["term"].as_u64()?),
+    })
 }
 
 #[cfg(test)]
@@ -144,8 +159,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaders_are_read_from_what_a_broker_tells() {
-        let read = |group: &Value| leader(group).map(|seen| (seen.number, seen.leader, seen.term));
+    fn leaders_are_parsed_from_the_cluster_status() {
+        let read =
+            |group: &Value| parse_leader(group).map(|seen| (seen.number, seen.leader, seen.term));
         let partition = json!({"group": "partition 1", "leader": 3, "term": 7});
         assert_eq!(read(&partition), Some((2, BrokerId(3), Term(7))));
         let metadata = json!({"group": "metadata", "leader": 1, "term": 2});
@@ -154,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn http_stands_seventy_above() {
-        assert_eq!(http_beside("localhost:7001").as_deref(), Some("localhost:7071"));
-        assert_eq!(http_beside("[::1]:65500"), None);
+    fn the_http_port_is_seventy_above_the_line_port() {
+        assert_eq!(default_http_address("localhost:7001").as_deref(), Some("localhost:7071"));
+        assert_eq!(default_http_address("[::1]:65500"), None);
     }
 }

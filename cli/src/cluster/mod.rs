@@ -16,23 +16,23 @@ use crate::http::HttpArgs;
 
 use status::StatusArgs;
 
-pub use view::View;
+pub use view::ClusterView;
 
 /// The arguments of `aklight cluster`. Without a subcommand, it shows the status.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<ClusterCommand>,
     #[command(flatten)]
     status: StatusArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Show brokers, leaders, and how far each copy is behind
+enum ClusterCommand {
+    /// Show brokers, leaders, and replica lag
     Status(StatusArgs),
-    /// Add a broker to the cluster; then start it with --node-id ID, an empty folder, and --peers with a member and
+    /// Add a broker to the cluster; then start it with --node-id ID, an empty directory, and --peers with a member and
     /// itself
     Add {
         /// The broker's number and the address where other brokers reach it, as in 4@broker4:7090
@@ -41,7 +41,7 @@ enum What {
         #[command(flatten)]
         http: HttpArgs,
     },
-    /// Remove a broker from the cluster for good; its number is not used again
+    /// Remove a broker from the cluster permanently; its number is not used again
     Remove {
         /// The broker's number
         #[arg(value_name = "ID", value_parser = broker_id)]
@@ -49,7 +49,7 @@ enum What {
         #[command(flatten)]
         http: HttpArgs,
     },
-    /// Replace a dead broker with a new one that has a new number and an empty folder
+    /// Replace a dead broker with a new one that has a new number and an empty directory
     Replace {
         /// The number of the dead broker
         #[arg(value_name = "DEAD_ID", value_parser = broker_id)]
@@ -82,23 +82,25 @@ struct NewMember {
 
 /// Runs the subcommand.
 pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (path, order, http) = match &args.what {
+    let (path, request, http) = match &args.what {
         None => return status::run(&args.status),
-        Some(What::Status(args)) => return status::run(args),
-        Some(What::Add { broker, http }) => {
+        Some(ClusterCommand::Status(args)) => return status::run(args),
+        Some(ClusterCommand::Add { broker, http }) => {
             ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), http)
         }
-        Some(What::Remove { broker, http }) => ("/cluster/remove", json!({ "id": broker }), http),
-        Some(What::Replace { dead, broker, http }) => {
-            let order = json!({ "dead": dead, "id": broker.id, "peer": broker.peer });
-            ("/cluster/replace", order, http)
+        Some(ClusterCommand::Remove { broker, http }) => {
+            ("/cluster/remove", json!({ "id": broker }), http)
         }
-        Some(What::TransferLeader { group, to, http }) => {
+        Some(ClusterCommand::Replace { dead, broker, http }) => {
+            let request = json!({ "dead": dead, "id": broker.id, "peer": broker.peer });
+            ("/cluster/replace", request, http)
+        }
+        Some(ClusterCommand::TransferLeader { group, to, http }) => {
             ("/cluster/transfer-leader", json!({ "group": group, "to": to }), http)
         }
     };
-    let done = block_on(async { http.any()?.post(path, &order).await })?;
-    anstream::println!("{done}");
+    let result = block_on(async { http.any()?.post(path, &request).await })?;
+    anstream::println!("{result}");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -113,13 +115,13 @@ pub fn broker_id(text: &str) -> Result<u64, String> {
 }
 
 fn new_member(text: &str) -> Result<NewMember, String> {
-    let wrong =
+    let invalid =
         || "write the number and the address for other brokers, as in 4@broker4:7090".to_owned();
-    let (id, peer) = text.split_once('@').ok_or_else(wrong)?;
-    let (host, port) = peer.rsplit_once(':').ok_or_else(wrong)?;
-    let port: u16 = port.parse().map_err(|_| wrong())?;
+    let (id, peer) = text.split_once('@').ok_or_else(invalid)?;
+    let (host, port) = peer.rsplit_once(':').ok_or_else(invalid)?;
+    let port: u16 = port.parse().map_err(|_| invalid())?;
     if host.is_empty() || port == 0 {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok(NewMember { id: broker_id(id)?, peer: peer.to_owned() })
 }
@@ -138,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_is_a_number_with_or_without_its_word() {
+    fn a_broker_id_may_have_the_broker_prefix() {
         assert_eq!((broker_id("2"), broker_id("broker12")), (Ok(2), Ok(12)));
         assert!(["0", "", "broker", "two", "-1"].iter().all(|text| broker_id(text).is_err()));
     }
@@ -148,8 +150,8 @@ mod tests {
         let member = |id, peer: &str| Ok(NewMember { id, peer: peer.to_owned() });
         assert_eq!(new_member("4@broker4:7090"), member(4, "broker4:7090"));
         assert_eq!(new_member("broker4@[::1]:7090"), member(4, "[::1]:7090"));
-        for wrong in ["4", "4@", "4@host", "4@host:0", "4@host:x", "4@:7090", "0@host:7090"] {
-            assert!(new_member(wrong).is_err(), "{wrong}");
+        for invalid in ["4", "4@", "4@host", "4@host:0", "4@host:x", "4@:7090", "0@host:7090"] {
+            assert!(new_member(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! `aklight cluster status`: prints the state of the cluster, once or every second.
 //!
 //! With `--watch`, the command prints a list of the changes and then the new state. Earlier output is
-//! not erased, so the user can scroll back to an election and its effects. If no broker answers, the
+//! not erased, so the user can scroll back to an election and its effects. If no broker responds, the
 //! command prints one line and continues, because users need the command most while brokers fail.
 
 use std::process::ExitCode;
@@ -14,15 +14,15 @@ use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::connect::block_on;
-use crate::http::{Http, HttpArgs};
+use crate::http::{AdminClient, HttpArgs};
 use crate::login;
 use crate::output::{Format, Output, OutputArgs};
 
-use super::view::View;
+use super::view::ClusterView;
 
-/// How often `--watch` asks for the state. The interval matches the duration of an election, which is
+/// How often `--watch` polls the state. The interval matches the duration of an election, which is
 /// about a second.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The arguments of `aklight cluster status`.
 #[derive(Debug, Args)]
@@ -44,7 +44,7 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         if args.watch {
             watch(&mut http, &mut output).await?;
         } else {
-            let (value, view) = look(&mut http).await?;
+            let (value, view) = fetch_status(&mut http).await?;
             match output.format() {
                 Format::Json => output.line(&format!("{value:#}"))?,
                 Format::Table => tables(&view, &mut output)?,
@@ -54,15 +54,15 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-async fn watch(http: &mut Http, output: &mut Output) -> anyhow::Result<()> {
-    let mut ticks = interval(WATCH_EVERY);
+async fn watch(http: &mut AdminClient, output: &mut Output) -> anyhow::Result<()> {
+    let mut ticks = interval(WATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut before: Option<View> = None;
+    let mut before: Option<ClusterView> = None;
     loop {
         ticks.tick().await;
-        let (value, view) = match look(http).await {
+        let (value, view) = match fetch_status(http).await {
             Ok(seen) => seen,
-            Err(error) if login::has_failed(&error) => return Err(error),
+            Err(error) if login::is_login_error(&error) => return Err(error),
             Err(error) => {
                 anstream::eprintln!("{error:#}");
                 continue;
@@ -85,14 +85,14 @@ async fn watch(http: &mut Http, output: &mut Output) -> anyhow::Result<()> {
     }
 }
 
-async fn look(http: &mut Http) -> anyhow::Result<(Value, View)> {
+async fn fetch_status(http: &mut AdminClient) -> anyhow::Result<(Value, ClusterView)> {
     let value = http.get("/cluster").await?;
-    let view = View::deserialize(&value)
-        .context("the answer is not a cluster's status: does the broker have another version?")?;
+    let view = ClusterView::deserialize(&value)
+        .context("the response is not a cluster status: does the broker have another version?")?;
     Ok((value, view))
 }
 
-fn tables(view: &View, output: &mut Output) -> anyhow::Result<()> {
+fn tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
     for (header, rows) in [view.brokers_table(), view.groups_table()] {
         let header: Vec<&str> = header.iter().map(String::as_str).collect();
         output.table(&header, &rows, &Value::Null)?;

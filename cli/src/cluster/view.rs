@@ -9,26 +9,27 @@ use crate::output::printable;
 
 /// A replica is reported as caught up when its lag behind the leader falls below this number of log entries. Smaller
 /// lags are ignored, because they are normal under load.
-const BEHIND_NOTED: u64 = 1_000;
+const LAG_THRESHOLD: u64 = 1_000;
 
 /// The state of a cluster, as a broker reports it.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub struct View {
+pub struct ClusterView {
     /// The name of the cluster.
     pub cluster: String,
     /// The id of the broker that reported this state.
-    pub answered_by: u64,
+    #[serde(rename = "answered_by")]
+    pub reported_by: u64,
     /// The members of the cluster.
-    pub brokers: Vec<Broker>,
+    pub brokers: Vec<BrokerView>,
     /// The metadata and the partitions, which the members replicate.
-    pub groups: Vec<Group>,
+    pub groups: Vec<RaftGroupView>,
 }
 
 /// A member of the cluster.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub struct Broker {
+pub struct BrokerView {
     id: u64,
     address: String,
     state: String,
@@ -39,24 +40,25 @@ pub struct Broker {
 /// A replicated log: the metadata, or a partition.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub struct Group {
+pub struct RaftGroupView {
     group: String,
     leader: Option<u64>,
     term: u64,
     voters: Vec<u64>,
     learners: Vec<u64>,
     committed: u64,
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaView>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Replica {
+struct ReplicaView {
     broker: u64,
-    behind: u64,
+    #[serde(rename = "behind")]
+    lag: u64,
 }
 
-impl View {
+impl ClusterView {
     /// Returns the id of each broker, and its address for clients.
     pub fn members(&self) -> impl Iterator<Item = (u64, &str)> {
         self.brokers.iter().map(|broker| (broker.id, broker.address.as_str()))
@@ -65,7 +67,7 @@ impl View {
     /// Returns the heading and the rows of the table of members.
     pub fn brokers_table(&self) -> (Vec<String>, Vec<Vec<String>>) {
         let header = ["BROKER", "ADDRESS", "STATE", "ROLE", "FAULT"].map(str::to_owned).to_vec();
-        let row = |broker: &Broker| {
+        let row = |broker: &BrokerView| {
             vec![
                 broker.id.to_string(),
                 printable(broker.address.as_bytes()),
@@ -82,7 +84,7 @@ impl View {
     pub fn groups_table(&self) -> (Vec<String>, Vec<Vec<String>>) {
         let mut header = ["GROUP", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
         header.extend(self.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
-        let row = |group: &Group| {
+        let row = |group: &RaftGroupView| {
             let leader = group.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
             let mut cells = vec![printable(group.group.as_bytes()), leader];
             cells.extend([group.term.to_string(), group.committed.to_string()]);
@@ -96,26 +98,28 @@ impl View {
     pub fn changes_since(&self, before: &Self) -> Vec<String> {
         let mut changes = Vec::new();
         for broker in &self.brokers {
-            match before.brokers.iter().find(|known| known.id == broker.id) {
-                Some(known) => changes.extend(broker.changes_since(known)),
+            match before.brokers.iter().find(|previous| previous.id == broker.id) {
+                Some(previous) => changes.extend(broker.changes_since(previous)),
                 None => changes.push(format!("broker {} has joined", broker.id)),
             }
         }
-        for known in &before.brokers {
-            if self.brokers.iter().all(|broker| broker.id != known.id) {
-                changes.push(format!("broker {} has left", known.id));
+        for previous in &before.brokers {
+            if self.brokers.iter().all(|broker| broker.id != previous.id) {
+                changes.push(format!("broker {} has left", previous.id));
             }
         }
         for group in &self.groups {
-            if let Some(known) = before.groups.iter().find(|known| known.group == group.group) {
-                changes.extend(group.changes_since(known));
+            if let Some(previous) =
+                before.groups.iter().find(|previous| previous.group == group.group)
+            {
+                changes.extend(group.changes_since(previous));
             }
         }
         changes.iter().map(|change| printable(change.as_bytes())).collect()
     }
 }
 
-impl Broker {
+impl BrokerView {
     fn changes_since(&self, before: &Self) -> Vec<String> {
         let id = self.id;
         let mut changes = Vec::new();
@@ -123,10 +127,10 @@ impl Broker {
             changes.push(format!("broker {id} is {}", self.state));
         }
         if self.voter && !before.voter {
-            changes.push(format!("broker {id} votes from now on"));
+            changes.push(format!("broker {id} is now a voter"));
         }
         match (&self.fault, &before.fault) {
-            (fault, known) if fault == known => {}
+            (fault, previous) if fault == previous => {}
             (Some(fault), _) => changes.push(format!("broker {id} has the fault: {fault}")),
             (None, _) => changes.push(format!("broker {id} has no fault any more")),
         }
@@ -134,15 +138,17 @@ impl Broker {
     }
 }
 
-impl Group {
+impl RaftGroupView {
     fn lag_of(&self, broker: u64) -> String {
-        let learns = if self.learners.contains(&broker) { " (learns)" } else { "" };
+        let learner_suffix = if self.learners.contains(&broker) { " (learner)" } else { "" };
         if self.leader == Some(broker) {
-            return "leads".to_owned();
+            return "leader".to_owned();
         }
         match self.replicas.iter().find(|replica| replica.broker == broker) {
-            Some(replica) => format!("{}{learns}", replica.behind),
-            None if self.voters.contains(&broker) || !learns.is_empty() => format!("?{learns}"),
+            Some(replica) => format!("{}{learner_suffix}", replica.lag),
+            None if self.voters.contains(&broker) || !learner_suffix.is_empty() => {
+                format!("?{learner_suffix}")
+            }
             None => "-".to_owned(),
         }
     }
@@ -151,10 +157,10 @@ impl Group {
         let mut changes = Vec::new();
         let name = &self.group;
         match (self.leader, before.leader) {
-            (Some(leader), known) if known != Some(leader) => changes.push(format!(
+            (Some(leader), previous) if previous != Some(leader) => changes.push(format!(
                 "{name}: broker {leader} was elected in term {}{}",
                 self.term,
-                known.map(|known| format!(", after broker {known}")).unwrap_or_default()
+                previous.map(|previous| format!(", after broker {previous}")).unwrap_or_default()
             )),
             (Some(leader), _) if self.term != before.term => {
                 changes.push(format!(
@@ -162,15 +168,16 @@ impl Group {
                     self.term
                 ));
             }
-            (None, Some(known)) => {
-                changes.push(format!("{name}: no leader, after broker {known}"));
+            (None, Some(previous)) => {
+                changes.push(format!("{name}: no leader, after broker {previous}"));
             }
             _ => {}
         }
         for replica in &self.replicas {
-            let known = before.replicas.iter().find(|known| known.broker == replica.broker);
-            if replica.behind < BEHIND_NOTED
-                && known.is_some_and(|known| known.behind >= BEHIND_NOTED)
+            let previous =
+                before.replicas.iter().find(|previous| previous.broker == replica.broker);
+            if replica.lag < LAG_THRESHOLD
+                && previous.is_some_and(|previous| previous.lag >= LAG_THRESHOLD)
             {
                 changes.push(format!("{name}: broker {} has caught up", replica.broker));
             }
@@ -185,11 +192,11 @@ mod tests {
 
     use super::*;
 
-    fn view(value: Value) -> View {
+    fn view(value: Value) -> ClusterView {
         serde_json::from_value(value).expect("a view")
     }
 
-    fn three(leader: Option<u64>, term: u64, behind: u64, second: &str) -> View {
+    fn three(leader: Option<u64>, term: u64, lag: u64, second: &str) -> ClusterView {
         view(json!({
             "cluster": "c", "answered_by": 1, "version": "9", "later": true,
             "brokers": [
@@ -201,23 +208,23 @@ mod tests {
                 "group": "partition 0", "leader": leader, "term": term, "voters": [1, 2],
                 "learners": [3], "committed": 40,
                 "replicas": [{ "broker": 1, "last": 40, "behind": 0 },
-                             { "broker": 3, "last": 0, "behind": behind }],
+                             { "broker": 3, "last": 0, "behind": lag }],
             }],
         }))
     }
 
     #[test]
-    fn tables_show_leaders_lags_and_what_is_not_known() {
+    fn tables_show_leaders_lag_and_unknown_values() {
         let (header, rows) = three(Some(1), 7, 12, "dead").groups_table();
         assert_eq!(header[4..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
-        assert_eq!(rows, [["partition 0", "1", "7", "40", "leads", "?", "12 (learns)"]]);
+        assert_eq!(rows, [["partition 0", "1", "7", "40", "leader", "?", "12 (learner)"]]);
         let (_, rows) = three(None, 7, 12, "dead").brokers_table();
         assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "slow 100"]);
         assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-"]);
     }
 
     #[test]
-    fn an_election_and_a_catching_up_are_told() {
+    fn elections_and_catch_ups_are_reported() {
         let before = three(Some(1), 7, 5_000, "alive");
         assert!(before.changes_since(&before).is_empty());
         let without = three(None, 8, 5_000, "dead");
@@ -236,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_and_who_leaves_is_told() {
+    fn membership_changes_are_reported() {
         let all = three(Some(1), 7, 0, "alive");
         let mut two = all.clone();
         two.brokers.pop();

@@ -1,70 +1,71 @@
-//! Derives findings about machines, disks, consumers and messages from a broker's answers. Does no input or output.
+//! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no input or output.
 
-use aklight_consumer::notify::figures::moment;
+use aklight_consumer::notify::format::format_time;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::output::printable;
 
-/// The time without records from a machine after which a problem is reported. Machines normally send
+/// The time without records from a host after which a problem is reported. Hosts normally send
 /// records once a second.
-const SILENT_MS: u64 = 60_000;
+const STALE_AFTER_MS: u64 = 60_000;
 
 /// The time without records from a consumer after which it counts as not working. Consumers normally
 /// write a record every four seconds.
-const CONSUMER_SILENT_MS: u64 = 20_000;
+const CONSUMER_STALE_AFTER_MS: u64 = 20_000;
 
 /// The smallest difference between two clocks that is reported.
-const CLOCK_MS: u64 = 10_000;
+const CLOCK_SKEW_MS: u64 = 10_000;
 
 /// How old the newest record of a disk may be before the disk counts as removed. A disk is measured at least once a
 /// minute.
-const DISK_GONE_MS: u64 = 600_000;
+const DISK_STALE_AFTER_MS: u64 = 600_000;
 
 /// The smallest percentage of used space at which a disk is reported as full.
 const DISK_FULL_PERCENT: f64 = 95.0;
 
-/// The answers of a broker to the requests of `aklight doctor`.
+/// The responses of a broker to the requests of `aklight doctor`.
 #[derive(Debug, Default)]
-pub struct Answers {
-    /// The answer to `/cluster`, which lists the brokers and the leaders.
+pub struct Diagnostics {
+    /// The response to `/cluster`, which lists the brokers and the leaders.
     pub cluster: Value,
-    /// The answer to `/auth/me`, which tells whether the broker runs with `--insecure`. Null if the request failed, as
-    /// it does with an older broker.
+    /// The response to `/auth/me`, which shows whether the broker runs with `--insecure`. Null if the request failed,
+    /// as it does with an older broker.
     pub me: Value,
-    /// The local time when the broker was asked, in Unix milliseconds.
-    pub asked_ms: u64,
-    /// For each machine, the newest record about the CPU and memory use of its producer.
+    /// The local time when the broker was queried, in Unix milliseconds.
+    pub requested_ms: u64,
+    /// For each host, the newest record about the CPU and memory use of its producer.
     pub costs: Value,
-    /// The newest records in which users marked machines as removed (`aklight forget`).
+    /// The newest records in which users marked hosts as removed (`aklight forget`).
     pub infos: Value,
     /// The newest record of each disk.
     pub disks: Value,
     /// The newest record of each consumer.
     pub consumers: Value,
-    /// For each notification channel (such as e-mail), the newest record about the delivery of a message.
+    /// For each notification channel (such as e-mail), the newest record about the delivery of a notification.
     pub deliveries: Value,
 }
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Level {
+pub enum Severity {
     /// There is no problem.
     Ok,
     /// The finding is worth knowing, but the user may have intended this state.
     Note,
     /// Alerts may not arrive, or records may not be stored.
-    Bad,
+    #[serde(rename = "bad")]
+    Problem,
 }
 
-impl Level {
-    /// Returns the word for this severity in a table.
-    pub const fn word(self) -> &'static str {
+impl Severity {
+    /// Returns the label for this severity in a table.
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Note => "note",
-            Self::Bad => "PROBLEM",
+            Self::Problem => "PROBLEM",
         }
     }
 }
@@ -73,39 +74,41 @@ impl Level {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The severity of the result.
-    pub level: Level,
+    pub level: Severity,
     /// What was checked, such as `disks`.
-    pub about: &'static str,
+    #[serde(rename = "about")]
+    pub subject: &'static str,
     /// What the check found, and what to do about a problem.
     pub text: String,
 }
 
 impl Finding {
-    fn ok(about: &'static str, text: String) -> Self {
-        Self { level: Level::Ok, about, text }
+    fn ok(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Ok, subject, text }
     }
 
     /// Creates a finding that is worth knowing, but need not be a problem.
-    pub fn note(about: &'static str, text: String) -> Self {
-        Self { level: Level::Note, about, text }
+    pub fn note(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Note, subject, text }
     }
 
     /// Creates a finding about a problem that must be fixed.
-    pub fn bad(about: &'static str, text: String) -> Self {
-        Self { level: Level::Bad, about, text }
+    pub fn problem(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Problem, subject, text }
     }
 }
 
-/// Examines a broker's answers to `aklight doctor`, and returns the findings. `version` is the version of this program.
-pub fn examine(answers: &Answers, version: &str) -> Vec<Finding> {
-    let mut findings = brokers(&answers.cluster, version);
-    findings.extend(insecure(&answers.me));
-    findings.extend(clock(answers));
-    findings.extend(machines(&answers.costs, &answers.infos));
-    findings.extend(disks(&answers.disks));
-    findings.extend(consumers(&answers.consumers));
-    findings.extend(rule_warnings(&answers.consumers));
-    findings.extend(messages(&answers.deliveries, &answers.consumers));
+/// Examines a broker's responses to `aklight doctor`, and returns the findings. `version` is the version of this
+/// program.
+pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
+    let mut findings = brokers(&diagnostics.cluster, version);
+    findings.extend(insecure(&diagnostics.me));
+    findings.extend(clock(diagnostics));
+    findings.extend(hosts(&diagnostics.costs, &diagnostics.infos));
+    findings.extend(disks(&diagnostics.disks));
+    findings.extend(consumers(&diagnostics.consumers));
+    findings.extend(rule_warnings(&diagnostics.consumers));
+    findings.extend(notifications(&diagnostics.deliveries, &diagnostics.consumers));
     findings
 }
 
@@ -114,26 +117,26 @@ fn brokers(cluster: &Value, version: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for broker in brokers.iter().filter(|broker| broker["state"] != "alive") {
         let (id, address) = (&broker["id"], text(&broker["address"]));
-        let text = format!("broker {id} ({address}) does not answer: start it again");
-        findings.push(Finding::bad("broker", text));
+        let text = format!("broker {id} ({address}) does not respond: start it again");
+        findings.push(Finding::problem("broker", text));
     }
     for group in list(&cluster["groups"]).iter().filter(|group| group["leader"].is_null()) {
         let text = format!(
-            "{} has no leader and accepts no records: start the brokers that do not answer",
+            "{} has no leader and accepts no records: start the brokers that do not respond",
             text(&group["group"])
         );
-        findings.push(Finding::bad("broker", text));
+        findings.push(Finding::problem("broker", text));
     }
     if findings.is_empty() {
         let count = brokers.len();
-        let text = if count == 1 { "answers".into() } else { format!("all {count} answer") };
+        let text = if count == 1 { "responding".into() } else { format!("all {count} responding") };
         findings.push(Finding::ok("broker", text));
     }
-    let theirs = text(&cluster["version"]);
-    findings.push(if theirs == version {
-        Finding::ok("version", theirs)
+    let remote = text(&cluster["version"]);
+    findings.push(if remote == version {
+        Finding::ok("version", remote)
     } else {
-        let text = format!("the broker is {theirs}, this program {version}: upgrade the older one");
+        let text = format!("the broker is {remote}, this program {version}: upgrade the older one");
         Finding::note("version", text)
     });
     findings
@@ -145,63 +148,64 @@ fn insecure(me: &Value) -> Option<Finding> {
     (me["insecure"] == true).then(|| Finding::note("security", text.to_owned()))
 }
 
-/// Compares the local clock with the time in the broker's answer.
-fn clock(answers: &Answers) -> Option<Finding> {
-    let theirs = answers.costs["now"].as_u64()?;
-    let differ = theirs.abs_diff(answers.asked_ms);
-    Some(if differ < CLOCK_MS {
-        Finding::ok("clock", "this machine and the broker agree".to_owned())
+/// Compares the local clock with the time in the broker's response.
+fn clock(diagnostics: &Diagnostics) -> Option<Finding> {
+    let remote = diagnostics.costs["now"].as_u64()?;
+    let skew_ms = remote.abs_diff(diagnostics.requested_ms);
+    Some(if skew_ms < CLOCK_SKEW_MS {
+        Finding::ok("clock", "this host and the broker agree".to_owned())
     } else {
-        let side = if theirs > answers.asked_ms { "behind" } else { "ahead of" };
+        let side = if remote > diagnostics.requested_ms { "behind" } else { "ahead of" };
         let text = format!(
-            "this machine's clock is {} s {side} the broker's: set the wrong one (timedatectl set-ntp true)",
-            differ / 1000
+            "this host's clock is {} s {side} the broker's: set the wrong one (timedatectl set-ntp true)",
+            skew_ms / 1000
         );
-        Finding::bad("clock", text)
+        Finding::problem("clock", text)
     })
 }
 
-fn machines(costs: &Value, infos: &Value) -> Vec<Finding> {
+fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
     let now = costs["now"].as_u64().unwrap_or_default();
     let is_forgotten = |record: &&Value| {
         let infos = list(&infos["records"]).iter();
-        let mut of_it = infos.filter(|info| level(info, 2) == level(record, 2));
-        of_it.any(|info| info["time"].as_u64() >= record["time"].as_u64())
+        let mut matching = infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
+        matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
     };
     let records: Vec<_> =
         list(&costs["records"]).iter().filter(|record| !is_forgotten(record)).collect();
     if records.is_empty() {
-        let text = "no machine sends: start `aklight producer` on each (`aklight serve` has one)";
-        return vec![Finding::bad("machines", text.to_owned())];
+        let text =
+            "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
+        return vec![Finding::problem("machines", text.to_owned())];
     }
     let mut findings = Vec::new();
     for record in &records {
-        let name = level(record, 2);
+        let name = topic_level(record, 2);
         let (time, sample) = (record["time"].as_u64().unwrap_or_default(), &record["payload"]);
-        let is_silent = now.saturating_sub(time) > SILENT_MS;
-        let off = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
+        let is_silent = now.saturating_sub(time) > STALE_AFTER_MS;
+        let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
         if is_silent {
             let text = format!(
-                "{name} has sent nothing since {}: does its producer run, and reach the broker? If the machine is \
-                 gone for good: aklight forget {name}",
-                moment(time)
+                "{name} has sent nothing since {}: does its producer run, and reach the broker? If the host was \
+                 decommissioned: aklight forget {name}",
+                format_time(time)
             );
-            findings.push(Finding::bad("machines", text));
-        } else if off > CLOCK_MS && sample["late"] != true {
+            findings.push(Finding::problem("machines", text));
+        } else if skew_ms > CLOCK_SKEW_MS && sample["late"] != true {
             let text = format!(
                 "the clock of {name} is wrong by {} s: timedatectl set-ntp true",
-                off / 1000
+                skew_ms / 1000
             );
             findings.push(Finding::note("clock", text));
         }
         if let (false, Some(error)) = (is_silent, sample["engine_error"].as_str()) {
-            let text = format!("{name} measures no containers: {}", printable(error.as_bytes()));
-            findings.push(Finding::bad("containers", text));
+            let text = format!("{name} reports no containers: {}", printable(error.as_bytes()));
+            findings.push(Finding::problem("containers", text));
         }
     }
-    if !findings.iter().any(|finding| finding.level == Level::Bad) {
-        let names: Vec<_> = records.iter().map(|record| level(record, 2)).collect();
-        let verb = if names.len() == 1 { "sends" } else { "send" };
+    if !findings.iter().any(|finding| finding.level == Severity::Problem) {
+        let names: Vec<_> = records.iter().map(|record| topic_level(record, 2)).collect();
+        let verb = if names.len() == 1 { "is reporting" } else { "are reporting" };
         findings.push(Finding::ok("machines", format!("{} {verb}", names.join(", "))));
     }
     findings
@@ -210,17 +214,17 @@ fn machines(costs: &Value, infos: &Value) -> Vec<Finding> {
 fn disks(disks: &Value) -> Vec<Finding> {
     let now = disks["now"].as_u64().unwrap_or_default();
     // Disks without a recent record are skipped, because they have been removed.
-    let is_there = |record: &&Value| {
-        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= DISK_GONE_MS
+    let is_present = |record: &&Value| {
+        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= DISK_STALE_AFTER_MS
     };
-    let records: Vec<_> = list(&disks["records"]).iter().filter(is_there).collect();
+    let records: Vec<_> = list(&disks["records"]).iter().filter(is_present).collect();
     let full = records.iter().filter_map(|record| {
         let sample = &record["payload"];
         let percent = sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
         let mount = sample["mount"].as_str().unwrap_or("/");
-        let (mount, name) = (printable(mount.as_bytes()), level(record, 2));
+        let (mount, name) = (printable(mount.as_bytes()), topic_level(record, 2));
         let text = format!("{mount} of {name} is {percent:.0} % full: delete or move something");
-        Some(Finding::bad("disk", text))
+        Some(Finding::problem("disk", text))
     });
     let full: Vec<_> = full.collect();
     if full.is_empty() && !records.is_empty() {
@@ -235,7 +239,7 @@ pub fn is_consumer_starting(consumers: &Value) -> bool {
     list(&consumers["records"]).iter().any(|record| {
         let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
         let status = &record["payload"];
-        age_ms <= CONSUMER_SILENT_MS
+        age_ms <= CONSUMER_STALE_AFTER_MS
             && status["state"] == "working"
             && status["evaluating"] == false
     })
@@ -244,7 +248,7 @@ pub fn is_consumer_starting(consumers: &Value) -> bool {
 fn consumers(consumers: &Value) -> Vec<Finding> {
     let now = consumers["now"].as_u64().unwrap_or_default();
     let is_recent = |record: &&Value| {
-        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= CONSUMER_SILENT_MS
+        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= CONSUMER_STALE_AFTER_MS
     };
     let records = list(&consumers["records"]);
     let working: Vec<_> = records
@@ -259,32 +263,32 @@ fn consumers(consumers: &Value) -> Vec<Finding> {
             record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
         });
         let text = match silent.max_by_key(|record| record["time"].as_u64()) {
-            None => crate::watchers::NOBODY.to_owned(),
+            None => crate::consumer_status::NO_CONSUMER_MESSAGE.to_owned(),
             Some(record) => format!(
                 "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
                  refuses its key or its records: check its log",
-                level(record, 1),
-                moment(record["time"].as_u64().unwrap_or_default())
+                topic_level(record, 1),
+                format_time(record["time"].as_u64().unwrap_or_default())
             ),
         };
-        return vec![Finding::bad("alerts", text)];
+        return vec![Finding::problem("alerts", text)];
     }
-    let told: Vec<_> = working
+    let findings: Vec<_> = working
         .iter()
         .map(|record| {
-            let name = level(record, 1);
+            let name = topic_level(record, 1);
             let channels = list(&record["payload"]["channels"]);
             let channels: Vec<_> = channels.iter().map(text).collect();
             if channels.iter().all(|channel| channel == "console") {
                 let text = format!(
-                    "{name} writes alerts to its own log only: to get messages, set AKLIGHT_WEBHOOK_URL"
+                    "{name} writes alerts to its own log only: to get notifications, set AKLIGHT_WEBHOOK_URL"
                 );
                 return Finding::note("alerts", text);
             }
             Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
         })
         .collect();
-    told
+    findings
 }
 
 /// Returns the warnings of the working consumers about rules that cannot fire.
@@ -292,35 +296,35 @@ fn rule_warnings(consumers: &Value) -> Vec<Finding> {
     let now = consumers["now"].as_u64().unwrap_or_default();
     let working = list(&consumers["records"]).iter().filter(|record| {
         let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
-        record["payload"]["state"] == "working" && age_ms <= CONSUMER_SILENT_MS
+        record["payload"]["state"] == "working" && age_ms <= CONSUMER_STALE_AFTER_MS
     });
     let findings = working.flat_map(|record| {
         list(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
-            let finding = if warning["error"] == true { Finding::bad } else { Finding::note };
-            finding("rules", format!("{}: {}", level(record, 1), text(&warning["text"])))
+            let finding = if warning["error"] == true { Finding::problem } else { Finding::note };
+            finding("rules", format!("{}: {}", topic_level(record, 1), text(&warning["text"])))
         })
     });
     findings.collect()
 }
 
-fn messages(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
+fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
     // A channel that no consumer uses any more is ignored.
     let is_used = |record: &&Value| {
         list(&consumers["records"]).iter().any(|consumer| {
             let channels = list(&consumer["payload"]["channels"]);
-            level(consumer, 1) == level(record, 1)
-                && channels.iter().any(|channel| text(channel) == level(record, 2))
+            topic_level(consumer, 1) == topic_level(record, 1)
+                && channels.iter().any(|channel| text(channel) == topic_level(record, 2))
         })
     };
     let failed = list(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
         let (status, reason) = (&record["payload"]["status"], text(&record["payload"]["reason"]));
         (status == "failed" || status == "delayed").then(|| {
-            let time = moment(record["time"].as_u64().unwrap_or_default());
+            let time = format_time(record["time"].as_u64().unwrap_or_default());
             let text = format!(
-                "the last message by {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
-                level(record, 2)
+                "the last notification via {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
+                topic_level(record, 2)
             );
-            Finding::bad("messages", text)
+            Finding::problem("messages", text)
         })
     });
     failed.collect()
@@ -335,7 +339,7 @@ fn text(value: &Value) -> String {
 }
 
 /// Returns part `n` of a record's topic, whose parts are separated by slashes.
-fn level(record: &Value, n: usize) -> String {
+fn topic_level(record: &Value, n: usize) -> String {
     let topic = record["topic"].as_str().unwrap_or_default();
     printable(topic.split('/').nth(n).unwrap_or_default().as_bytes())
 }
@@ -348,16 +352,16 @@ mod tests {
 
     const NOW: u64 = 1_795_229_527_000;
 
-    fn answers() -> Answers {
+    fn diagnostics() -> Diagnostics {
         let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
-        Answers {
+        Diagnostics {
             me: Value::Null,
             cluster: json!({
                 "version": "1.2.3",
                 "brokers": [{ "id": 1, "address": "h:7000", "state": "alive" }],
                 "groups": [{ "group": "partition 0", "leader": 1 }],
             }),
-            asked_ms: NOW - 5,
+            requested_ms: NOW - 5,
             costs: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
             infos: json!({ "now": NOW, "records": [] }),
             disks: record("metrics/docker/nas/disk", json!({ "fs_used_percent": 41.5 })),
@@ -370,38 +374,38 @@ mod tests {
     }
 
     /// Returns the texts of all findings except those of the level `Ok`.
-    fn wrong(answers: &Answers) -> Vec<String> {
-        let findings = examine(answers, "1.2.3").into_iter();
-        let findings = findings.filter(|finding| finding.level != Level::Ok);
-        findings.map(|finding| format!("{} {}", finding.about, finding.text)).collect()
+    fn problems(diagnostics: &Diagnostics) -> Vec<String> {
+        let findings = examine(diagnostics, "1.2.3").into_iter();
+        let findings = findings.filter(|finding| finding.level != Severity::Ok);
+        findings.map(|finding| format!("{} {}", finding.subject, finding.text)).collect()
     }
 
     #[test]
-    fn where_all_is_well_nothing_else_is_said() {
-        assert_eq!(wrong(&answers()), Vec::<String>::new());
-        assert_eq!(examine(&answers(), "1.2.3").len(), 6);
+    fn a_healthy_system_has_only_ok_findings() {
+        assert_eq!(problems(&diagnostics()), Vec::<String>::new());
+        assert_eq!(examine(&diagnostics(), "1.2.3").len(), 6);
     }
 
     #[test]
-    fn each_trouble_is_named_with_what_to_do() {
-        let changed = |change: fn(&mut Answers)| {
-            let mut answers = answers();
-            change(&mut answers);
-            wrong(&answers).join("\n")
+    fn each_problem_is_reported_with_a_fix() {
+        let changed = |change: fn(&mut Diagnostics)| {
+            let mut diagnostics = diagnostics();
+            change(&mut diagnostics);
+            problems(&diagnostics).join("\n")
         };
-        type Change = fn(&mut Answers);
+        type Change = fn(&mut Diagnostics);
         let cases: [(Change, &str); 14] = [
-            (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not answer: start it"),
+            (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not respond: start it"),
             (|it| it.cluster["groups"][0]["leader"] = Value::Null, "partition 0 has no leader"),
             (
                 |it| it.cluster["version"] = json!("1.3.0"),
                 "the broker is 1.3.0, this program 1.2.3",
             ),
-            (|it| it.asked_ms = NOW + 180_000, "180 s ahead of the broker's"),
-            (|it| it.costs["records"] = json!([]), "no machine sends"),
+            (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
+            (|it| it.costs["records"] = json!([]), "no host is reporting"),
             (
                 |it| it.infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }]),
-                "no machine sends",
+                "no host is reporting",
             ),
             (
                 |it| it.costs["records"][0]["time"] = json!(NOW - 200_000),
@@ -409,7 +413,7 @@ mod tests {
             ),
             (
                 |it| it.costs["records"][0]["payload"]["engine_error"] = json!("no"),
-                "measures no containers",
+                "reports no containers",
             ),
             (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
             (
@@ -436,9 +440,9 @@ mod tests {
                 "did not arrive",
             ),
         ];
-        for (change, said) in cases {
-            let wrong = changed(change);
-            assert!(wrong.contains(said), "{said}: {wrong}");
+        for (change, expected) in cases {
+            let output = changed(change);
+            assert!(output.contains(expected), "{expected}: {output}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! `aklight doctor`: checks everything that alerts depend on, and says what to do about problems.
+//! `aklight doctor`: checks everything that alerts depend on, and suggests fixes.
 //!
-//! The command asks a broker and evaluates the answers ([`findings`]). If no broker answers, it checks what may prevent
-//! a broker from starting on this machine. Exit codes: 0 if there is no problem, 1 if there is one.
+//! The command queries a broker and evaluates the responses ([`findings`]). If no broker responds, it checks what may
+//! prevent a broker from starting on this host. Exit codes: 0 if there is no problem, 1 if there is one.
 
 mod findings;
 mod readiness;
@@ -17,14 +17,14 @@ use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use serde_json::{Value, json};
 
-use self::findings::{Answers, Finding, Level, examine, is_consumer_starting};
+use self::findings::{Diagnostics, Finding, Severity, examine, is_consumer_starting};
 use crate::connect::block_on;
-use crate::http::{Http, HttpArgs};
+use crate::http::{AdminClient, HttpArgs};
 use crate::login;
 use crate::output::{Format, Output, OutputArgs};
 
 /// How long the command waits for a connection to a port.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
 /// reports its status every four seconds.
@@ -33,7 +33,7 @@ const CONSUMER_START_SECONDS: u32 = 12;
 /// The arguments of `aklight doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// The folder of `aklight serve`, checked if no broker answers [default: /var/lib/aklight for root,
+    /// The directory of `aklight serve`, checked if no broker responds [default: /var/lib/aklight for root,
     /// ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
           value_name = "DIR")]
@@ -48,34 +48,34 @@ pub struct DoctorArgs {
 pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = block_on(async {
         let mut http = args.http.any()?;
-        Ok(match ask(&mut http).await {
-            Ok(answers) => {
-                let refusals = readiness::findings(&answers.cluster, http.address()).await;
-                [refusals, examine(&answers, env!("CARGO_PKG_VERSION"))].concat()
+        Ok(match collect(&mut http).await {
+            Ok(diagnostics) => {
+                let refusals = readiness::findings(&diagnostics.cluster, http.address()).await;
+                [refusals, examine(&diagnostics, env!("CARGO_PKG_VERSION"))].concat()
             }
-            Err(error) if login::has_failed(&error) => {
+            Err(error) if login::is_login_error(&error) => {
                 vec![
-                    Finding::bad("login", format!("{error:#}")),
-                    Finding::bad("login", login::ADVICE.to_owned()),
+                    Finding::problem("login", format!("{error:#}")),
+                    Finding::problem("login", login::LOGIN_HINT.to_owned()),
                 ]
             }
             Err(error) => without_broker(args, &error),
         })
     })?;
-    let is_well = findings.iter().all(|finding| finding.level != Level::Bad);
+    let is_success = findings.iter().all(|finding| finding.level != Severity::Problem);
     let mut output = Output::new(&args.output);
     match output.format() {
         Format::Json => output.line(&format!("{:#}", json!(findings)))?,
         Format::Table => {
-            for Finding { level, about, text } in &findings {
-                output.line(&format!("{:<8} {about:<10} {text}", level.word()))?;
+            for Finding { level, subject, text } in &findings {
+                output.line(&format!("{:<8} {subject:<10} {text}", level.label()))?;
             }
         }
     }
-    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn ask(http: &mut Http) -> anyhow::Result<Answers> {
+async fn collect(http: &mut AdminClient) -> anyhow::Result<Diagnostics> {
     let cluster = http.get("/cluster").await?;
     let me = http.get("/auth/me").await.unwrap_or_default();
     for _ in 0..CONSUMER_START_SECONDS {
@@ -84,14 +84,14 @@ async fn ask(http: &mut Http) -> anyhow::Result<Answers> {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let asked_ms = SystemClock::new().wall_ms();
+    let requested_ms = SystemClock::new().wall_ms();
     let mut last = async |pattern: &str| -> anyhow::Result<Value> {
         http.get(&format!("/api/last?match={pattern}")).await
     };
-    Ok(Answers {
+    Ok(Diagnostics {
         cluster,
         me,
-        asked_ms,
+        requested_ms,
         costs: last("metrics/docker/%2B/cost").await?,
         infos: last("info/docker/%2B").await?,
         disks: last("metrics/docker/%2B/disk|metrics/docker/%2B/disk/fs/%2B").await?,
@@ -100,36 +100,36 @@ async fn ask(http: &mut Http) -> anyhow::Result<Answers> {
     })
 }
 
-/// Returns findings about why no broker answers.
+/// Returns findings about why no broker responds.
 fn without_broker(args: &DoctorArgs, error: &anyhow::Error) -> Vec<Finding> {
-    let mut findings = vec![Finding::bad("broker", format!("{error:#}"))];
-    let lines = args.http.brokers.lines();
-    let taken = lines.iter().find(|address| {
+    let mut findings = vec![Finding::problem("broker", format!("{error:#}"))];
+    let lines = args.http.brokers.line_addresses();
+    let in_use = lines.iter().find(|address| {
         let mut addresses = address.to_socket_addrs().into_iter().flatten();
-        addresses.any(|address| TcpStream::connect_timeout(&address, ANSWERS_WITHIN).is_ok())
+        addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
     });
-    findings.push(match taken {
-        Some(address) => Finding::bad(
+    findings.push(match in_use {
+        Some(address) => Finding::problem(
             "port",
             format!(
                 "a program listens at {address}. If it is a broker, name its HTTP port with --http; if it is \
                  another program, start AKLight with another --listen"
             ),
         ),
-        None => Finding::bad("port", "nothing listens there: start `aklight serve`".into()),
+        None => Finding::problem("port", "nothing listens there: start `aklight serve`".into()),
     });
-    findings.extend(unwritable(&args.dir));
+    findings.extend(check_writable(&args.dir));
     findings
 }
 
-fn unwritable(dir: &Path) -> Option<Finding> {
-    // If the folder does not exist yet, it will be created in the nearest parent that exists.
-    let there = dir.ancestors().find(|dir| dir.exists())?;
-    let error = access(there, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
+fn check_writable(dir: &Path) -> Option<Finding> {
+    // If the directory does not exist yet, it will be created in the nearest parent that exists.
+    let existing = dir.ancestors().find(|dir| dir.exists())?;
+    let error = access(existing, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
     let text = format!(
-        "this user cannot write to {}: {}; name another folder with --dir",
-        there.display(),
+        "this user cannot write to {}: {}; name another directory with --dir",
+        existing.display(),
         error.desc()
     );
-    Some(Finding::bad("folder", text))
+    Some(Finding::problem("folder", text))
 }

@@ -1,4 +1,4 @@
-//! Asks each broker whether it accepts writes. Only a broker itself knows whether its disk is full.
+//! Checks whether each broker accepts writes. Only a broker itself knows whether its disk is full.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::output::printable;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a finding for each reason why a live broker of `cluster` is not ready. `address` is the HTTP address at
-/// which `cluster` was received. The other brokers are asked at the addresses that they advertise.
+/// which `cluster` was received. The other brokers are contacted at the addresses that they advertise.
 pub async fn findings(cluster: &Value, address: &str) -> Vec<Finding> {
     let brokers = cluster["brokers"].as_array().into_iter().flatten();
     let mut findings = Vec::new();
@@ -22,7 +22,7 @@ pub async fn findings(cluster: &Value, address: &str) -> Vec<Finding> {
         let address = if *id == cluster["answered_by"] { address } else { advertised };
         match reasons(address).await {
             Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
-                Finding::bad("writes", format!("broker {id}: {reason}; see the broker's log"))
+                Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))
             })),
             Err(_) => findings.push(Finding::note(
                 "writes",

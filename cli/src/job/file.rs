@@ -46,7 +46,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     check_name(&name).map_err(|rule| anyhow!("{rule}; set it with name = \"…\""))?;
     let every = file.every.as_deref().map(|text| duration("every", text)).transpose()?;
     ensure!(every.is_none_or(|it| it >= EVERY_MIN), "every must be at least {EVERY_MIN:?}");
-    let into = file.into.as_deref().map_or(Target::Client, Target::of);
+    let into = file.into.as_deref().map_or(Target::Client, Target::from_location);
     ensure!(
         every.is_none() || into != Target::Client,
         "a job with every needs into: a topic or a file"
@@ -87,7 +87,7 @@ impl JobFile {
             (None, Some(map)) => {
                 ensure!(last.is_none() && self.format.is_none(), "last and format need sql");
                 let from = from.context("map needs from: a pattern of topics, or files")?;
-                let is_topic = matches!(Target::of(&from), Target::Topic(_));
+                let is_topic = matches!(Target::from_location(&from), Target::Topic(_));
                 ensure!(is_topic || self.every.is_none(), "with every, from must name topics");
                 let timeout = self.timeout.as_deref().map(|text| duration("timeout", text));
                 let timeout_ms = milliseconds(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
@@ -104,7 +104,7 @@ impl JobFile {
             }
             (_, Some(format)) => Ok(format),
             (Target::Topic(_), None) => Ok(Format::Json),
-            (Target::File(file), None) => Ok(Format::of_file(file).unwrap_or(Format::Csv)),
+            (Target::File(file), None) => Ok(Format::from_extension(file).unwrap_or(Format::Csv)),
             (Target::Client, None) => Ok(Format::Csv),
         }
     }
@@ -135,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named() {
-        for (text, says) in [
+    fn an_invalid_file_is_reported() {
+        for (text, expected) in [
             ("", "either sql"),
             ("sql = 'a'\nmap = 'b'", "either sql"),
             ("map = 'b'", "map needs from"),
@@ -152,7 +152,7 @@ mod tests {
             ("sqll = 'a'", "unknown field"),
         ] {
             let error = format!("{:#}", job(text).expect_err(text));
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

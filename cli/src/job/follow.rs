@@ -1,24 +1,24 @@
-//! Submits an order for a job (such as run or stop), and follows the job's status until the job has a result.
+//! Submits a command for a job (such as run or stop), and follows the job's status until the job has a result.
 //!
-//! A jobs server carries the order out. If no server is running, a child process ([`Beside`]) does so instead. Both may
-//! safely work at the same time, because only one commit of a run takes effect.
+//! A jobs server executes the command. If no server is running, a child process ([`LocalRunner`]) does so instead. Both
+//! may safely work at the same time, because only one commit of a run takes effect.
 //!
 //! The child process has the user's files, programs and login. So it runs only a job that the user has described, and
 //! never a definition from the log, which another account may have written.
 
 use std::process::Stdio;
 
-use aklight_common::client::{ClientConfig, Pool};
-use aklight_common::jobs::{Action, Handover, Job, JobState, Journal, Status};
+use aklight_common::client::{ClientConfig, ConnectionPool};
+use aklight_common::jobs::{Job, JobAction, JobState, Journal, LocalJobInput, Status};
 use anyhow::{bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::program::{Beside, ProgramArgs};
+use super::program::{LocalRunner, ProgramArgs};
 use crate::output::printable;
 
 /// A client for jobs. It connects to the brokers, and starts `aklight-jobs` itself if no jobs server is running.
-pub struct Jobs<'a> {
-    /// Reads and writes the records about jobs, such as orders and statuses.
+pub struct JobsClient<'a> {
+    /// Reads and writes the records about jobs, such as commands and statuses.
     pub journal: Journal,
     /// Whether the job's definition was read from the log. Only a jobs server may then run it.
     pub needs_server: bool,
@@ -26,32 +26,36 @@ pub struct Jobs<'a> {
     program: &'a ProgramArgs,
 }
 
-impl<'a> Jobs<'a> {
+impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
-        let journal = Journal { pool: Pool::new(config.clone()) };
+        let journal = Journal { pool: ConnectionPool::new(config.clone()) };
         Self { journal, needs_server: false, config, program }
     }
 
-    /// Starts a child process that runs a job. `order` names the order that the process must carry out, by its offset
-    /// in the log and its action. It is `None` for a query, whose result the process writes to `output`.
-    pub fn beside(
+    /// Starts a child process that runs a job. `command` is the log offset and action of the command to execute. It is
+    /// `None` for a query, whose result the process writes to `output`.
+    pub fn spawn_local(
         &self,
         job: &Job,
-        order: Option<(u64, Action)>,
+        command: Option<(u64, JobAction)>,
         output: Stdio,
-    ) -> anyhow::Result<Beside> {
+    ) -> anyhow::Result<LocalRunner> {
         let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
-        Beside::start(self.program, &Handover { brokers, login, job: job.clone(), order }, output)
+        LocalRunner::start(
+            self.program,
+            &LocalJobInput { brokers, login, job: job.clone(), command },
+            output,
+        )
     }
 
-    /// Submits the order, and returns the job's final status. If a server runs a continuous job, the function returns
+    /// Submits the command, and returns the job's final status. If a server runs a continuous job, the function returns
     /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
-    pub async fn carry_out(&self, action: Action, job: &Job) -> anyhow::Result<Option<Status>> {
+    pub async fn execute(&self, action: JobAction, job: &Job) -> anyhow::Result<Option<Status>> {
         if self.journal.server().await?.is_none() {
             ensure!(
                 !self.needs_server,
-                "no jobs server runs, and the job's definition in the log may come from another account. To run the \
+                "no jobs server is running, and the job's definition in the log may come from another account. To run the \
                  job with your own programs and files, name its file: aklight job retry FILE.toml"
             );
             self.program.find()?;
@@ -72,41 +76,48 @@ impl<'a> Jobs<'a> {
 
     /// Stops a job. If no server is running, this function writes the job's new status itself.
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
-        let (_, order) = self.journal.order(Action::Stop, job).await?;
+        let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
         if self.journal.server().await?.is_none() {
-            let known = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
-            let known = known.unwrap_or_else(|| Status::new(job.clone(), order));
+            let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
+            let current = current.unwrap_or_else(|| Status::new(job.clone(), command_offset));
             let ts = self.journal.pool.time_ms().await?;
-            let stopped = Status { ts, order, state: JobState::Stopped, ..known };
+            let stopped = Status { ts, command_offset, state: JobState::Stopped, ..current };
             self.journal.write(&job.status_topic(), &stopped).await?;
         }
         Ok(())
     }
 
-    async fn follow(&self, action: Action, job: &Job, bar: &ProgressBar) -> anyhow::Result<Status> {
-        let ordered_ms = self.journal.pool.time_ms().await?;
-        let position @ (_, order) = self.journal.order(action, job).await?;
+    async fn follow(
+        &self,
+        action: JobAction,
+        job: &Job,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<Status> {
+        let submitted_ms = self.journal.pool.time_ms().await?;
+        let position @ (_, command_offset) = self.journal.submit_command(action, job).await?;
         let mut feed = self.journal.feed(&job.status_topic(), position);
-        let mut beside: Option<Beside> = None;
+        let mut runner: Option<LocalRunner> = None;
         loop {
-            if let Some(ended) = beside.as_mut().and_then(|it| it.0.try_wait().ok()?)
-                && !ended.success()
+            if let Some(exit_status) = runner.as_mut().and_then(|it| it.0.try_wait().ok()?)
+                && !exit_status.success()
             {
-                bail!("aklight-jobs has ended before the job: {ended}");
+                bail!("aklight-jobs has ended before the job: {exit_status}");
             }
-            if beside.is_none() && self.journal.server().await?.is_none() {
-                beside = self.stand_in(job, (order, action), bar)?;
+            if runner.is_none() && self.journal.server().await?.is_none() {
+                runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
             }
             for (_, status) in feed.next::<Status>().await? {
-                if status.order < order || (status.job.id != job.id && job.name.is_none()) {
+                if status.command_offset < command_offset
+                    || (status.job.id != job.id && job.name.is_none())
+                {
                     continue;
                 }
                 if status.job.id != job.id {
                     bail!("another job of the same name has replaced this one");
                 }
-                let has_answered = !status.is_retrying && status.answer_ts >= Some(ordered_ms);
-                let goes_on_alone = job.every_ms.is_some() && beside.is_none() && has_answered;
-                if status.state != JobState::Running || goes_on_alone {
+                let has_result = !status.is_retrying && status.result_ts >= Some(submitted_ms);
+                let continues_on_server = job.every_ms.is_some() && runner.is_none() && has_result;
+                if status.state != JobState::Running || continues_on_server {
                     return Ok(status);
                 }
                 show(bar, &status);
@@ -117,12 +128,12 @@ impl<'a> Jobs<'a> {
 
     /// Starts a child process that runs the job, because no jobs server is running. Returns `None` if the job needs a
     /// server or `aklight-jobs` is not found; the job then waits.
-    fn stand_in(
+    fn fall_back_to_local(
         &self,
         job: &Job,
-        order: (u64, Action),
+        command: (u64, JobAction),
         bar: &ProgressBar,
-    ) -> anyhow::Result<Option<Beside>> {
+    ) -> anyhow::Result<Option<LocalRunner>> {
         if self.needs_server || self.program.find().is_err() {
             bar.set_message("waiting for a jobs server");
             return Ok(None);
@@ -130,11 +141,11 @@ impl<'a> Jobs<'a> {
         if job.every_ms.is_some() {
             bar.suspend(|| {
                 anstream::eprintln!(
-                    "No jobs server runs, so this command runs the job until Ctrl-C."
+                    "No jobs server is running, so this command runs the job until Ctrl-C."
                 );
             });
         }
-        self.beside(job, Some(order), Stdio::null()).map(Some)
+        self.spawn_local(job, Some(command), Stdio::null()).map(Some)
     }
 }
 

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use aklight_common::jobs::Handover;
+use aklight_common::jobs::LocalJobInput;
 use anyhow::{Context, ensure};
 use clap::Args;
 use nix::sys::signal::Signal;
@@ -20,7 +20,7 @@ const NAME: &str = "aklight-jobs";
 /// The flag that names the program.
 #[derive(Debug, Clone, Args)]
 pub struct ProgramArgs {
-    /// The program aklight-jobs [default: the one beside this program, or in PATH]
+    /// The program aklight-jobs [default: the one next to this program, or in PATH]
     #[arg(long, env = "AKLIGHT_JOBS_PROGRAM", value_name = "FILE")]
     pub jobs_program: Option<PathBuf>,
 }
@@ -28,12 +28,12 @@ pub struct ProgramArgs {
 impl ProgramArgs {
     /// Returns the path of `aklight-jobs`. If the program is not found, the error says how to install it.
     pub fn find(&self) -> anyhow::Result<PathBuf> {
-        if let Some(named) = &self.jobs_program {
-            ensure!(named.is_file(), "--jobs-program {} does not exist", named.display());
-            return Ok(std::path::absolute(named)?);
+        if let Some(path) = &self.jobs_program {
+            ensure!(path.is_file(), "--jobs-program {} does not exist", path.display());
+            return Ok(std::path::absolute(path)?);
         }
         let own = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
-        // The last two paths below are the folders in which cargo builds the program in a source tree.
+        // The last two paths below are the directories in which cargo builds the program in a source tree.
         let near = own.iter().flat_map(|own| {
             ["", "../../jobs/target/release", "../../jobs/target/debug"].map(|path| own.join(path))
         });
@@ -42,7 +42,7 @@ impl ProgramArgs {
         files.find(|file| file.is_file()).with_context(|| {
             // Docker and Podman create these files.
             let markers = ["/.dockerenv", "/run/.containerenv"];
-            let advice = match markers.iter().any(|marker| Path::new(marker).exists()) {
+            let hint = match markers.iter().any(|marker| Path::new(marker).exists()) {
                 true => {
                     "This container does not include it. Start a jobs server with the Compose profile `jobs`: add \
                      `--profile jobs` before `up` in your `docker compose` command. Or name the program with \
@@ -54,40 +54,44 @@ impl ProgramArgs {
                 }
             };
             format!(
-                "SQL and jobs need a jobs server, or the program aklight-jobs beside this program or in PATH. {advice}"
+                "SQL and jobs need a jobs server, or the program aklight-jobs next to this program or in PATH. {hint}"
             )
         })
     }
 }
 
-/// Returns the folder from which the user's relative paths start.
+/// Returns the directory from which the user's relative paths start.
 pub fn current_dir() -> anyhow::Result<PathBuf> {
-    std::env::current_dir().context("the current folder cannot be read")
+    std::env::current_dir().context("the current directory cannot be read")
 }
 
 /// A process that runs one job. It is killed when this value is dropped.
-pub struct Beside(pub Child);
+pub struct LocalRunner(pub Child);
 
-impl Beside {
+impl LocalRunner {
     /// Starts the process. If the job is a query, the process writes its result to `output`.
-    pub fn start(program: &ProgramArgs, job: &Handover, output: Stdio) -> anyhow::Result<Self> {
+    pub fn start(
+        program: &ProgramArgs,
+        job: &LocalJobInput,
+        output: Stdio,
+    ) -> anyhow::Result<Self> {
         let program = program.find()?;
         let mut command = Command::new(&program);
         command.arg("beside").env_remove("AKLIGHT_CONFIG").stdin(Stdio::piped()).stdout(output);
-        if job.order.is_some() {
+        if job.command.is_some() {
             // Ctrl-C must reach only this process, which then records that the job was stopped.
             command.process_group(0);
         }
-        child::tie(&mut command, Signal::SIGKILL);
+        child::set_parent_death_signal(&mut command, Signal::SIGKILL);
         let failed = || format!("{} cannot be started", program.display());
-        let mut beside = Self(command.spawn().with_context(failed)?);
-        let mut input = beside.0.stdin.take().with_context(failed)?;
+        let mut runner = Self(command.spawn().with_context(failed)?);
+        let mut input = runner.0.stdin.take().with_context(failed)?;
         input.write_all(&serde_json::to_vec(job)?).with_context(failed)?;
-        Ok(beside)
+        Ok(runner)
     }
 }
 
-impl Drop for Beside {
+impl Drop for LocalRunner {
     fn drop(&mut self) {
         // The two calls below fail only if the process has ended already.
         let _ = self.0.kill();

@@ -1,7 +1,7 @@
-//! `aklight sql`: answers a query.
+//! `aklight sql`: runs a query.
 //!
-//! A jobs server answers if one is present and the user may give it orders. Otherwise a child process answers, with the
-//! user's own rights and files. A query over files then needs no broker.
+//! A jobs server runs the query if one is present and the user may submit commands to it. Otherwise a child process
+//! runs it, with the user's own permissions and files. A query over files then needs no broker.
 
 use std::fs::File;
 use std::io::{IsTerminal, Read, Write};
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 
 use aklight_common::client::ClientError;
-use aklight_common::jobs::{Action, Format, Job, JournalError, Target, Work};
+use aklight_common::jobs::{Format, Job, JobAction, JournalError, Target, Work};
 use aklight_common::settings::EXIT_INTERRUPTED;
 use aklight_common::wire::ErrorCode;
 use anyhow::{Context, ensure};
 use clap::Args;
 
-use super::follow::{Jobs, check};
+use super::follow::{JobsClient, check};
 use super::program::{ProgramArgs, current_dir};
 use crate::connect::{BrokerListArgs, block_on};
 use crate::output::OutputError;
@@ -40,7 +40,7 @@ pub struct SqlArgs {
     /// Compute the result again in one process, and fail if it differs
     #[arg(long)]
     verify: bool,
-    /// Do not use a jobs server: answer on this machine, with your own rights and files
+    /// Do not use a jobs server: run on this host, with your own permissions and files
     #[arg(long)]
     local: bool,
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub struct SqlArgs {
     brokers: BrokerListArgs,
 }
 
-/// Answers the query.
+/// Runs the query.
 pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
     let job = Job {
         id: Job::new_id(None),
@@ -62,8 +62,8 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
         dir: current_dir()?,
     };
     let code = match &args.parquet {
-        Some(path) => into_file(path, |file| block_on(answer(args, job, Some(file))))?,
-        None => block_on(answer(args, job, None))?,
+        Some(path) => into_file(path, |file| block_on(execute(args, job, Some(file))))?,
+        None => block_on(execute(args, job, None))?,
     };
     if args.verify && code == ExitCode::SUCCESS {
         anstream::eprintln!("Verified: a second run in one process has the same result.");
@@ -77,21 +77,21 @@ fn into_file(
     write: impl FnOnce(File) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
     let partial = path.with_added_extension("partial");
-    let unwritable = || format!("{} cannot be written", path.display());
-    let written = write(File::create(&partial).with_context(unwritable)?);
+    let write_error = || format!("{} cannot be written", path.display());
+    let written = write(File::create(&partial).with_context(write_error)?);
     match written {
         Ok(code) if code == ExitCode::SUCCESS => std::fs::rename(&partial, path),
         _ => std::fs::remove_file(&partial),
     }
-    .with_context(unwritable)?;
+    .with_context(write_error)?;
     written
 }
 
-async fn answer(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
-    let jobs = Jobs::new(args.brokers.config().await?, &args.program);
+async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
+    let jobs = JobsClient::new(args.brokers.config().await?, &args.program);
     if !args.local && matches!(jobs.journal.server().await, Ok(Some(_))) {
         job.ends = jobs.journal.ends().await?;
-        match jobs.carry_out(Action::Run, &job).await {
+        match jobs.execute(JobAction::Run, &job).await {
             Ok(None) => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
             Ok(Some(status)) => {
                 check(&status)?;
@@ -107,15 +107,16 @@ async fn answer(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Res
             Err(error) => return Err(error),
         }
     }
-    let ended = jobs.beside(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
+    let exit_status =
+        jobs.spawn_local(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
     // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
-    ensure!(ended.code().is_some(), "aklight-jobs has ended before the query: {ended}");
-    Ok(if ended.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    ensure!(exit_status.code().is_some(), "aklight-jobs has ended before the query: {exit_status}");
+    Ok(if exit_status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn is_forbidden(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(),
-        Some(JournalError::Client(ClientError::Refused(error))) if error.code == ErrorCode::Forbidden)
+        Some(JournalError::Client(ClientError::Rejected(error))) if error.code == ErrorCode::Forbidden)
 }
 
 impl SqlArgs {

@@ -1,14 +1,14 @@
 //! `aklight queue`: sends and receives the messages of queues, and manages queues.
 //!
 //! Messages travel over the line protocol ([`send`], [`receive`]). Queues are managed over HTTP. The broker checks all
-//! limits and rights, so nothing here repeats them.
+//! limits and permissions, so nothing here repeats them.
 
 mod receive;
 mod send;
 
 use std::process::ExitCode;
 
-use aklight_common::queue::{Counts, QueueName, QueueView};
+use aklight_common::queue::{QueueCounts, QueueName, QueueView};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use reqwest::Method;
@@ -34,18 +34,18 @@ const QUEUES: &str = "/messages/queues";
 #[command(after_help = EXAMPLES)]
 pub struct QueueArgs {
     #[command(subcommand)]
-    what: What,
+    what: QueueCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum QueueCommand {
     /// Create a queue with settings of its own; other queues are created by their first message
     Create(CreateArgs),
     /// Send a message, or one for each line of standard input
     Send(send::SendArgs),
-    /// Print the next messages, and finish them
+    /// Print the next messages, and acknowledge them
     Receive(receive::ReceiveArgs),
-    /// Show how many messages wait, are held and are done
+    /// Show how many messages are ready, in flight and done
     Stats(StatsArgs),
     /// Move dead letters back to the queues that they came from
     Redrive(RedriveArgs),
@@ -70,13 +70,13 @@ struct NameArgs {
 struct CreateArgs {
     #[command(flatten)]
     name: NameArgs,
-    /// How long a worker may hold a message before another gets it; 30s by default
+    /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     hold: Option<u64>,
-    /// How long each message waits before it is handed out
+    /// How long each message waits before it is delivered
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     delay: Option<u64>,
-    /// The time after which a message is deleted, unless a worker holds it; never by default
+    /// The time after which a message is deleted, unless it is in flight; never by default
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     ttl: Option<u64>,
     /// The number of attempts before a message becomes a dead letter; 5 by default, 0 for no limit
@@ -116,18 +116,18 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
         match &args.what {
-            What::Create(args) => create(args).await,
-            What::Send(args) => send::run(args).await,
-            What::Receive(args) => receive::run(args).await,
-            What::Stats(args) => stats(args).await,
-            What::Redrive(args) => redrive(args).await,
-            What::Purge(name) => {
-                let answer = name.order(Method::POST, "/purge", Some(&json!({}))).await?;
-                name.print(&answer, &format!("The messages of {} are deleted.", name.queue))
+            QueueCommand::Create(args) => create(args).await,
+            QueueCommand::Send(args) => send::run(args).await,
+            QueueCommand::Receive(args) => receive::run(args).await,
+            QueueCommand::Stats(args) => stats(args).await,
+            QueueCommand::Redrive(args) => redrive(args).await,
+            QueueCommand::Purge(name) => {
+                let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
+                name.print(&response, &format!("The messages of {} are deleted.", name.queue))
             }
-            What::Delete(name) => {
-                let answer = name.order(Method::DELETE, "", None).await?;
-                name.print(&answer, &format!("The queue {} is deleted.", name.queue))
+            QueueCommand::Delete(name) => {
+                let response = name.request(Method::DELETE, "", None).await?;
+                name.print(&response, &format!("The queue {} is deleted.", name.queue))
             }
         }
     })?;
@@ -135,20 +135,20 @@ pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
 }
 
 impl NameArgs {
-    async fn order(
+    async fn request(
         &self,
         method: Method,
         action: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        self.http.any()?.order(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
+        self.http.any()?.mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
     }
 
-    /// Prints the broker's `answer` if the output format is JSON, and `line` otherwise.
-    fn print(&self, answer: &Value, line: &str) -> anyhow::Result<()> {
+    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
+    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
         let mut output = Output::new(&self.output);
         match output.format() {
-            Format::Json => Ok(output.line(&format!("{answer:#}"))?),
+            Format::Json => Ok(output.line(&format!("{response:#}"))?),
             Format::Table => Ok(output.line(line)?),
         }
     }
@@ -156,7 +156,7 @@ impl NameArgs {
 
 async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let CreateArgs { name, hold, delay, ttl, attempts, dead } = args;
-    let given = [
+    let fields = [
         ("name", Some(json!(name.queue))),
         ("hold_ms", hold.map(Value::from)),
         ("delay_ms", delay.map(Value::from)),
@@ -165,34 +165,34 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         ("dead", dead.as_ref().map(|dead| json!(dead))),
     ];
     let fields: Map<_, _> =
-        given.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
-    let answer = name.http.any()?.order(Method::POST, QUEUES, Some(&fields.into())).await?;
-    name.print(&answer, &format!("The queue {} is created.", name.queue))
+        fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
+    let response = name.http.any()?.mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
+    name.print(&response, &format!("The queue {} is created.", name.queue))
 }
 
 async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
     let queue = &name.queue;
-    let answer = name.order(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
-    let mut text = format!("Messages moved from {queue}: {}", answer["moved"]);
+    let response = name.request(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
+    let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
     // An error in reading the counts is ignored, because the redrive has already succeeded.
     let view = name.http.any()?.get(&format!("{QUEUES}/{queue}")).await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
     if let Some(QueueView { counts, settings, .. }) = view {
-        if counts.in_hand > 0 {
-            text += &format!("\nNot moved, because workers hold them: {}", counts.in_hand);
-        } else if answer["moved"] == 0
-            && let Some(dead) = settings.dead_of(queue)
+        if counts.in_flight > 0 {
+            text += &format!("\nNot moved, because they are in flight: {}", counts.in_flight);
+        } else if response["moved"] == 0
+            && let Some(dead) = settings.dead_letter_queue_for(queue)
         {
             text += &format!("\nThe dead letters of {queue} are in {dead}: redrive that queue.");
         }
     }
-    name.print(&answer, &text)
+    name.print(&response, &text)
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
-    let answer = args.http.any()?.get(QUEUES).await?;
-    let mut views = Vec::<QueueView>::deserialize(&answer["queues"])
-        .context("the broker's answer holds no list of queues")?;
+    let response = args.http.any()?.get(QUEUES).await?;
+    let mut views = Vec::<QueueView>::deserialize(&response["queues"])
+        .context("the broker's response contains no list of queues")?;
     if let Some(queue) = &args.queue {
         views.retain(|view| view.name == *queue);
         if views.is_empty() {
@@ -200,11 +200,12 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         }
     }
     let row = |view: &QueueView| {
-        let Counts { sent, waiting, delayed, in_hand, moving, done } = view.counts;
-        let counts = [waiting, delayed, in_hand, moving, done, sent].map(|count| count.to_string());
+        let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
+        let counts =
+            [waiting, delayed, in_flight, moving, done, sent].map(|count| count.to_string());
         [view.name.to_string()].into_iter().chain(counts).collect()
     };
     let rows: Vec<_> = views.iter().map(row).collect();
-    let header = ["QUEUE", "WAITING", "DELAYED", "IN HAND", "MOVING", "DONE", "SENT"];
+    let header = ["QUEUE", "READY", "DELAYED", "IN FLIGHT", "MOVING", "DONE", "SENT"];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
 }

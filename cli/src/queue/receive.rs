@@ -1,12 +1,12 @@
-//! `aklight queue receive`: prints the next messages of a queue, and finishes them.
+//! `aklight queue receive`: prints the next messages of a queue, and acknowledges them.
 //!
-//! The messages are finished after all of them are printed. If printing fails, the connection closes, and the broker
-//! returns them to the queue. With `--keep`, the messages must stay held after the command ends, so they are received
-//! over HTTP instead of the line protocol.
+//! The messages are acknowledged after all of them are printed. If printing fails, the connection closes, and the
+//! broker returns them to the queue. With `--keep`, the messages must stay in flight after the command ends, so they
+//! are received over HTTP instead of the line protocol.
 
 use std::time::Duration;
 
-use aklight_common::client::OwnedTask;
+use aklight_common::client::QueueMessage;
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
 use anyhow::Context;
 use clap::Args;
@@ -27,9 +27,9 @@ pub(super) struct ReceiveArgs {
           value_parser = clap::value_parser!(u32).range(1..=i64::from(RECEIVE_MAX)))]
     max: u32,
     /// How long to wait for the first message
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::wait)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::parse_wait)]
     wait: Duration,
-    /// Do not finish the messages; they come back after the visibility timeout, which counts as a failed attempt
+    /// Do not acknowledge the messages; they come back after the visibility timeout, which counts as a failed attempt
     #[arg(long)]
     keep: bool,
     /// The visibility timeout for --keep; that of the queue by default
@@ -47,24 +47,26 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
         (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
     let mut output = Output::new(&args.output);
     if args.keep {
-        let hold = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
-        let path = format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{hold}");
-        let answer = args.http.any()?.take(&path, args.wait).await?;
-        let messages =
-            answer["messages"].as_array().context("the broker's answer holds no messages")?;
+        let timeout_param = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+        let path =
+            format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
+        let response = args.http.any()?.receive(&path, args.wait).await?;
+        let messages = response["messages"]
+            .as_array()
+            .context("the broker's response contains no messages")?;
         return messages.iter().try_for_each(|message| print(&mut output, message));
     }
     let mut client = args.http.brokers.connect().await?;
     let tasks = client.receive(queue, max, wait_ms, None).await?;
     tasks.iter().try_for_each(|task| print(&mut output, &message_json(task)))?;
     let receipts: Vec<_> = tasks.iter().map(|task| task.receipt).collect();
-    client.done(queue, &receipts).await.context("the messages may be handed out again")?;
+    client.ack(queue, &receipts).await.context("the messages may be redelivered")?;
     Ok(client.quit().await?)
 }
 
 /// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
-fn message_json(task: &OwnedTask) -> Value {
-    let attributes = task.extras.get().headers();
+fn message_json(task: &QueueMessage) -> Value {
+    let attributes = task.attributes.get().headers();
     let attributes: Map<_, _> =
         attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
     json!({

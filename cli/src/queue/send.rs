@@ -8,7 +8,7 @@ use std::time::Duration;
 use aklight_common::client::{Client, ClientConfig, Producer};
 use aklight_common::clock::SystemClock;
 use aklight_common::queue::{QueueName, header};
-use aklight_common::record::ExtrasBuf;
+use aklight_common::record::RecordAttributesBuf;
 use anyhow::{anyhow, bail};
 use clap::Args;
 use serde_json::json;
@@ -19,8 +19,8 @@ use crate::connect::BrokerListArgs;
 use crate::output::{Format, Output, OutputArgs};
 use crate::produce::{self, BATCH_LINES_MAX};
 
-/// How long a message may wait for its answer. It is enough to find another broker, and for an election.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a message may wait for its acknowledgement. It is enough to find another broker, and for an election.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The arguments of `aklight queue send`.
 #[derive(Debug, Args)]
@@ -29,13 +29,13 @@ pub(super) struct SendArgs {
     queue: QueueName,
     /// The message; if it is - or left out, each line of standard input becomes a message
     message: Option<String>,
-    /// The group: its messages are handed out in order, each when the one before is finished
+    /// The group: its messages are delivered in order, each when the one before is finished
     #[arg(long)]
     group: Option<String>,
-    /// How long the message waits before it is handed out
+    /// How long the message waits before it is delivered
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     delay: Option<u64>,
-    /// The time after which the message is deleted, unless a worker holds it
+    /// The time after which the message is deleted, unless it is in flight
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     ttl: Option<u64>,
     /// The message is dropped if one with this id was sent in the last five minutes
@@ -51,20 +51,20 @@ pub(super) struct SendArgs {
 }
 
 impl SendArgs {
-    fn extras(&self) -> ExtrasBuf {
-        let own = [
+    fn attributes(&self) -> RecordAttributesBuf {
+        let builtin = [
             (header::DELAY, self.delay.map(|ms| ms.to_string())),
             (header::TTL, self.ttl.map(|ms| ms.to_string())),
             (header::DEDUP, self.dedup.clone()),
         ];
-        let mut extras = ExtrasBuf::default();
-        for (name, value) in own {
+        let mut attributes = RecordAttributesBuf::default();
+        for (name, value) in builtin {
             if let Some(value) = value {
-                extras.push(name, value.as_bytes());
+                attributes.push(name, value.as_bytes());
             }
         }
-        self.header.iter().for_each(|(name, value)| extras.push(name, value.as_bytes()));
-        extras
+        self.header.iter().for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        attributes
     }
 }
 
@@ -80,7 +80,8 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     // Each run uses a new producer id. With an old id, the broker would drop the messages as duplicates.
     let config = ClientConfig { id: format!("cli.{:016x}", rand::random::<u64>()), ..config };
     let producer = Producer::open(config, 1, SystemClock::shared());
-    let mut sender = Sender { args, producer, output: Output::new(&args.output), refused: 0 };
+    let mut sender =
+        MessageSender { args, producer, output: Output::new(&args.output), refused: 0 };
     if let Some(message) = message {
         sender.send(&[message.into()]).await?;
     } else {
@@ -99,36 +100,37 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-struct Sender<'a> {
+struct MessageSender<'a> {
     args: &'a SendArgs,
     producer: Producer,
     output: Output,
     refused: u64,
 }
 
-impl Sender<'_> {
+impl MessageSender<'_> {
     async fn send(&mut self, messages: &[Vec<u8>]) -> anyhow::Result<()> {
         let queue = &self.args.queue;
-        let (topic, extras) = (queue.topic(), self.args.extras());
+        let (topic, attributes) = (queue.topic(), self.args.attributes());
         let group = self.args.group.as_deref().unwrap_or_default().as_bytes();
         let first = self.producer.next_sequence();
-        let late = |number| {
+        let timeout_error = |number| {
             anyhow!(
-                "no broker has stored message {number} within {PATIENCE:?}, and it is not known whether it and later ones are stored: is the queue full (`aklight queue stats`), or does the cluster lack a majority (`aklight cluster status`)?"
+                "no broker has stored message {number} within {SEND_TIMEOUT:?}, and it is not known whether it and later ones are stored: is the queue full (`aklight queue stats`), or does the cluster lack a majority (`aklight cluster status`)?"
             )
         };
         let mut receipts = Vec::new();
         for message in messages {
-            let receipt = self.producer.enqueue_with(extras.get(), &topic, group, message);
-            receipts.push(timeout(PATIENCE, receipt).await.map_err(|_| late(first))?);
+            let receipt =
+                self.producer.enqueue_with_attributes(attributes.get(), &topic, group, message);
+            receipts.push(timeout(SEND_TIMEOUT, receipt).await.map_err(|_| timeout_error(first))?);
         }
         for (number, receipt) in (first..).zip(receipts) {
-            match timeout(PATIENCE, receipt.answer()).await.map_err(|_| late(number))? {
-                Ok(stored) => self.output.line(&match self.output.format() {
+            match timeout(SEND_TIMEOUT, receipt.wait()).await.map_err(|_| timeout_error(number))? {
+                Ok(metadata) => self.output.line(&match self.output.format() {
                     Format::Json => {
-                        json!({ "queue": queue, "id": stored.offset.get() }).to_string()
+                        json!({ "queue": queue, "id": metadata.offset.get() }).to_string()
                     }
-                    Format::Table => stored.offset.to_string(),
+                    Format::Table => metadata.offset.to_string(),
                 })?,
                 Err(error) => {
                     self.refused += 1;

@@ -1,6 +1,6 @@
 //! An alert, read from the newest record of its topic, and the actions that users can take on it. Does no I/O.
 
-use aklight_consumer::notify::about::subject;
+use aklight_consumer::notify::subject::subject;
 use serde_json::json;
 
 use super::record::{Payload, unescape};
@@ -8,7 +8,7 @@ use super::record::{Payload, unescape};
 /// How long the `m` key mutes an alert.
 const MUTE_MS: u64 = 3_600_000;
 
-/// How long an alert that is over stays in the list.
+/// How long a resolved alert stays in the list.
 const RECENT_MS: u64 = 86_400_000;
 
 /// An alert.
@@ -38,16 +38,16 @@ pub struct Alert {
 
 impl Alert {
     /// Reads an alert from its record.
-    pub fn of(record_topic: &str, payload: &Payload) -> Self {
+    pub fn from_record(record_topic: &str, payload: &Payload) -> Self {
         let topic = match payload.text("topic") {
-            named if named.is_empty() => {
+            explicit if explicit.is_empty() => {
                 // The record's topic is `alerts/{rule}/{topic}`.
                 record_topic.splitn(3, '/').nth(2).unwrap_or_default().to_owned()
             }
-            named => named,
+            explicit => explicit,
         };
         let limit = payload.text("limit");
-        let value = payload.number("value").map(|value| measured(value, &payload.text("unit")));
+        let value = payload.number("value").map(|value| format_value(value, &payload.text("unit")));
         let value = match (value.unwrap_or_default(), limit.is_empty()) {
             (value, true) => value,
             (value, false) => format!("{value} / {limit}"),
@@ -74,8 +74,8 @@ impl Alert {
         self.state == "firing"
     }
 
-    /// Whether the alert is over.
-    pub fn is_over(&self) -> bool {
+    /// Whether the alert is resolved.
+    pub fn is_resolved(&self) -> bool {
         !matches!(self.state.as_str(), "firing" | "pending")
     }
 
@@ -84,12 +84,12 @@ impl Alert {
         self.muted_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0)
     }
 
-    /// Whether the alert appears in the list. An alert that is over stays there for `RECENT_MS`.
+    /// Whether the alert appears in the list. A resolved alert stays there for `RECENT_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
-        !self.is_over() || now_ms.saturating_sub(self.ts_ms) < RECENT_MS
+        !self.is_resolved() || now_ms.saturating_sub(self.ts_ms) < RECENT_MS
     }
 
-    /// Returns the rank in the list: firing alerts come first, then pending ones, then those that are over.
+    /// Returns the rank in the list: firing alerts come first, then pending ones, then resolved ones.
     pub fn rank(&self) -> u8 {
         match self.state.as_str() {
             "firing" => 0,
@@ -99,7 +99,7 @@ impl Alert {
     }
 
     /// Returns the subject of the alert: `web/db cpu` for `metrics/docker/web/db/cpu`.
-    pub fn about(&self) -> String {
+    pub fn subject_label(&self) -> String {
         match self.topic.split('/').collect::<Vec<_>>()[..] {
             ["metrics", "docker", producer, container, metric] => {
                 format!("{producer}/{} {metric}", unescape(container))
@@ -111,26 +111,26 @@ impl Alert {
 
     /// Returns the text of the alert without the subject at its beginning. The subject, such as the container's name,
     /// is shown separately.
-    pub fn happened(&self) -> &str {
+    pub fn description(&self) -> &str {
         let text = self.text.strip_prefix(&subject(&self.topic)).unwrap_or(&self.text);
         text.trim_start_matches(':').trim_start()
     }
 }
 
 /// Formats a value in a short form that depends on its unit.
-fn measured(value: f64, unit: &str) -> String {
+fn format_value(value: f64, unit: &str) -> String {
     match unit {
-        "percent" => format!("{}%", super::figures::percent(value)),
-        "bytes/s" => format!("{}/s", super::figures::bytes(value)),
-        "bytes" => super::figures::bytes(value),
-        _ => super::figures::whole(value),
+        "percent" => format!("{}%", super::format::percent(value)),
+        "bytes/s" => format!("{}/s", super::format::bytes(value)),
+        "bytes" => super::format::bytes(value),
+        _ => super::format::number(value),
     }
 }
 
 /// An action that a user takes on an alert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Deed {
-    /// Tell others that somebody takes care of the alert.
+pub enum AlertAction {
+    /// Acknowledge the alert.
     Acknowledge,
     /// Send no notifications of the alert for an hour.
     Mute,
@@ -140,10 +140,10 @@ pub enum Deed {
     AddRule,
 }
 
-impl Deed {
+impl AlertAction {
     /// Returns the record that requests this action, for the topic `actions/alerts`. The record's field `match` takes a
     /// pattern. It is set to the alert's topic, which has no wildcards and so matches no other topic.
-    pub fn record(self, alert: &Alert, by: &str, now_ms: u64) -> String {
+    pub fn to_record(self, alert: &Alert, by: &str, now_ms: u64) -> String {
         let action = match self {
             Self::Acknowledge => "acknowledge",
             Self::Mute => "mute",
@@ -170,7 +170,7 @@ impl Deed {
     }
 
     /// Returns the text that confirms the action to the user after the broker has stored it.
-    pub fn done(self) -> &'static str {
+    pub fn confirmation(self) -> &'static str {
         match self {
             Self::Acknowledge => "acknowledged",
             Self::Mute => "muted for an hour:",

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use aklight_common::metrics::{About, Metric};
+use aklight_common::metrics::{Metric, MetricDescriptor};
 
 use super::record::{Payload, unescape};
 use super::series::Series;
@@ -32,22 +32,22 @@ const INTERVALS_MISSED: u64 = 3;
 const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The time without samples after which a container is hidden, even if no record says that it was removed.
-const GONE_AFTER_MS: u64 = 3_600_000;
+const HIDE_AFTER_MS: u64 = 3_600_000;
 
 /// A value that is replaced only by a value with the same or a later time.
 #[derive(Debug, Clone)]
-pub struct Newest<T> {
+pub struct LatestValue<T> {
     ts_ms: u64,
     value: Option<T>,
 }
 
-impl<T> Default for Newest<T> {
+impl<T> Default for LatestValue<T> {
     fn default() -> Self {
         Self { ts_ms: 0, value: None }
     }
 }
 
-impl<T> Newest<T> {
+impl<T> LatestValue<T> {
     /// Sets the value, unless the new one is older.
     fn set(&mut self, ts_ms: u64, value: T) {
         if self.value.is_none() || ts_ms >= self.ts_ms {
@@ -75,7 +75,7 @@ pub struct Cpu {
 impl Cpu {
     /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
     /// 1.
-    pub fn share(&self) -> f64 {
+    pub fn utilization(&self) -> f64 {
         self.percent / 100.0 / self.available()
     }
 
@@ -88,27 +88,27 @@ impl Cpu {
 /// The memory use at one time.
 #[derive(Debug, Clone, Copy)]
 pub struct Memory {
-    /// Percent of the limit, or of the machine's memory if there is no limit.
+    /// Percent of the limit, or of the host's memory if there is no limit.
     pub percent: f64,
     /// The bytes in use.
     pub bytes: f64,
-    /// The limit, or the machine's memory if there is no limit.
+    /// The limit, or the host's memory if there is no limit.
     pub limit_bytes: f64,
 }
 
 /// The bytes per second in each direction.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Flow {
+pub struct Throughput {
     /// Received or read bytes per second.
-    pub into: f64,
+    pub inbound: f64,
     /// Sent or written bytes per second.
-    pub out: f64,
+    pub outbound: f64,
 }
 
-impl Flow {
+impl Throughput {
     /// Returns the sum of both directions.
-    pub fn both(&self) -> f64 {
-        self.into + self.out
+    pub fn total(&self) -> f64 {
+        self.inbound + self.outbound
     }
 }
 
@@ -118,18 +118,18 @@ pub struct Usage {
     /// When the newest sample arrived.
     pub seen_ms: u64,
     /// The name of the most frequently sampled metric. The field `interval_ms` holds that metric's sampling interval.
-    pace: String,
+    reference_metric: String,
     /// The time of the newest sample of the most frequently sampled metric.
-    pace_ts: u64,
+    reference_ts: u64,
     interval_ms: u64,
     /// The current CPU use.
-    pub cpu: Newest<Cpu>,
+    pub cpu: LatestValue<Cpu>,
     /// The current memory use.
-    pub memory: Newest<Memory>,
+    pub memory: LatestValue<Memory>,
     /// The current network traffic.
-    pub network: Newest<Flow>,
+    pub network: LatestValue<Throughput>,
     /// The current disk traffic.
-    pub disk: Newest<Flow>,
+    pub disk: LatestValue<Throughput>,
     /// The CPU use of the last minutes, in percent of one CPU.
     pub cpu_series: Series,
     /// The memory use of the last minutes, in percent of the limit.
@@ -142,7 +142,7 @@ pub struct Usage {
 
 impl Usage {
     /// Adds a sample. Returns false if `Usage` has no field for the metric.
-    fn take(&mut self, metric: &str, payload: &Payload) -> bool {
+    fn apply(&mut self, metric: &str, payload: &Payload) -> bool {
         let ts = payload.ts();
         match metric {
             "cpu" => {
@@ -158,16 +158,16 @@ impl Usage {
                 self.memory_series.insert(ts, percent);
             }
             "network" => {
-                let flow = flow(payload, "rx_bytes_s", "tx_bytes_s");
-                self.network.set(ts, flow);
-                self.network_series.0.insert(ts, flow.into);
-                self.network_series.1.insert(ts, flow.out);
+                let throughput = throughput(payload, "rx_bytes_s", "tx_bytes_s");
+                self.network.set(ts, throughput);
+                self.network_series.0.insert(ts, throughput.inbound);
+                self.network_series.1.insert(ts, throughput.outbound);
             }
             "disk" => {
-                let flow = flow(payload, "read_bytes_s", "written_bytes_s");
-                self.disk.set(ts, flow);
-                self.disk_series.0.insert(ts, flow.into);
-                self.disk_series.1.insert(ts, flow.out);
+                let throughput = throughput(payload, "read_bytes_s", "written_bytes_s");
+                self.disk.set(ts, throughput);
+                self.disk_series.0.insert(ts, throughput.inbound);
+                self.disk_series.1.insert(ts, throughput.outbound);
             }
             _ => return false,
         }
@@ -175,48 +175,52 @@ impl Usage {
     }
 
     /// Returns the time since the newest sample arrived, or `None` if the next sample is not overdue yet.
-    pub fn silent_ms(&self, now_ms: u64) -> Option<u64> {
-        let silent = now_ms.saturating_sub(self.seen_ms);
-        (silent > self.patience_ms(STALE_AFTER_MS)).then_some(silent)
+    pub fn stale_ms(&self, now_ms: u64) -> Option<u64> {
+        let stale_ms = now_ms.saturating_sub(self.seen_ms);
+        (stale_ms > self.staleness_timeout_ms(STALE_AFTER_MS)).then_some(stale_ms)
     }
 
-    /// Returns how long the next sample may take to arrive. The result is `usual_ms` or a few measuring intervals of
+    /// Returns how long the next sample may take to arrive. The result is `default_ms` or a few measuring intervals of
     /// the source, whichever is longer.
-    pub fn patience_ms(&self, usual_ms: u64) -> u64 {
-        usual_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
+    pub fn staleness_timeout_ms(&self, default_ms: u64) -> u64 {
+        default_ms.max(self.interval_ms.saturating_mul(INTERVALS_MISSED))
     }
 
     /// Records that a sample arrived at `seen_ms`.
-    fn saw(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+    fn record_arrival(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
         self.seen_ms = self.seen_ms.max(seen_ms);
         let interval_ms = match payload.count("interval_ms") {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
-        // The most frequently measured metric determines when the next sample is due. Its name is kept in `self.pace`.
-        // If its samples stop, another metric takes its place.
+        // The most frequently measured metric determines when the next sample is due. If its samples stop, another
+        // metric replaces it.
         let ts = payload.ts();
-        let is_old = ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.pace_ts;
-        let is_needless = interval_ms >= self.interval_ms
-            && ts <= self.pace_ts.saturating_add(self.interval_ms.saturating_mul(INTERVALS_MISSED));
-        if self.pace == metric || !(is_old || is_needless) {
-            metric.clone_into(&mut self.pace);
-            (self.pace_ts, self.interval_ms) = (ts, interval_ms);
+        let is_old =
+            ts.saturating_add(interval_ms.saturating_mul(INTERVALS_MISSED)) < self.reference_ts;
+        let is_slower = interval_ms >= self.interval_ms
+            && ts
+                <= self
+                    .reference_ts
+                    .saturating_add(self.interval_ms.saturating_mul(INTERVALS_MISSED));
+        if self.reference_metric == metric || !(is_old || is_slower) {
+            metric.clone_into(&mut self.reference_metric);
+            (self.reference_ts, self.interval_ms) = (ts, interval_ms);
         }
     }
 }
 
-fn flow(payload: &Payload, into: &str, out: &str) -> Flow {
-    Flow { into: payload.amount(into), out: payload.amount(out) }
+fn throughput(payload: &Payload, inbound: &str, outbound: &str) -> Throughput {
+    Throughput { inbound: payload.amount(inbound), outbound: payload.amount(outbound) }
 }
 
 /// The maximum number of file systems that are kept for a host. Producers have the same limit.
 const DISKS_MAX: usize = 64;
 
 /// The time without samples after which a file system is dropped from the host's list.
-const DISK_GONE_AFTER_MS: u64 = 120_000;
+const DISK_EXPIRY_MS: u64 = 120_000;
 
-/// A host, which is a machine on which a producer runs.
+/// A host on which a producer runs.
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     /// The resources that the host uses.
@@ -224,18 +228,18 @@ pub struct Host {
     /// Maps the mount point of each file system to the time of its last measurement and its used percentage.
     disks: BTreeMap<String, (u64, f64)>,
     /// The resources that the producer itself uses: percent of one CPU, and bytes of memory.
-    pub cost: Newest<(f64, f64)>,
+    pub agent_usage: LatestValue<(f64, f64)>,
 }
 
 impl Host {
     /// Adds a sample that arrived at `seen_ms`.
-    pub fn take(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
-        self.usage.saw(metric, payload, seen_ms);
+    pub fn apply(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+        self.usage.record_arrival(metric, payload, seen_ms);
         if metric == "cost" {
-            self.cost.set(payload.ts(), (payload.amount("value"), payload.amount("bytes")));
+            self.agent_usage.set(payload.ts(), (payload.amount("value"), payload.amount("bytes")));
             return;
         }
-        self.usage.take(metric, payload);
+        self.usage.apply(metric, payload);
         let mount = match metric {
             "disk" => "/".to_owned(),
             _ => metric.strip_prefix("disk/fs/").map(unescape).unwrap_or_default(),
@@ -245,7 +249,7 @@ impl Host {
             && !mount.is_empty()
         {
             // Drops file systems without recent samples, because they are no longer mounted.
-            self.disks.retain(|_, (measured, _)| *measured + DISK_GONE_AFTER_MS > ts);
+            self.disks.retain(|_, (measured, _)| *measured + DISK_EXPIRY_MS > ts);
             if self.disks.len() < DISKS_MAX || self.disks.contains_key(&mount) {
                 self.disks.insert(mount, (ts, percent));
             }
@@ -265,7 +269,7 @@ pub struct ContainerState {
     /// Whether the container runs.
     pub running: bool,
     /// The container engine's name for the state, such as `exited`.
-    pub word: String,
+    pub name: String,
     /// The result of the health check.
     pub health: String,
     /// The exit code.
@@ -277,10 +281,10 @@ pub struct ContainerState {
 }
 
 impl ContainerState {
-    fn of(payload: &Payload) -> Self {
+    fn from_payload(payload: &Payload) -> Self {
         Self {
             running: payload.flag("value"),
-            word: payload.text("state"),
+            name: payload.text("state"),
             health: payload.text("health"),
             exit_code: payload.number("exit_code").unwrap_or(0.0) as i64,
             oom_killed: payload.flag("oom_killed"),
@@ -291,7 +295,7 @@ impl ContainerState {
 
 /// The description of a container.
 #[derive(Debug, Clone, Default)]
-pub struct Info {
+pub struct ContainerInfo {
     /// The container's short ID, which has twelve hexadecimal digits.
     pub id: String,
     /// The image from which the container was created.
@@ -303,7 +307,7 @@ pub struct Info {
     /// The memory limit; 0 means none.
     pub limit_bytes: f64,
     /// The container's previous name.
-    pub formerly: String,
+    pub previous_name: String,
     /// The network that the container shares, if it has none of its own: `host`, `container:web`.
     pub network: String,
     /// What the measurements are read from: `cgroup v1`, `cgroup v2` or `engine`.
@@ -312,15 +316,15 @@ pub struct Info {
     pub service: String,
 }
 
-impl Info {
-    fn of(payload: &Payload) -> Self {
+impl ContainerInfo {
+    fn from_payload(payload: &Payload) -> Self {
         Self {
             id: payload.text("id"),
             image: payload.text("image"),
-            started_ms: payload.moment("started"),
+            started_ms: payload.timestamp("started"),
             limit_cpus: payload.amount("limit_cpus"),
             limit_bytes: payload.amount("limit_bytes"),
-            formerly: payload.text("formerly"),
+            previous_name: payload.text("formerly"),
             network: payload.text("network"),
             source: payload.text("source"),
             service: payload.text("com.docker.compose.service"),
@@ -330,15 +334,15 @@ impl Info {
 
 /// An event of a container.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Event {
+pub struct ContainerEvent {
     /// When the event happened.
     pub ts_ms: u64,
     /// The kind of event: `die`, `oom`, `start` and so on.
-    pub what: String,
+    pub kind: String,
     /// The details as text: exit code, health, restarts.
     pub details: String,
     /// Whether the event is a problem.
-    pub bad: bool,
+    pub is_problem: bool,
     /// The CPU use in the minute before the event, in percent of one CPU. Empty if the event's record has no such
     /// values.
     pub last_cpu: Vec<f64>,
@@ -346,18 +350,18 @@ pub struct Event {
     pub last_memory: Vec<f64>,
 }
 
-impl Event {
-    fn of(payload: &Payload) -> Self {
-        let what = payload.text("event");
+impl ContainerEvent {
+    fn from_payload(payload: &Payload) -> Self {
+        let kind = payload.text("event");
         let oom_killed = payload.flag("oom_killed");
         let mut details = Vec::new();
         if let Some(code) = payload.number("exit_code") {
             details.push(format!("exit code {code}"));
         }
         if oom_killed {
-            details.push("killed for memory".to_owned());
+            details.push("OOM-killed".to_owned());
         }
-        match what.as_str() {
+        match kind.as_str() {
             "health" => details.push(payload.text("health")),
             "restart" => details.push(format!("restart {}", payload.count("restarts"))),
             _ => {}
@@ -365,11 +369,11 @@ impl Event {
         let unhealthy = payload.text("health") == "unhealthy";
         Self {
             ts_ms: payload.ts(),
-            bad: what == "oom" || oom_killed || unhealthy || payload.flag("failed"),
+            is_problem: kind == "oom" || oom_killed || unhealthy || payload.flag("failed"),
             details: details.join(", "),
             last_cpu: payload.numbers("last_cpu", LAST_SAMPLES_MAX),
             last_memory: payload.numbers("last_memory", LAST_SAMPLES_MAX),
-            what,
+            kind,
         }
     }
 }
@@ -381,28 +385,28 @@ pub struct Container {
     pub usage: Usage,
     /// The newest value and the limit of each metric that is not stored in another field of this struct. A limit of 0
     /// means none.
-    numbers: BTreeMap<Metric, Newest<(f64, f64)>>,
+    numbers: BTreeMap<Metric, LatestValue<(f64, f64)>>,
     /// How many times the container engine restarted the container.
-    pub restarts: Newest<u64>,
+    pub restarts: LatestValue<u64>,
     /// The state that the container engine reports.
-    pub state: Newest<ContainerState>,
+    pub state: LatestValue<ContainerState>,
     /// The description of the container; `None` once it is removed.
-    pub info: Newest<Option<Info>>,
+    pub info: LatestValue<Option<ContainerInfo>>,
     /// The events of the container, the oldest first.
-    pub events: Vec<Event>,
+    pub events: Vec<ContainerEvent>,
 }
 
 impl Container {
     /// Adds a sample that arrived at `seen_ms`.
-    pub fn take(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
+    pub fn apply(&mut self, metric: &str, payload: &Payload, seen_ms: u64) {
         let ts = payload.ts();
-        self.usage.saw(metric, payload, seen_ms);
+        self.usage.record_arrival(metric, payload, seen_ms);
         match metric {
             "restarts" => self.restarts.set(ts, payload.count("value")),
-            "state" => self.state.set(ts, ContainerState::of(payload)),
+            "state" => self.state.set(ts, ContainerState::from_payload(payload)),
             _ => {
-                if !self.usage.take(metric, payload)
-                    && let Some(metric) = Metric::named(metric)
+                if !self.usage.apply(metric, payload)
+                    && let Some(metric) = Metric::from_name(metric)
                 {
                     let number = (payload.amount("value"), payload.amount("limit"));
                     self.numbers.entry(metric).or_default().set(ts, number);
@@ -419,26 +423,27 @@ impl Container {
 
     /// Returns (description, newest value, limit) for each metric that has no field of its own in this struct. The
     /// limit is 0 if the metric has no limit.
-    pub fn numbers(&self) -> impl Iterator<Item = (About, f64, f64)> {
-        let known = |(metric, newest): (&Metric, &Newest<(f64, f64)>)| {
-            newest.get().map(|(value, limit)| (metric.about(), *value, *limit))
+    pub fn numbers(&self) -> impl Iterator<Item = (MetricDescriptor, f64, f64)> {
+        let describe = |(metric, newest): (&Metric, &LatestValue<(f64, f64)>)| {
+            newest.get().map(|(value, limit)| (metric.descriptor(), *value, *limit))
         };
-        self.numbers.iter().filter_map(known)
+        self.numbers.iter().filter_map(describe)
     }
 
     /// Sets the description of the container, or records that it was removed.
-    pub fn take_info(&mut self, payload: &Payload) {
-        self.info.set(payload.ts(), payload.flag("value").then(|| Info::of(payload)));
+    pub fn apply_info(&mut self, payload: &Payload) {
+        self.info
+            .set(payload.ts(), payload.flag("value").then(|| ContainerInfo::from_payload(payload)));
     }
 
     /// Adds an event.
-    pub fn take_event(&mut self, payload: &Payload) {
-        let event = Event::of(payload);
-        let place = self.events.partition_point(|known| known.ts_ms <= event.ts_ms);
-        if place > 0 && self.events[place - 1] == event {
+    pub fn apply_event(&mut self, payload: &Payload) {
+        let event = ContainerEvent::from_payload(payload);
+        let index = self.events.partition_point(|existing| existing.ts_ms <= event.ts_ms);
+        if index > 0 && self.events[index - 1] == event {
             return;
         }
-        self.events.insert(place, event);
+        self.events.insert(index, event);
         if self.events.len() > EVENTS_MAX {
             self.events.remove(0);
         }
@@ -450,14 +455,14 @@ impl Container {
     }
 
     /// Whether the container appears in the list. It is hidden if it was removed, or has had no sample for
-    /// `GONE_AFTER_MS`.
+    /// `HIDE_AFTER_MS`.
     pub fn is_shown(&self, now_ms: u64) -> bool {
-        let silent = self.usage.silent_ms(now_ms).unwrap_or(0);
-        !self.is_removed() && self.usage.seen_ms > 0 && silent < GONE_AFTER_MS
+        let stale_ms = self.usage.stale_ms(now_ms).unwrap_or(0);
+        !self.is_removed() && self.usage.seen_ms > 0 && stale_ms < HIDE_AFTER_MS
     }
 
     /// Returns the description of the container, if it is known.
-    pub fn info(&self) -> Option<&Info> {
+    pub fn info(&self) -> Option<&ContainerInfo> {
         self.info.get()?.as_ref()
     }
 

@@ -7,13 +7,13 @@
 use aklight_common::client::Message;
 use ratatui::crossterm::event::KeyCode;
 
-use super::container::Event;
-use super::record::{Key, Payload, ROLLUP, Subject};
+use super::container::ContainerEvent;
+use super::record::{ContainerKey, Payload, ROLLUP, TopicSubject};
 use super::series::{ROLLUPS_MAX, Series};
 
 /// The time span of the charts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Span {
+pub enum TimeRange {
     /// Five minutes, drawn from individual samples.
     Minutes5,
     /// One hour. The charts show one-minute averages.
@@ -25,9 +25,10 @@ pub enum Span {
 }
 
 /// The spans, shortest first.
-pub const SPANS: [Span; 4] = [Span::Minutes5, Span::Hour, Span::Hours6, Span::Day];
+pub const TIME_RANGES: [TimeRange; 4] =
+    [TimeRange::Minutes5, TimeRange::Hour, TimeRange::Hours6, TimeRange::Day];
 
-impl Span {
+impl TimeRange {
     /// Returns the length of the span.
     pub fn ms(self) -> u64 {
         match self {
@@ -51,7 +52,7 @@ impl Span {
 
 /// The mean values of one metric for each minute.
 #[derive(Debug)]
-pub struct Minutes {
+pub struct RollupSeries {
     /// The mean value of each minute.
     pub series: Series,
     newest_ms: u64,
@@ -59,18 +60,18 @@ pub struct Minutes {
     newest_mean: f64,
 }
 
-impl Minutes {
+impl RollupSeries {
     fn new() -> Self {
-        let series = Series::keeping(ROLLUPS_MAX);
+        let series = Series::with_limit(ROLLUPS_MAX);
         Self { series, newest_ms: 0, newest_count: 0.0, newest_mean: 0.0 }
     }
 
     /// Adds the mean of a minute. If the producer was restarted within the minute, there are two records for that
     /// minute. Their means are then combined, weighted by the number of samples.
-    fn take(&mut self, ts_ms: u64, mean: f64, count: f64) {
+    fn add(&mut self, ts_ms: u64, mean: f64, count: f64) {
         let (mean, count) = if ts_ms == self.newest_ms && self.newest_count > 0.0 {
-            let both = self.newest_count + count;
-            ((self.newest_mean * self.newest_count + mean * count) / both, both)
+            let total = self.newest_count + count;
+            ((self.newest_mean * self.newest_count + mean * count) / total, total)
         } else {
             (mean, count)
         };
@@ -81,104 +82,113 @@ impl Minutes {
 
 /// The mean values per minute of a metric with two directions, such as received and sent bytes.
 #[derive(Debug)]
-pub struct TwoWays {
+pub struct RxTxSeries {
     /// Received or read bytes per second.
-    pub into: Minutes,
+    pub inbound: RollupSeries,
     /// Sent or written bytes per second.
-    pub out: Minutes,
+    pub outbound: RollupSeries,
     /// The sum of both directions, for minutes in which the producer did not report them separately.
-    pub together: Minutes,
+    pub combined: RollupSeries,
 }
 
-impl TwoWays {
+impl RxTxSeries {
     fn new() -> Self {
-        Self { into: Minutes::new(), out: Minutes::new(), together: Minutes::new() }
+        Self {
+            inbound: RollupSeries::new(),
+            outbound: RollupSeries::new(),
+            combined: RollupSeries::new(),
+        }
     }
 
-    fn take(&mut self, payload: &Payload, into: &str, out: &str) {
+    fn add(&mut self, payload: &Payload, inbound: &str, outbound: &str) {
         let (ts, count) = (payload.ts(), payload.amount("count"));
-        if payload.number(into).is_some() {
-            self.into.take(ts, payload.amount(into), count);
-            self.out.take(ts, payload.amount(out), count);
+        if payload.number(inbound).is_some() {
+            self.inbound.add(ts, payload.amount(inbound), count);
+            self.outbound.add(ts, payload.amount(outbound), count);
         } else {
-            self.together.take(ts, payload.amount("value"), count);
+            self.combined.add(ts, payload.amount("value"), count);
         }
     }
 }
 
 /// The container whose details are shown.
 #[derive(Debug)]
-pub struct Detail {
+pub struct ContainerDetail {
     /// The producer and the name of the container.
-    pub key: Key,
+    pub key: ContainerKey,
     /// The time span of the charts.
-    pub span: Span,
+    pub span: TimeRange,
     /// The position of the selected event, counted from the newest; `None` until the user selects one.
     event: Option<usize>,
     /// Whether the container's past records have been fetched from the broker.
     pub loaded: bool,
     /// The CPU use, in percent of one CPU.
-    pub cpu: Minutes,
+    pub cpu: RollupSeries,
     /// The memory use, in percent of the limit.
-    pub memory: Minutes,
+    pub memory: RollupSeries,
     /// The network traffic, in bytes per second.
-    pub network: TwoWays,
+    pub network: RxTxSeries,
     /// The disk traffic, in bytes per second.
-    pub disk: TwoWays,
+    pub disk: RxTxSeries,
 }
 
-impl Detail {
+impl ContainerDetail {
     /// Creates the detail view of the container `key`. It holds no records yet.
-    pub fn new(key: Key) -> Self {
+    pub fn new(key: ContainerKey) -> Self {
         Self {
             key,
-            span: Span::Minutes5,
+            span: TimeRange::Minutes5,
             event: None,
             loaded: false,
-            cpu: Minutes::new(),
-            memory: Minutes::new(),
-            network: TwoWays::new(),
-            disk: TwoWays::new(),
+            cpu: RollupSeries::new(),
+            memory: RollupSeries::new(),
+            network: RxTxSeries::new(),
+            disk: RxTxSeries::new(),
         }
     }
 
     /// Adds the means of one minute (a rollup), if they belong to this container.
-    pub fn take_rollup(&mut self, message: &Message) {
+    pub fn apply_rollup(&mut self, message: &Message) {
         let Some(topic) = message.topic.as_str().strip_prefix(ROLLUP) else { return };
-        let Some(Subject::Container { key, metric }) = Subject::of(topic) else { return };
-        let Some(payload) = Payload::of(message).filter(|_| key == self.key) else { return };
+        let Some(TopicSubject::Container { key, metric }) = TopicSubject::from_topic(topic) else {
+            return;
+        };
+        let Some(payload) = Payload::from_message(message).filter(|_| key == self.key) else {
+            return;
+        };
         let minutes = match metric {
             "cpu" => &mut self.cpu,
             "memory" => &mut self.memory,
-            "network" => return self.network.take(&payload, "rx_bytes_s", "tx_bytes_s"),
-            "disk" => return self.disk.take(&payload, "read_bytes_s", "written_bytes_s"),
+            "network" => return self.network.add(&payload, "rx_bytes_s", "tx_bytes_s"),
+            "disk" => return self.disk.add(&payload, "read_bytes_s", "written_bytes_s"),
             _ => return,
         };
-        minutes.take(payload.ts(), payload.amount("value"), payload.amount("count"));
+        minutes.add(payload.ts(), payload.amount("value"), payload.amount("count"));
     }
 
     /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
     /// that comes with CPU samples from the minute before it.
-    pub fn chosen_event(&self, events: &[Event]) -> usize {
-        let telling = || events.iter().rev().position(|event| !event.last_cpu.is_empty());
-        let chosen = self.event.or_else(telling).unwrap_or(0);
-        chosen.min(events.len().saturating_sub(1))
+    pub fn selected_event(&self, events: &[ContainerEvent]) -> usize {
+        let latest_with_samples =
+            || events.iter().rev().position(|event| !event.last_cpu.is_empty());
+        let selected_index = self.event.or_else(latest_with_samples).unwrap_or(0);
+        selected_index.min(events.len().saturating_sub(1))
     }
 
     /// Selects the container event with the index `at`, or none.
-    pub fn choose_event(&mut self, at: Option<usize>) {
+    pub fn select_event(&mut self, at: Option<usize>) {
         self.event = at;
     }
 
     /// Handles the keys that change the time span of the charts. Other keys are ignored.
     pub fn press(&mut self, code: KeyCode) {
-        let at = SPANS.iter().position(|span| *span == self.span).unwrap_or(0);
+        let at = TIME_RANGES.iter().position(|span| *span == self.span).unwrap_or(0);
         let to = match code {
-            KeyCode::Char('t' | '+') => (at + 1) % SPANS.len(),
-            KeyCode::Char('T' | '-') => (at + SPANS.len() - 1) % SPANS.len(),
+            KeyCode::Char('t' | '+') => (at + 1) % TIME_RANGES.len(),
+            KeyCode::Char('T' | '-') => (at + TIME_RANGES.len() - 1) % TIME_RANGES.len(),
             _ => at,
         };
-        self.span = SPANS[to];
+        self.span = TIME_RANGES[to];
     }
 }
 
@@ -189,21 +199,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_two_records_of_a_minute_weigh_by_their_samples() {
-        let mut minutes = Minutes::new();
-        minutes.take(60_000, 10.0, 30.0);
-        minutes.take(120_000, 10.0, 45.0);
-        minutes.take(120_000, 50.0, 15.0);
+    fn two_rollups_of_a_minute_are_weighted_by_sample_count() {
+        let mut minutes = RollupSeries::new();
+        minutes.add(60_000, 10.0, 30.0);
+        minutes.add(120_000, 10.0, 45.0);
+        minutes.add(120_000, 50.0, 15.0);
         let found: Vec<_> = minutes.series.iter().collect();
         assert_eq!(found, [(60_000, 10.0), (120_000, 20.0)]);
     }
 
     #[test]
-    fn a_minute_that_tells_no_directions_apart_is_kept_by_itself() {
-        let mut detail = Detail::new(Key { producer: "web".into(), container: "db".into() });
-        let mut take = |payload: &str| {
-            detail.take_rollup(&Message {
-                extras: Default::default(),
+    fn a_rollup_without_directions_goes_to_the_combined_series() {
+        let mut detail =
+            ContainerDetail::new(ContainerKey { producer: "web".into(), container: "db".into() });
+        let mut add = |payload: &str| {
+            detail.apply_rollup(&Message {
+                attributes: Default::default(),
                 topic: Topic::new("rollup/1m/metrics/docker/web/db/disk").expect("a topic"),
                 offset: Offset(0),
                 partition: PartitionId(0),
@@ -211,10 +222,11 @@ mod tests {
                 payload: payload.as_bytes().to_vec().into(),
             });
         };
-        take(r#"{"ts":60000,"value":5,"count":60}"#);
-        take(r#"{"ts":120000,"value":5,"count":60,"read_bytes_s":3,"written_bytes_s":2}"#);
-        let TwoWays { into, out, together } = &detail.disk;
-        let shown = [into, out, together].map(|minutes| minutes.series.iter().collect::<Vec<_>>());
+        add(r#"{"ts":60000,"value":5,"count":60}"#);
+        add(r#"{"ts":120000,"value":5,"count":60,"read_bytes_s":3,"written_bytes_s":2}"#);
+        let RxTxSeries { inbound, outbound, combined } = &detail.disk;
+        let shown =
+            [inbound, outbound, combined].map(|minutes| minutes.series.iter().collect::<Vec<_>>());
         assert_eq!(shown, [[(120_000, 3.0)], [(120_000, 2.0)], [(60_000, 5.0)]]);
     }
 }

@@ -7,7 +7,7 @@ use aklight_common::jobs::{Lease, Status};
 
 /// The state of the jobs server, according to its lease record.
 #[derive(Debug)]
-pub enum Server {
+pub enum ServerState {
     /// A server holds this lease.
     Present(Lease),
     /// No server runs.
@@ -18,14 +18,14 @@ pub enum Server {
 
 /// All jobs that the user may see, and their server.
 #[derive(Debug)]
-pub struct Jobs {
+pub struct JobsSnapshot {
     /// Maps the name of each job to its status. The name is the last level of the status record's topic.
     pub jobs: BTreeMap<String, Status>,
     /// The state of the jobs server.
-    pub server: Server,
+    pub server: ServerState,
 }
 
-impl Jobs {
+impl JobsSnapshot {
     /// Reads the newest records of `jobs/status/+` and `jobs/server`. Malformed records are left out. `leases` is
     /// `None` if the user may not read `jobs/server`, which holds the server's lease.
     ///
@@ -36,10 +36,12 @@ impl Jobs {
             let (_, name) = message.topic.as_str().rsplit_once('/')?;
             Some((name.to_owned(), serde_json::from_slice(&message.payload).ok()?))
         };
-        let server = leases.map_or(Server::Hidden, |leases| {
+        let server = leases.map_or(ServerState::Hidden, |leases| {
             let lease =
                 leases.last().and_then(|it| serde_json::from_slice::<Lease>(&it.payload).ok());
-            lease.filter(|lease| lease.is_live(now_ms)).map_or(Server::Absent, Server::Present)
+            lease
+                .filter(|lease| lease.is_live(now_ms))
+                .map_or(ServerState::Absent, ServerState::Present)
         });
         Self { jobs: statuses.iter().filter_map(job).collect(), server }
     }

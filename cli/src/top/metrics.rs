@@ -1,7 +1,7 @@
 //! The state of the Metrics page, which shows application metrics and the user's custom metrics. This module handles
 //! the search, the selection and key presses. Does no I/O.
 
-use aklight_common::series::{self, Description};
+use aklight_common::series::{self, SeriesDescription};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::crossterm::event::KeyCode;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ const ROWS_MAX: usize = 200;
 pub const CHART_MS: u64 = 900_000;
 
 /// The maximum length of typed text, in bytes.
-const TYPED_MAX: usize = 200;
+const INPUT_BYTES_MAX: usize = 200;
 
 /// A new rule's name includes at most this many bytes of the metric's name, because a rule's name is limited to 64
 /// bytes.
@@ -23,18 +23,18 @@ const RULE_BYTES_MAX: usize = 48;
 
 /// The state of the page.
 #[derive(Debug, Default)]
-pub struct Metrics {
+pub struct MetricsPage {
     /// The current search and selection.
-    pub question: Question,
+    pub query: MetricsQuery,
     /// The input that the user is typing, if any.
-    pub typing: Option<Typing>,
-    /// The newest answer, or the error of the last request.
-    pub listing: Option<Result<Listing, String>>,
+    pub typing: Option<InputMode>,
+    /// The newest response, or the error of the last request.
+    pub listing: Option<Result<MetricList, String>>,
 }
 
 /// The parameters of the page's request to a broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Question {
+pub struct MetricsQuery {
     /// The words that a metric must contain.
     pub search: String,
     /// The topic whose chart is shown. If this topic is not in the list, the chart of the first row is shown.
@@ -43,8 +43,8 @@ pub struct Question {
 
 /// What the user is typing on the Metrics page.
 #[derive(Debug)]
-pub enum Typing {
-    /// The user is typing a search. The text is kept in `Question::search`.
+pub enum InputMode {
+    /// The user is typing a search. The text is kept in `MetricsQuery::search`.
     Search,
     /// The user is adding an alert rule for the selected metric. Holds the condition as typed so far, such as `> 90`.
     Limit(String),
@@ -52,18 +52,18 @@ pub enum Typing {
 
 /// The metrics that match the search, as a broker reported them.
 #[derive(Debug)]
-pub struct Listing {
+pub struct MetricList {
     /// The first matching metrics, ordered by topic.
-    pub rows: Vec<Row>,
+    pub rows: Vec<MetricRow>,
     /// The number of matching metrics that are not in `rows`.
-    pub left_out: u64,
+    pub omitted: u64,
     /// The data for the chart: the topic that was selected when the request was sent, and its recent values.
     pub chart: Option<(String, Series)>,
 }
 
 /// The newest sample of a metric.
 #[derive(Debug)]
-pub struct Row {
+pub struct MetricRow {
     pub topic: String,
     pub name: String,
     /// The metric's labels, as `name=value` pairs that are separated by spaces.
@@ -73,18 +73,18 @@ pub struct Row {
     pub interval_ms: u64,
 }
 
-/// An action that the caller of [`Metrics::press`] must carry out.
+/// An action that the caller of [`MetricsPage::press`] must carry out.
 #[derive(Debug, PartialEq)]
-pub enum Wish {
+pub enum MetricsEffect {
     /// Request the list of metrics from the broker again.
     Load,
     /// Add an alert rule. Holds a description of the rule for the user, and the record to store in the broker.
     AddRule(String, Value),
-    /// Tell the user what is wrong.
-    Refuse(&'static str),
+    /// Show an error to the user.
+    ShowError(&'static str),
 }
 
-impl Question {
+impl MetricsQuery {
     /// Returns the URL path that requests the list of matching metrics from a broker.
     pub fn path(&self) -> String {
         let search = utf8_percent_encode(&self.search, NON_ALPHANUMERIC);
@@ -94,7 +94,7 @@ impl Question {
     }
 }
 
-impl Row {
+impl MetricRow {
     /// Returns the URL path that requests this metric's recent values for the chart.
     pub fn chart_path(&self, now_ms: u64) -> String {
         let (topic, from_ms) =
@@ -102,7 +102,7 @@ impl Row {
         format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
     }
 
-    /// Returns the prefix for the names of this metric's alert rules. The web page uses the same prefix.
+    /// Returns the prefix for the names of this metric's alert rules. The web UI uses the same prefix.
     fn rule(&self) -> String {
         let Some([.., hash]) = series::parts(&self.topic) else {
             return self.name.replace('/', "-");
@@ -112,16 +112,16 @@ impl Row {
     }
 }
 
-impl Listing {
-    /// Creates the list from the broker's answer to the request that [`Question::path`] describes.
-    pub fn new(answer: &Value) -> Self {
+impl MetricList {
+    /// Creates the list from the broker's response to the request that [`MetricsQuery::path`] describes.
+    pub fn new(response: &Value) -> Self {
         let row = |record: &Value| {
             let (topic, payload) = (record["topic"].as_str()?, &record["payload"]);
-            let Description { metric, unit, labels, .. } =
+            let SeriesDescription { metric, unit, labels, .. } =
                 serde_json::from_value(payload.clone()).unwrap_or_default();
             let labels: Vec<_> =
                 labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            Some(Row {
+            Some(MetricRow {
                 name: if metric.is_empty() {
                     topic.strip_prefix("metrics/")?.to_owned()
                 } else {
@@ -134,85 +134,85 @@ impl Listing {
                 interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_MS),
             })
         };
-        let rows = answer["records"].as_array().into_iter().flatten().filter_map(row).collect();
-        Self { rows, left_out: answer["left_out"].as_u64().unwrap_or_default(), chart: None }
+        let rows = response["records"].as_array().into_iter().flatten().filter_map(row).collect();
+        Self { rows, omitted: response["left_out"].as_u64().unwrap_or_default(), chart: None }
     }
 
-    /// Sets the chart from the broker's answer to the request that [`Row::chart_path`] describes.
-    pub fn set_chart(&mut self, topic: String, answer: &Value) {
-        let mut values = Series::keeping(SAMPLES_MAX);
-        let points = answer["series"][0]["points"].as_array().into_iter().flatten();
+    /// Sets the chart from the broker's response to the request that [`MetricRow::chart_path`] describes.
+    pub fn set_chart(&mut self, topic: String, response: &Value) {
+        let mut values = Series::with_limit(SAMPLES_MAX);
+        let points = response["series"][0]["points"].as_array().into_iter().flatten();
         let points = points.filter_map(|point| point[0].as_u64().zip(point[1].as_f64()));
         points.for_each(|(ts_ms, mean)| values.insert(ts_ms, mean));
         self.chart = Some((topic, values));
     }
 
     /// Returns the index of the selected row.
-    pub fn place(&self, question: &Question) -> usize {
-        self.rows.iter().position(|row| Some(&row.topic) == question.selected.as_ref()).unwrap_or(0)
+    pub fn selected_index(&self, query: &MetricsQuery) -> usize {
+        self.rows.iter().position(|row| Some(&row.topic) == query.selected.as_ref()).unwrap_or(0)
     }
 }
 
-impl Metrics {
+impl MetricsPage {
     /// Moves the selection up or down.
-    pub fn step(&mut self, steps: isize) {
+    pub fn move_selection(&mut self, steps: isize) {
         if let Some(Ok(listing)) = &self.listing {
-            let place = listing.place(&self.question).saturating_add_signed(steps);
-            self.question.selected =
-                listing.rows.get(place).or(listing.rows.last()).map(|row| row.topic.clone());
+            let index = listing.selected_index(&self.query).saturating_add_signed(steps);
+            self.query.selected =
+                listing.rows.get(index).or(listing.rows.last()).map(|row| row.topic.clone());
         }
     }
 
     /// Handles a key.
-    pub fn press(&mut self, code: KeyCode) -> Option<Wish> {
+    pub fn press(&mut self, code: KeyCode) -> Option<MetricsEffect> {
         let text = match (&mut self.typing, code) {
-            (None, KeyCode::Char('/')) => return self.begin(Typing::Search),
-            (None, KeyCode::Char('a')) => return self.begin(Typing::Limit("> ".to_owned())),
-            (None | Some(Typing::Search), KeyCode::Esc) => {
-                (self.typing, self.question.search) = (None, String::new());
-                return Some(Wish::Load);
+            (None, KeyCode::Char('/')) => return self.begin(InputMode::Search),
+            (None, KeyCode::Char('a')) => return self.begin(InputMode::Limit("> ".to_owned())),
+            (None | Some(InputMode::Search), KeyCode::Esc) => {
+                (self.typing, self.query.search) = (None, String::new());
+                return Some(MetricsEffect::Load);
             }
-            (Some(Typing::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
-            (Some(Typing::Search), KeyCode::Enter) => {
-                return self.typing.take().map(|_| Wish::Load);
+            (Some(InputMode::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
+            (Some(InputMode::Search), KeyCode::Enter) => {
+                return self.typing.take().map(|_| MetricsEffect::Load);
             }
             (_, KeyCode::Esc) | (None, _) => return self.typing.take().and(None),
-            (Some(Typing::Search), _) => &mut self.question.search,
-            (Some(Typing::Limit(text)), _) => text,
+            (Some(InputMode::Search), _) => &mut self.query.search,
+            (Some(InputMode::Limit(text)), _) => text,
         };
         match code {
             KeyCode::Backspace => _ = text.pop(),
-            KeyCode::Char(c) if text.len() < TYPED_MAX => text.push(c),
+            KeyCode::Char(c) if text.len() < INPUT_BYTES_MAX => text.push(c),
             _ => {}
         }
         None
     }
 
-    fn begin(&mut self, typing: Typing) -> Option<Wish> {
+    fn begin(&mut self, typing: InputMode) -> Option<MetricsEffect> {
         // A step of 0 pins the selection to the current row. The first row may change while the user types, and a new
         // rule must apply to the row that was shown.
-        self.step(0);
+        self.move_selection(0);
         self.typing = Some(typing);
         None
     }
 
-    fn add_rule(&mut self) -> Wish {
+    fn add_rule(&mut self) -> MetricsEffect {
         let listing = self.listing.as_ref().and_then(|listing| listing.as_ref().ok());
         let mut rows = listing.iter().flat_map(|listing| &listing.rows);
-        let row = rows.find(|row| Some(&row.topic) == self.question.selected.as_ref());
-        let (Some(Typing::Limit(text)), Some(row)) = (self.typing.take(), row) else {
-            return Wish::Refuse("no metric is selected");
+        let row = rows.find(|row| Some(&row.topic) == self.query.selected.as_ref());
+        let (Some(InputMode::Limit(text)), Some(row)) = (self.typing.take(), row) else {
+            return MetricsEffect::ShowError("no metric is selected");
         };
-        let limit = [(">", "above"), ("<", "below")].into_iter().find_map(|(sign, word)| {
+        let limit = [(">", "above"), ("<", "below")].into_iter().find_map(|(sign, direction)| {
             let number: f64 = text.trim().strip_prefix(sign)?.trim().parse().ok()?;
-            number.is_finite().then_some((sign, word, number))
+            number.is_finite().then_some((sign, direction, number))
         });
-        let Some((sign, word, number)) = limit else {
-            return Wish::Refuse("write a limit as in > 90 or < 0.5");
+        let Some((sign, direction, number)) = limit else {
+            return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
-        let (rule, fire) = (format!("{}-{word}", row.rule()), format!("{sign} {number}"));
+        let (rule, fire) = (format!("{}-{direction}", row.rule()), format!("{sign} {number}"));
         let record =
             json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
-        Wish::AddRule(format!("{rule}: {fire}"), record)
+        MetricsEffect::AddRule(format!("{rule}: {fire}"), record)
     }
 }

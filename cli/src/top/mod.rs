@@ -1,15 +1,15 @@
 //! `aklight top`: shows every host and container live in a terminal.
 //!
 //! ```text
-//! new records (subscription) ───┐
-//! replies to requests (`ask`) ──┼─► shell ─► app: records, page, filter, order ─► draw: at most ten frames a second
-//! keys, signals, time ──────────┘
+//! new records (subscription) ─┐
+//! responses (`requests`) ─────┼─► event_loop ─► app: records, page, filter, order ─► draw
+//! keys, signals, time ────────┘
 //! ```
 //!
-//! These modules do no I/O: `record` (reads topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
+//! These modules do no I/O: `record` (parses topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
 //! `model` (the monitored state), `rows` (which containers are listed, and in which order), `pages`, `metrics`,
-//! `detail` and `app` (the selection, and what keys do), `draw` (the screen). These modules do I/O: `ask` (requests to
-//! a broker), `screen` (the terminal) and `shell` (the event loop).
+//! `detail` and `app` (the selection, and what keys do), `draw` (at most ten frames a second). These modules do I/O:
+//! `requests`, `screen` (the terminal) and `event_loop`.
 //!
 //! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
 //! returns the records of the last minutes, and the subscription delivers all new records. HTTP is used only for
@@ -18,11 +18,11 @@
 
 mod alert;
 mod app;
-mod ask;
 mod container;
 mod detail;
 mod draw;
-mod figures;
+mod event_loop;
+mod format;
 mod jobs;
 mod metrics;
 mod model;
@@ -30,10 +30,10 @@ mod once;
 mod pages;
 mod queues;
 mod record;
+mod requests;
 mod rows;
 mod screen;
 mod series;
-mod shell;
 
 #[cfg(test)]
 mod tests;
@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use aklight_common::client::Client;
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_common::settings::{EXIT_DONE, EXIT_USAGE, no_color};
+use aklight_common::settings::{EXIT_SUCCESS, EXIT_USAGE, no_color};
 use clap::Args;
 use nix::unistd::{Uid, User, gethostname};
 
@@ -52,22 +52,22 @@ use crate::connect::block_on;
 use crate::http::HttpArgs;
 use crate::output::OutputArgs;
 use app::App;
-use ask::Asker;
 use draw::Theme;
+use requests::Requester;
 use rows::Filter;
 
 /// The shortest and the longest update interval that the user can choose.
-const INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
+const INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
 
 /// The arguments of `aklight top`.
 #[derive(Debug, Args)]
 pub struct TopArgs {
     /// Begin with this filter: a part of a name, or a pattern with + and #
     #[arg(long = "match", value_name = "PATTERN", default_value = "", hide_default_value = true,
-          value_parser = filter)]
+          value_parser = parse_filter)]
     filter: Filter,
     /// How often to update the screen, as in 500ms or 2s
-    #[arg(long, default_value = "500ms", value_parser = pause)]
+    #[arg(long, default_value = "500ms", value_parser = parse_interval)]
     interval: Duration,
     /// Print the list once, as plain text or JSON, and exit
     #[arg(long)]
@@ -80,22 +80,22 @@ pub struct TopArgs {
 
 impl TopArgs {
     /// Whether the program takes over the whole terminal.
-    pub fn draws(&self) -> bool {
+    pub fn is_full_screen(&self) -> bool {
         !self.once
     }
 }
 
-fn filter(text: &str) -> Result<Filter, String> {
+fn parse_filter(text: &str) -> Result<Filter, String> {
     let filter = Filter::new(text);
-    match filter.mistake() {
-        Some(mistake) => Err(mistake.to_owned()),
+    match filter.error() {
+        Some(error) => Err(error.to_owned()),
         None => Ok(filter),
     }
 }
 
-fn pause(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(pause) if (INTERVALS[0]..=INTERVALS[1]).contains(&pause) => Ok(pause),
+        Ok(interval) if (INTERVAL_RANGE[0]..=INTERVAL_RANGE[1]).contains(&interval) => Ok(interval),
         Ok(_) => Err("from 100ms to 60s".to_owned()),
         Err(error) => Err(format!("{error}: write 500ms or 2s")),
     }
@@ -103,10 +103,10 @@ fn pause(text: &str) -> Result<Duration, String> {
 
 /// Shows the containers until the user ends the program, or prints them once.
 pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
-    let mut app = App::new(args.filter.clone(), whoever(), SystemClock::new().wall_ms());
+    let mut app = App::new(args.filter.clone(), current_user(), SystemClock::new().wall_ms());
     if args.once {
         block_on(once::print(app, &args.http.brokers, &args.output))?;
-        return Ok(ExitCode::from(EXIT_DONE));
+        return Ok(ExitCode::from(EXIT_SUCCESS));
     }
     if !stdout().is_terminal() || !stdin().is_terminal() {
         anstream::eprintln!(
@@ -115,22 +115,22 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         );
         return Ok(ExitCode::from(EXIT_USAGE));
     }
-    screen::hold_back_stops()?;
+    screen::block_sigtstp()?;
     let end = block_on(async {
         // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
         // would keep trying to connect instead of reporting the error.
         let config = args.http.brokers.config().await?;
         let mut client = Client::connect(config.clone()).await?;
-        set_clock(&mut client, &mut app).await;
+        sync_clock(&mut client, &mut app).await;
         client.quit().await?;
-        let asker = Asker { config, http: args.http.clone() };
-        shell::show(app, Theme::new(!no_color()), asker, args.interval).await
+        let requester = Requester { config, http: args.http.clone() };
+        event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
     })?;
     Ok(ExitCode::from(end))
 }
 
 /// Returns the user's name, which is stored with each action on an alert.
-fn whoever() -> String {
+fn current_user() -> String {
     let user = User::from_uid(Uid::current()).ok().flatten();
     let user = user.map_or_else(|| Uid::current().to_string(), |user| user.name);
     match gethostname() {
@@ -140,9 +140,9 @@ fn whoever() -> String {
 }
 
 /// Sets the app's clock to the broker's time. If the broker's version is too old to report the time, the app keeps
-/// using this machine's clock.
-pub async fn set_clock(client: &mut Client, app: &mut App) {
+/// using this host's clock.
+pub async fn sync_clock(client: &mut Client, app: &mut App) {
     if let Ok(now_ms) = client.time_ms().await {
-        app.compare(now_ms);
+        app.sync_clock(now_ms);
     }
 }

@@ -1,8 +1,8 @@
 //! `aklight top --once`: prints the list once, as plain text or JSON, for scripts and where there is no terminal.
 //!
-//! If a machine's clock is slow, its stored records look old, so its containers seem to have stopped
-//! sending samples (they seem silent). If any container seems silent, the program therefore listens for
-//! live samples for a moment. A container with a live sample is not reported as silent.
+//! If a host's clock is slow, its stored records look old, so its containers appear stale. If any container appears
+//! stale, the program therefore listens briefly for live samples. A container with a live sample is not reported as
+//! stale.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::app::App;
-use super::ask::{BrokerAnswer, newest};
-use super::container::Flow;
-use super::figures::{bytes, clock, duration, percent};
-use super::rows::{Column, Row, Sort};
-use super::set_clock;
+use super::container::Throughput;
+use super::format::{bytes, clock_skew, duration, percent};
+use super::requests::{BrokerResponse, latest_records};
+use super::rows::{ContainerRow, Sort, SortColumn};
+use super::sync_clock;
 use crate::connect::BrokerListArgs;
 use crate::output::{Format, Output, OutputArgs};
 
@@ -47,45 +47,45 @@ pub async fn print(
     output: &OutputArgs,
 ) -> anyhow::Result<()> {
     let mut client = brokers.connect().await?;
-    set_clock(&mut client, &mut app).await;
-    app.answered(BrokerAnswer::Stored(newest(&mut client).await?));
+    sync_clock(&mut client, &mut app).await;
+    app.on_response(BrokerResponse::Stored(latest_records(&mut client).await?));
     client.quit().await?;
     if app.rows().iter().any(|row| row.stale) {
         let samples = vec![Pattern::new("metrics/docker/#")?];
         let mut live = Subscription::open(brokers.config().await?, false, samples);
         let listen = async {
             while let Some(event) = live.next().await {
-                app.hear(event);
+                app.on_event(event);
             }
         };
         // `listen` never ends by itself, so the timeout always ends it.
         let _ = timeout(LISTEN, listen).await;
     }
-    app.sort = Sort { column: Column::Name, reversed: false };
+    app.sort = Sort { column: SortColumn::Name, reversed: false };
     let rows = app.rows();
-    let clock = |row: &Row<'_>| app.model.clock_behind_ms(&row.key.producer);
+    let clock = |row: &ContainerRow<'_>| app.model.clock_behind_ms(&row.key.producer);
     let mut output = Output::new(output);
-    let texts: Vec<Vec<String>> = rows.iter().map(|row| texts(row, clock(row))).collect();
-    let values: Vec<Value> = rows.iter().map(|row| value(row, clock(row))).collect();
-    output.table(&HEADER, &texts, &values.into())?;
+    let cells: Vec<Vec<String>> = rows.iter().map(|row| row_cells(row, clock(row))).collect();
+    let values: Vec<Value> = rows.iter().map(|row| row_json(row, clock(row))).collect();
+    output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
         anstream::eprintln!(
-            "no container is listed: `aklight producer` measures a machine with its containers"
+            "no container is listed: `aklight producer` monitors a host and its containers"
         );
     }
     Ok(())
 }
 
-fn texts(row: &Row<'_>, clock_behind_ms: i64) -> Vec<String> {
+fn row_cells(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Vec<String> {
     let usage = &row.container.usage;
     let running =
         |text: Option<String>| text.filter(|_| row.is_running()).unwrap_or_else(|| "-".to_owned());
-    let pair = |flow: &Flow| format!("{} / {}", bytes(flow.into), bytes(flow.out));
+    let pair = |flow: &Throughput| format!("{} / {}", bytes(flow.inbound), bytes(flow.outbound));
     let memory = usage.memory.get();
     vec![
         row.name.clone(),
         row.key.producer.clone(),
-        [row.status.clone(), clock(clock_behind_ms)].join(" ").trim_end().to_owned(),
+        [row.status.clone(), clock_skew(clock_behind_ms)].join(" ").trim_end().to_owned(),
         running(usage.cpu.get().map(|cpu| format!("{}%", percent(cpu.percent)))),
         running(memory.map(|m| format!("{} / {}", bytes(m.bytes), bytes(m.limit_bytes)))),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
@@ -98,7 +98,7 @@ fn texts(row: &Row<'_>, clock_behind_ms: i64) -> Vec<String> {
 }
 
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.
-fn value(row: &Row<'_>, clock_behind_ms: i64) -> Value {
+fn row_json(row: &ContainerRow<'_>, clock_behind_ms: i64) -> Value {
     let container = row.container;
     let usage = &container.usage;
     let state = container.state.get();
@@ -112,7 +112,7 @@ fn value(row: &Row<'_>, clock_behind_ms: i64) -> Value {
         "host": row.key.producer,
         "image": info.map(|info| &info.image),
         "id": info.map(|info| &info.id),
-        "state": state.map(|state| &state.word),
+        "state": state.map(|state| &state.name),
         "health": state.map(|state| &state.health),
         "exit_code": state.map(|state| state.exit_code),
         "oom_killed": state.map(|state| state.oom_killed),
@@ -123,14 +123,16 @@ fn value(row: &Row<'_>, clock_behind_ms: i64) -> Value {
         "memory_percent": memory.map(|memory| memory.percent),
         "memory_bytes": memory.map(|memory| memory.bytes),
         "memory_limit_bytes": memory.map(|memory| memory.limit_bytes),
-        "rx_bytes_s": network.map(|flow| flow.into),
-        "tx_bytes_s": network.map(|flow| flow.out),
-        "read_bytes_s": disk.map(|flow| flow.into),
-        "written_bytes_s": disk.map(|flow| flow.out),
+        "rx_bytes_s": network.map(|flow| flow.inbound),
+        "tx_bytes_s": network.map(|flow| flow.outbound),
+        "read_bytes_s": disk.map(|flow| flow.inbound),
+        "written_bytes_s": disk.map(|flow| flow.outbound),
         "restarts": container.restarts.get(),
         "uptime_seconds": row.uptime_ms.map(|ms| ms / 1000),
     });
-    for metric in Metric::OF_CONTAINERS.into_iter().filter(|metric| metric.about().is_seldom) {
+    for metric in
+        Metric::CONTAINER_METRICS.into_iter().filter(|metric| metric.descriptor().is_low_frequency)
+    {
         let number = container.number(metric).filter(|_| row.is_running());
         value[metric.name()] = match number {
             Some(whole) if whole.fract() == 0.0 => json!(whole as u64),

@@ -3,7 +3,7 @@
 use ratatui::crossterm::event::KeyCode;
 
 /// The number of lines by which Page Up and Page Down move, which is about one screen.
-const PAGE: isize = 15;
+const PAGE_LINES: isize = 15;
 
 /// A page of the screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub fn steps(code: KeyCode) -> Option<isize> {
     match code {
         KeyCode::Down | KeyCode::Char('j') => Some(1),
         KeyCode::Up | KeyCode::Char('k') => Some(-1),
-        KeyCode::PageDown => Some(PAGE),
-        KeyCode::PageUp => Some(-PAGE),
+        KeyCode::PageDown => Some(PAGE_LINES),
+        KeyCode::PageUp => Some(-PAGE_LINES),
         KeyCode::Home | KeyCode::Char('g') => Some(isize::MIN),
         KeyCode::End | KeyCode::Char('G') => Some(isize::MAX),
         _ => None,
@@ -47,7 +47,7 @@ pub fn steps(code: KeyCode) -> Option<isize> {
 
 /// Returns the position that is `steps` away from `at`, but not outside the list. If `at` is `None`, the steps are
 /// counted from the first position.
-pub fn moved(at: Option<usize>, count: usize, steps: isize) -> Option<usize> {
+pub fn move_index(at: Option<usize>, count: usize, steps: isize) -> Option<usize> {
     let last = count.checked_sub(1)?;
     Some(at.unwrap_or(0).saturating_add_signed(steps).min(last))
 }

@@ -14,14 +14,14 @@ pub const ROLLUP: &str = "rollup/1m/";
 
 /// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct ContainerKey {
     /// The name of the producer. It identifies the container's host.
     pub producer: String,
     /// The container's name, escaped for use as a level of a topic.
     pub container: String,
 }
 
-impl Key {
+impl ContainerKey {
     /// Returns the topic of one of the container's metrics.
     pub fn topic(&self, metric: &str) -> String {
         format!("metrics/docker/{}/{}/{metric}", self.producer, self.container)
@@ -35,37 +35,37 @@ impl Key {
 
 /// What the records of a topic are about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Subject<'a> {
+pub enum TopicSubject<'a> {
     /// A metric of the host or container in which a producer runs.
     Host { producer: &'a str, metric: &'a str },
     /// A metric of a container.
-    Container { key: Key, metric: &'a str },
+    Container { key: ContainerKey, metric: &'a str },
     /// The description of a container.
-    Info(Key),
+    Info(ContainerKey),
     /// An event of a container.
-    Event(Key),
+    Event(ContainerKey),
     /// A record that says whether a host is present or was removed with `aklight forget`.
-    Machine(&'a str),
+    HostInfo(&'a str),
     /// An alert that a rule raised for a topic.
     Alert,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> TopicSubject<'a> {
     /// Returns the producer that sent the record, if the topic names one.
     pub fn producer(&self) -> Option<&str> {
         match self {
-            Self::Host { producer, .. } | Self::Machine(producer) => Some(producer),
+            Self::Host { producer, .. } | Self::HostInfo(producer) => Some(producer),
             Self::Container { key, .. } | Self::Info(key) | Self::Event(key) => Some(&key.producer),
             Self::Alert => None,
         }
     }
 
     /// Reads a topic. Returns `None` if `aklight top` does not show its records.
-    pub fn of(topic: &'a str) -> Option<Self> {
+    pub fn from_topic(topic: &'a str) -> Option<Self> {
         if topic.starts_with("alerts/") {
             return Some(Self::Alert);
         }
-        let key = |producer: &str, container: &str| Key {
+        let key = |producer: &str, container: &str| ContainerKey {
             producer: producer.to_owned(),
             container: container.to_owned(),
         };
@@ -78,7 +78,7 @@ impl<'a> Subject<'a> {
             ["metrics", "docker", producer, container, metric] => {
                 Some(Self::Container { key: key(producer, container), metric })
             }
-            ["info", "docker", producer] => Some(Self::Machine(producer)),
+            ["info", "docker", producer] => Some(Self::HostInfo(producer)),
             ["info", "docker", producer, container] => Some(Self::Info(key(producer, container))),
             ["events", "docker", producer, container] => {
                 Some(Self::Event(key(producer, container)))
@@ -97,7 +97,7 @@ pub struct Payload {
 
 impl Payload {
     /// Reads a payload. Returns `None` if it is not a JSON object with a time.
-    pub fn of(message: &Message) -> Option<Self> {
+    pub fn from_message(message: &Message) -> Option<Self> {
         let fields: Value = serde_json::from_slice(&message.payload).ok()?;
         let ts_ms = fields.get("ts")?.as_u64()?;
         Some(Self { fields, ts_ms })
@@ -108,14 +108,14 @@ impl Payload {
         self.ts_ms
     }
 
-    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the error of the machine's clock.
+    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the error of the host's clock.
     pub fn set_ts(&mut self, ts_ms: u64) {
         self.ts_ms = ts_ms;
     }
 
     /// Returns the timestamp in a field other than `ts`, such as `started`. Like `ts`, it is corrected for
-    /// the error of the machine's clock. Returns 0 if the field is missing.
-    pub fn moment(&self, field: &str) -> u64 {
+    /// the error of the host's clock. Returns 0 if the field is missing.
+    pub fn timestamp(&self, field: &str) -> u64 {
         match self.count(field) {
             0 => 0,
             ms => ms.saturating_add(self.ts_ms).saturating_sub(self.count("ts")),
@@ -155,11 +155,11 @@ impl Payload {
         self.number(field).is_some_and(|number| number != 0.0)
     }
 
-    /// Returns the numbers in an array field. Only the first `most` elements are read, and those that are not numbers
+    /// Returns the numbers in an array field. Only the first `max` elements are read, and those that are not numbers
     /// are skipped.
-    pub fn numbers(&self, field: &str, most: usize) -> Vec<f64> {
+    pub fn numbers(&self, field: &str, max: usize) -> Vec<f64> {
         let list = self.fields.get(field).and_then(Value::as_array);
-        list.into_iter().flatten().take(most).filter_map(Value::as_f64).collect()
+        list.into_iter().flatten().take(max).filter_map(Value::as_f64).collect()
     }
 }
 
@@ -173,32 +173,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_name_hosts_containers_and_what_is_told_of_them() {
-        let key = Key { producer: "web".into(), container: "db".into() };
+    fn topics_are_parsed_into_subjects() {
+        let key = ContainerKey { producer: "web".into(), container: "db".into() };
         let expect = [
-            ("metrics/docker/web/cpu", Some(Subject::Host { producer: "web", metric: "cpu" })),
+            ("metrics/docker/web/cpu", Some(TopicSubject::Host { producer: "web", metric: "cpu" })),
             (
                 "metrics/docker/web/db/cpu",
-                Some(Subject::Container { key: key.clone(), metric: "cpu" }),
+                Some(TopicSubject::Container { key: key.clone(), metric: "cpu" }),
             ),
             (
                 "metrics/docker/web/disk/fs/%2Fdata",
-                Some(Subject::Host { producer: "web", metric: "disk/fs/%2Fdata" }),
+                Some(TopicSubject::Host { producer: "web", metric: "disk/fs/%2Fdata" }),
             ),
-            ("info/docker/web/db", Some(Subject::Info(key.clone()))),
-            ("events/docker/web/db", Some(Subject::Event(key.clone()))),
-            ("alerts/cpu-high/metrics/docker/web/db/cpu", Some(Subject::Alert)),
+            ("info/docker/web/db", Some(TopicSubject::Info(key.clone()))),
+            ("events/docker/web/db", Some(TopicSubject::Event(key.clone()))),
+            ("alerts/cpu-high/metrics/docker/web/db/cpu", Some(TopicSubject::Alert)),
             ("metrics/docker/web", None),
             ("other/docker/web/db", None),
         ];
         for (topic, subject) in expect {
-            assert_eq!(Subject::of(topic), subject, "{topic}");
+            assert_eq!(TopicSubject::from_topic(topic), subject, "{topic}");
         }
         assert_eq!(key.topic("cpu"), "metrics/docker/web/db/cpu");
     }
 
     #[test]
-    fn names_are_unescaped_and_cannot_speak_to_the_terminal() {
+    fn names_are_unescaped_with_control_characters_made_visible() {
         assert_eq!(unescape("a%2Fb%25"), "a/b%");
         assert_eq!(unescape("a%1B[2J"), "a\\u{1b}[2J");
         assert_eq!(unescape("100%"), "100%");

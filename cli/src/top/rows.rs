@@ -7,11 +7,11 @@ use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
 
 use super::container::Container;
-use super::figures;
+use super::format;
 use super::model::Model;
-use super::record::Key;
+use super::record::ContainerKey;
 
-/// Whether a displayed status, such as a container's state, is good or bad news.
+/// Whether a displayed status, such as a container's state, is good or bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tone {
     /// Something is wrong.
@@ -21,21 +21,21 @@ pub enum Tone {
     /// Everything is in order.
     Good,
     /// A neutral status, which is neither good nor bad.
-    Quiet,
+    Neutral,
 }
 
 /// A container in the list.
 #[derive(Debug)]
-pub struct Row<'a> {
+pub struct ContainerRow<'a> {
     /// The name of the producer and the name of the container.
-    pub key: &'a Key,
+    pub key: &'a ContainerKey,
     /// The container's measurements, state and events.
     pub container: &'a Container,
     /// The container's name.
     pub name: String,
     /// The status, in one or two words.
     pub status: String,
-    /// Whether the status is good or bad news.
+    /// Whether the status is good or bad.
     pub tone: Tone,
     /// Whether no sample arrived lately.
     pub stale: bool,
@@ -45,9 +45,14 @@ pub struct Row<'a> {
     pub uptime_ms: Option<u64>,
 }
 
-impl<'a> Row<'a> {
+impl<'a> ContainerRow<'a> {
     /// Creates the row of a container that has `alerts` firing alerts.
-    pub fn of(key: &'a Key, container: &'a Container, alerts: usize, now_ms: u64) -> Self {
+    pub fn new(
+        key: &'a ContainerKey,
+        container: &'a Container,
+        alerts: usize,
+        now_ms: u64,
+    ) -> Self {
         let (status, tone) = status(container, now_ms);
         Self {
             key,
@@ -55,7 +60,7 @@ impl<'a> Row<'a> {
             name: key.name(),
             status,
             tone,
-            stale: container.usage.silent_ms(now_ms).is_some(),
+            stale: container.usage.stale_ms(now_ms).is_some(),
             alerts,
             uptime_ms: container.uptime_ms(now_ms),
         }
@@ -78,13 +83,13 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Returns the status of a container in one or two words, and whether it is good or bad news.
+/// Returns the status of a container in one or two words, and whether it is good or bad.
 pub fn status(container: &Container, now_ms: u64) -> (String, Tone) {
-    if let Some(ms) = container.usage.silent_ms(now_ms) {
-        return (format!("silent {}", figures::duration(ms)), Tone::Quiet);
+    if let Some(ms) = container.usage.stale_ms(now_ms) {
+        return (format!("stale {}", format::duration(ms)), Tone::Neutral);
     }
-    let Some(state) = container.state.get() else { return ("?".to_owned(), Tone::Quiet) };
-    let (word, tone) = match (state.word.as_str(), state.health.as_str()) {
+    let Some(state) = container.state.get() else { return ("?".to_owned(), Tone::Neutral) };
+    let (label, tone) = match (state.name.as_str(), state.health.as_str()) {
         ("running", "unhealthy") => ("unhealthy", Tone::Bad),
         ("running", "healthy") => ("healthy", Tone::Good),
         ("running", "starting") => ("starting", Tone::Warn),
@@ -94,17 +99,17 @@ pub fn status(container: &Container, now_ms: u64) -> (String, Tone) {
         ("dead", _) => ("dead", Tone::Bad),
         (_, _) if state.oom_killed => ("oom-killed", Tone::Bad),
         ("exited", _) => {
-            let tone = if state.failed { Tone::Bad } else { Tone::Quiet };
+            let tone = if state.failed { Tone::Bad } else { Tone::Neutral };
             return (format!("exited {}", state.exit_code), tone);
         }
-        (other, _) => (other, Tone::Quiet),
+        (other, _) => (other, Tone::Neutral),
     };
-    (word.to_owned(), tone)
+    (label.to_owned(), tone)
 }
 
 /// The column by which the list is sorted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Column {
+pub enum SortColumn {
     /// The container's name.
     Name,
     /// The status, the worst first.
@@ -126,23 +131,23 @@ pub enum Column {
 }
 
 /// All columns, in the order in which the `s` key selects them.
-pub const COLUMNS: [Column; 9] = [
-    Column::Name,
-    Column::State,
-    Column::Cpu,
-    Column::Memory,
-    Column::Network,
-    Column::Disk,
-    Column::Pids,
-    Column::Restarts,
-    Column::Uptime,
+pub const COLUMNS: [SortColumn; 9] = [
+    SortColumn::Name,
+    SortColumn::State,
+    SortColumn::Cpu,
+    SortColumn::Memory,
+    SortColumn::Network,
+    SortColumn::Disk,
+    SortColumn::Pids,
+    SortColumn::Restarts,
+    SortColumn::Uptime,
 ];
 
 /// The order of the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sort {
     /// The column to sort by.
-    pub column: Column,
+    pub column: SortColumn,
     /// Whether the column's usual order is reversed. Names are usually sorted from A to Z, and numbers from the highest
     /// to the lowest.
     pub reversed: bool,
@@ -157,42 +162,46 @@ impl Sort {
     }
 
     /// Sorts by a column. If the list is already sorted by it, the order is reversed.
-    pub fn choose(self, column: Column) -> Self {
+    pub fn by_column(self, column: SortColumn) -> Self {
         Self { column, reversed: self.column == column && !self.reversed }
     }
 
     /// Whether the smallest value comes first.
     pub fn is_ascending(self) -> bool {
-        matches!(self.column, Column::Name | Column::State) != self.reversed
+        matches!(self.column, SortColumn::Name | SortColumn::State) != self.reversed
     }
 
-    fn compare(self, a: &Row<'_>, b: &Row<'_>) -> Ordering {
-        let by = |value: fn(&Row<'_>) -> f64| value(b).total_cmp(&value(a));
+    fn compare(self, a: &ContainerRow<'_>, b: &ContainerRow<'_>) -> Ordering {
+        let by = |value: fn(&ContainerRow<'_>) -> f64| value(b).total_cmp(&value(a));
         let order = match self.column {
-            Column::Name => Ordering::Equal,
-            Column::State => (a.tone, &a.status).cmp(&(b.tone, &b.status)),
-            Column::Cpu => by(|row| live(row, |c| c.usage.cpu.get().map(|cpu| cpu.percent))),
-            Column::Memory => by(|row| live(row, |c| c.usage.memory.get().map(|m| m.bytes))),
-            Column::Network => by(|row| live(row, |c| c.usage.network.get().map(|f| f.both()))),
-            Column::Disk => by(|row| live(row, |c| c.usage.disk.get().map(|f| f.both()))),
-            Column::Pids => by(|row| live(row, |c| c.number(Metric::Pids))),
-            Column::Restarts => by(|row| row.container.restarts.get().map_or(0.0, |n| *n as f64)),
-            Column::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
+            SortColumn::Name => Ordering::Equal,
+            SortColumn::State => (a.tone, &a.status).cmp(&(b.tone, &b.status)),
+            SortColumn::Cpu => by(|row| live(row, |c| c.usage.cpu.get().map(|cpu| cpu.percent))),
+            SortColumn::Memory => by(|row| live(row, |c| c.usage.memory.get().map(|m| m.bytes))),
+            SortColumn::Network => {
+                by(|row| live(row, |c| c.usage.network.get().map(|f| f.total())))
+            }
+            SortColumn::Disk => by(|row| live(row, |c| c.usage.disk.get().map(|f| f.total()))),
+            SortColumn::Pids => by(|row| live(row, |c| c.number(Metric::Pids))),
+            SortColumn::Restarts => {
+                by(|row| row.container.restarts.get().map_or(0.0, |n| *n as f64))
+            }
+            SortColumn::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
         };
         // Ties are broken by name, and this order is the same whether the list is sorted ascending or
         // descending.
-        let alike = || (&a.name, a.key).cmp(&(&b.name, b.key));
+        let by_name = || (&a.name, a.key).cmp(&(&b.name, b.key));
         match (self.reversed, self.column) {
-            (false, _) => order.then_with(alike),
-            (true, Column::Name) => alike().reverse(),
-            (true, _) => order.reverse().then_with(alike),
+            (false, _) => order.then_with(by_name),
+            (true, SortColumn::Name) => by_name().reverse(),
+            (true, _) => order.reverse().then_with(by_name),
         }
     }
 }
 
 /// Returns the measurement that `value` selects from the row's container. If the container is not running or the
 /// measurement is unknown, returns -1, which is lower than any real value.
-fn live(row: &Row<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
+fn live(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
     if row.is_running() { value(row.container).unwrap_or(-1.0) } else { -1.0 }
 }
 
@@ -200,17 +209,17 @@ fn live(row: &Row<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     text: String,
-    kind: Kind,
+    kind: FilterKind,
 }
 
 #[derive(Debug, Clone, Default)]
-enum Kind {
+enum FilterKind {
     #[default]
     All,
     Text(String),
     Topics(Pattern),
     /// An invalid pattern, possibly because the user is still typing it.
-    Wrong(String),
+    Invalid(String),
 }
 
 impl Filter {
@@ -219,12 +228,12 @@ impl Filter {
     pub fn new(text: &str) -> Self {
         let trimmed = text.trim();
         let kind = match trimmed {
-            "" => Kind::All,
+            "" => FilterKind::All,
             _ if trimmed.contains(['+', '#']) => match Pattern::new(trimmed) {
-                Ok(pattern) => Kind::Topics(pattern),
-                Err(error) => Kind::Wrong(error.to_string()),
+                Ok(pattern) => FilterKind::Topics(pattern),
+                Err(error) => FilterKind::Invalid(error.to_string()),
             },
-            _ => Kind::Text(trimmed.to_lowercase()),
+            _ => FilterKind::Text(trimmed.to_lowercase()),
         };
         Self { text: text.to_owned(), kind }
     }
@@ -235,25 +244,25 @@ impl Filter {
     }
 
     /// Returns the error in the filter, if there is one.
-    pub fn mistake(&self) -> Option<&str> {
+    pub fn error(&self) -> Option<&str> {
         match &self.kind {
-            Kind::Wrong(mistake) => Some(mistake),
+            FilterKind::Invalid(error) => Some(error),
             _ => None,
         }
     }
 
-    fn lets_through(&self, row: &Row<'_>) -> bool {
+    fn matches(&self, row: &ContainerRow<'_>) -> bool {
         match &self.kind {
-            Kind::All | Kind::Wrong(_) => true,
-            Kind::Text(part) => {
+            FilterKind::All | FilterKind::Invalid(_) => true,
+            FilterKind::Text(part) => {
                 let full = format!("{}/{}", row.key.producer, row.name);
                 [full.as_str(), row.image(), row.status.as_str()]
                     .iter()
                     .any(|text| text.to_lowercase().contains(part))
             }
-            Kind::Topics(pattern) => {
+            FilterKind::Topics(pattern) => {
                 pattern.matches(&format!("{}/{}", row.key.producer, row.key.container))
-                    || (Metric::OF_CONTAINERS.iter())
+                    || (Metric::CONTAINER_METRICS.iter())
                         .any(|metric| pattern.matches(&row.key.topic(metric.name())))
             }
         }
@@ -261,13 +270,18 @@ impl Filter {
 }
 
 /// Returns the rows of the list, filtered and sorted.
-pub fn rows<'a>(model: &'a Model, filter: &Filter, sort: Sort, now_ms: u64) -> Vec<Row<'a>> {
+pub fn rows<'a>(
+    model: &'a Model,
+    filter: &Filter,
+    sort: Sort,
+    now_ms: u64,
+) -> Vec<ContainerRow<'a>> {
     let firing = model.firing();
     let alerts = |key| firing.get(key).copied().unwrap_or_default();
-    let mut rows: Vec<Row<'a>> = model
+    let mut rows: Vec<ContainerRow<'a>> = model
         .shown(now_ms)
-        .map(|(key, container)| Row::of(key, container, alerts(key), now_ms))
-        .filter(|row| filter.lets_through(row))
+        .map(|(key, container)| ContainerRow::new(key, container, alerts(key), now_ms))
+        .filter(|row| filter.matches(row))
         .collect();
     rows.sort_by(|a, b| sort.compare(a, b));
     rows

@@ -1,4 +1,4 @@
-//! Takes over the terminal, gives it back, and suspends the process on request.
+//! Takes over the terminal, restores it, and suspends the process on request.
 //!
 //! Invariant: the terminal is restored however the process ends, except by `kill -9`. When the program ends normally or
 //! with an error, [`Screen`] is dropped, which restores the terminal. After a panic in any thread, ratatui's panic hook
@@ -29,8 +29,8 @@ pub struct Screen {
 
 impl Screen {
     /// Takes over the terminal.
-    pub fn take() -> io::Result<Self> {
-        let terminal = ratatui::try_init().inspect_err(|_| give_back())?;
+    pub fn enter() -> io::Result<Self> {
+        let terminal = ratatui::try_init().inspect_err(|_| restore_terminal())?;
         Ok(Self { terminal: Some(terminal) })
     }
 
@@ -43,14 +43,14 @@ impl Screen {
     }
 
     /// Restores the terminal for the shell, stops the process until it is continued, and takes over the terminal again.
-    pub fn suspend(&mut self, stops: &Stops) -> io::Result<()> {
-        give_back();
-        stops.stop()?;
-        self.take_again()
+    pub fn suspend(&mut self, suspend_signal: &SuspendSignal) -> io::Result<()> {
+        restore_terminal();
+        suspend_signal.stop()?;
+        self.reenter()
     }
 
     /// Takes over the terminal as if for the first time, because another program may have written to it.
-    pub fn take_again(&mut self) -> io::Result<()> {
+    pub fn reenter(&mut self) -> io::Result<()> {
         // Raw mode must be set again, because the shell may have changed the terminal's modes. It is turned off
         // first, because `enable_raw_mode` does nothing while crossterm believes that raw mode is on.
         disable_raw_mode()?;
@@ -72,7 +72,7 @@ impl Drop for Screen {
         if thread::panicking() {
             show_cursor();
         } else {
-            give_back();
+            restore_terminal();
         }
         // The `Terminal` is leaked on purpose. Its destructor prints an error if the cursor cannot be shown, and
         // printing panics if standard error is closed.
@@ -81,7 +81,7 @@ impl Drop for Screen {
 }
 
 /// Restores the terminal to its normal mode. Errors are ignored, because the terminal may be closed already.
-fn give_back() {
+fn restore_terminal() {
     let _ = ratatui::try_restore();
     show_cursor();
 }
@@ -92,35 +92,35 @@ fn show_cursor() {
 
 /// Receives SIGTSTP, the signal that asks the process to suspend itself. The signal is blocked, and a
 /// separate thread reads it.
-pub struct Stops {
+pub struct SuspendSignal {
     signals: SigSet,
-    asked: Arc<Notify>,
+    received: Arc<Notify>,
 }
 
 /// Blocks SIGTSTP in the calling thread. Only threads that are started later inherit the signal mask, so this function
 /// must be called before any other thread is started.
-pub fn hold_back_stops() -> io::Result<()> {
+pub fn block_sigtstp() -> io::Result<()> {
     SigSet::from(Signal::SIGTSTP).thread_block().map_err(io::Error::from)
 }
 
-impl Stops {
-    /// Starts a thread that waits for SIGTSTP, which `hold_back_stops` has blocked. The thread ends with the process.
+impl SuspendSignal {
+    /// Starts a thread that waits for SIGTSTP, which `block_sigtstp` has blocked. The thread ends with the process.
     pub fn new() -> io::Result<Self> {
         let signals = SigSet::from(Signal::SIGTSTP);
-        let held_back = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;
-        let asked = Arc::new(Notify::new());
-        let telling = Arc::clone(&asked);
+        let signal_fd = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;
+        let received = Arc::new(Notify::new());
+        let notifier = Arc::clone(&received);
         thread::Builder::new().name("stops".to_owned()).spawn(move || {
-            while held_back.read_signal().is_ok() {
-                telling.notify_one();
+            while signal_fd.read_signal().is_ok() {
+                notifier.notify_one();
             }
         })?;
-        Ok(Self { signals, asked })
+        Ok(Self { signals, received })
     }
 
-    /// Waits until SIGTSTP asks the process to stop.
-    pub async fn asked(&self) {
-        self.asked.notified().await;
+    /// Waits for SIGTSTP.
+    pub async fn recv(&self) {
+        self.received.notified().await;
     }
 
     /// Suspends the whole process group with SIGTSTP, and returns when the group is resumed. If there is no
@@ -144,13 +144,13 @@ mod tests {
     #[test]
     #[ignore = "panics on purpose"]
     fn panics() {
-        let mut screen = Screen::take().expect("a terminal");
+        let mut screen = Screen::enter().expect("a terminal");
         screen.draw(|frame| frame.render_widget("drawn", frame.area())).expect("drawn");
         panic!("on purpose");
     }
 
     #[test]
-    fn a_panic_gives_the_terminal_back_before_it_says_why() {
+    fn a_panic_restores_the_terminal_before_printing() {
         let program = std::env::current_exe().expect("this test");
         let output = Command::new("script")
             .args(["-q", "-c"])

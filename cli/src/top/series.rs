@@ -21,20 +21,20 @@ pub struct Series {
 
 impl Series {
     /// Creates an empty series that keeps the newest `samples_max` samples.
-    pub fn keeping(samples_max: usize) -> Self {
+    pub fn with_limit(samples_max: usize) -> Self {
         Self { samples: VecDeque::new(), samples_max }
     }
 
     /// Adds a sample. If the series is full and the sample is older than all others, it is dropped.
     pub fn insert(&mut self, ts_ms: u64, value: f64) {
-        let place = self.samples.iter().rposition(|(ts, _)| *ts <= ts_ms);
-        match place {
-            Some(place) if self.samples[place].0 == ts_ms => {
-                self.samples[place].1 = value;
+        let index = self.samples.iter().rposition(|(ts, _)| *ts <= ts_ms);
+        match index {
+            Some(index) if self.samples[index].0 == ts_ms => {
+                self.samples[index].1 = value;
                 return;
             }
             None if self.samples.len() == self.samples_max => return,
-            _ => self.samples.insert(place.map_or(0, |place| place + 1), (ts_ms, value)),
+            _ => self.samples.insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
         }
         if self.samples.len() > self.samples_max {
             self.samples.pop_front();
@@ -47,7 +47,7 @@ impl Series {
     }
 
     /// Returns the highest value in each of `count` consecutive time spans of length `span_ms`. The last
-    /// span contains `until_ms`. Each span begins at a multiple of `span_ms`, so that a curve does not
+    /// span contains `until_ms`. Each span begins at a multiple of `span_ms`, so that a line does not
     /// flicker when `until_ms` advances.
     pub fn peaks(&self, until_ms: u64, span_ms: u64, count: usize) -> Vec<Option<f64>> {
         let mut peaks = vec![None; count];
@@ -59,7 +59,7 @@ impl Series {
                 break;
             }
             let peak: &mut Option<f64> = &mut peaks[count - 1 - back];
-            *peak = Some(peak.map_or(*value, |known| known.max(*value)));
+            *peak = Some(peak.map_or(*value, |peak_so_far| peak_so_far.max(*value)));
         }
         peaks
     }
@@ -67,7 +67,7 @@ impl Series {
 
 impl Default for Series {
     fn default() -> Self {
-        Self::keeping(SAMPLES_MAX)
+        Self::with_limit(SAMPLES_MAX)
     }
 }
 
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_in_order_once_each_and_the_oldest_make_place() {
-        let mut series = Series::keeping(3);
+    fn samples_are_ordered_and_unique_and_the_oldest_are_evicted() {
+        let mut series = Series::with_limit(3);
         for (ts, value) in [(3, 3.0), (1, 1.0), (2, 2.0), (2, 2.5), (4, 4.0), (1, 9.0)] {
             series.insert(ts, value);
         }

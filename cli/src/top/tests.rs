@@ -12,11 +12,11 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::{Value, json};
 
 use super::app::{App, Effect};
-use super::ask::{Ask, BrokerAnswer, Members};
 use super::draw::{Theme, draw};
-use super::jobs::Jobs;
-use super::metrics::Listing;
-use super::queues::Queues;
+use super::jobs::JobsSnapshot;
+use super::metrics::MetricList;
+use super::queues::QueuesSnapshot;
+use super::requests::{BrokerRequest, BrokerResponse, ClusterSnapshot};
 use super::rows::Filter;
 
 /// The current time in these tests: 2026-11-26, 00:00 UTC.
@@ -24,7 +24,7 @@ const NOW_MS: u64 = 1_795_651_200_000;
 
 fn message(topic: &str, payload: &Value) -> Message {
     Message {
-        extras: Default::default(),
+        attributes: Default::default(),
         topic: Topic::new(topic).expect("a topic"),
         offset: Offset(0),
         partition: PartitionId(0),
@@ -43,13 +43,16 @@ fn record(topic: &str, seconds_ago: u64, fields: &Value) -> Message {
 }
 
 fn app() -> App {
-    let mut app = App::new(Filter::default(), "ada@desk".to_owned(), NOW_MS);
-    app.hear(SubscriptionEvent::Connected { broker: "b1:7000".to_owned(), positions: Vec::new() });
+    let mut app = App::new(Filter::default(), "ada@laptop".to_owned(), NOW_MS);
+    app.on_event(SubscriptionEvent::Connected {
+        broker: "b1:7000".to_owned(),
+        positions: Vec::new(),
+    });
     app
 }
 
 fn store(app: &mut App, messages: Vec<Message>) {
-    app.answered(BrokerAnswer::Stored(messages));
+    app.on_response(BrokerResponse::Stored(messages));
 }
 
 /// Returns the records of a running container.
@@ -113,7 +116,7 @@ fn alert(state: &str, fields: &Value) -> Message {
 }
 
 /// Returns an app that shows a host with three containers.
-fn room() -> App {
+fn sample_app() -> App {
     let mut app = app();
     let mut messages = [
         host(),
@@ -130,9 +133,9 @@ fn room() -> App {
 
 /// Returns the record in which a consumer describes itself.
 fn consumer(state: &str, mutes: &[Value]) -> Message {
-    let said = json!({ "state": state, "machines": 1, "containers": 3, "rules": 12,
+    let status = json!({ "state": state, "machines": 1, "containers": 3, "rules": 12,
                        "channels": ["console", "webhook"], "mutes": mutes });
-    record("consumers/c", 2, &said)
+    record("consumers/c", 2, &status)
 }
 
 fn press(app: &mut App, keys: &str) -> Option<Effect> {
@@ -185,40 +188,40 @@ fn names(app: &App) -> Vec<String> {
 
 #[test]
 fn the_list_shows_each_container_as_it_is() {
-    check(&mut room(), include_str!("tests/list.txt"));
+    check(&mut sample_app(), include_str!("tests/list.txt"));
 }
 
 #[test]
-fn a_machine_whose_clock_is_wrong_is_not_silent() {
+fn a_host_with_clock_skew_is_not_stale() {
     let mut app = app();
     for (host, ts_ms) in
         [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
     {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
         // The app detects a wrong clock by comparing a sample's timestamp with its time of arrival. That time is
-        // unknown for a stored record (`store`), so the test also sends live records (`hear`).
+        // unknown for a stored record, so the test also sends live records.
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {
-            app.hear(SubscriptionEvent::Message(message(&topic, &cpu)));
+            app.on_event(SubscriptionEvent::Message(message(&topic, &cpu)));
         }
     }
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"), "{shown}");
-    assert!(!shown.contains("silent"), "{shown}");
+    assert!(!shown.contains("stale"), "{shown}");
     // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
     // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
-    app.hear(SubscriptionEvent::Message(message("metrics/docker/web/cpu", &late)));
+    app.on_event(SubscriptionEvent::Message(message("metrics/docker/web/cpu", &late)));
     assert_eq!(app.model.clock_behind_ms("web"), 0);
 }
 
 #[test]
-fn whoever_looks_may_have_a_wrong_clock() {
+fn the_local_clock_may_be_skewed() {
     let mut app = app();
     // The local clock is an hour ahead of the broker's. A sample that is new by the broker's clock must not be shown as
     // stale.
-    app.compare(NOW_MS - 3_600_000);
+    app.sync_clock(NOW_MS - 3_600_000);
     let cpu = json!({ "ts": NOW_MS - 3_601_000, "value": 42, "cpus": 4 });
     store(&mut app, vec![message("metrics/docker/web/db/cpu", &cpu)]);
     app.tick(NOW_MS + 2_000);
@@ -229,7 +232,7 @@ fn whoever_looks_may_have_a_wrong_clock() {
 
 #[test]
 fn a_host_shows_the_fullest_of_its_disks() {
-    let mut app = room();
+    let mut app = sample_app();
     assert!(screen(&mut app, 140, 24).join("\n").contains("DISK 62%"));
     let full = json!({ "value": 99, "fs_used_percent": 99, "mount": "/data" });
     store(&mut app, vec![record("metrics/docker/web/disk/fs/%2Fdata", 1, &full)]);
@@ -238,8 +241,11 @@ fn a_host_shows_the_fullest_of_its_disks() {
 
 #[test]
 fn a_container_is_shown_with_its_charts_and_its_last_minute() {
-    let mut app = room();
-    assert!(matches!(press(&mut app, "n↓↓⏎"), Some(Effect::Ask(Ask::Everything(_)))));
+    let mut app = sample_app();
+    assert!(matches!(
+        press(&mut app, "n↓↓⏎"),
+        Some(Effect::Request(BrokerRequest::ContainerHistory(_)))
+    ));
     let key = app.detail.as_ref().expect("open").key.clone();
     let samples = (1..=60_u64).map(|second| {
         let percent = if second > 30 { 40 } else { 10 };
@@ -251,20 +257,20 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     let mut stored: Vec<Message> = samples.collect();
     stored.push(record("events/docker/web/db", 200, &died));
     stored.push(record("events/docker/web/db", 190, &json!({ "event": "start" })));
-    app.answered(BrokerAnswer::Everything(key, stored, Vec::new()));
+    app.on_response(BrokerResponse::ContainerHistory(key, stored, Vec::new()));
     check(&mut app, include_str!("tests/container.txt"));
 }
 
 #[test]
 fn longer_charts_come_from_rollups() {
-    let mut app = room();
+    let mut app = sample_app();
     press(&mut app, "n↓↓⏎");
     let key = app.detail.as_ref().expect("open").key.clone();
     let minutes = (1..60_u64).map(|minute| {
         let topic = "rollup/1m/metrics/docker/web/db/cpu";
         record(topic, minute * 60, &json!({ "value": minute, "count": 60 }))
     });
-    app.answered(BrokerAnswer::Everything(key, Vec::new(), minutes.collect()));
+    app.on_response(BrokerResponse::ContainerHistory(key, Vec::new(), minutes.collect()));
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("-5m") && !shown.contains("60%"), "{shown}");
     press(&mut app, "t");
@@ -273,80 +279,82 @@ fn longer_charts_come_from_rollups() {
 }
 
 #[test]
-fn alerts_are_shown_with_what_people_did_about_them() {
-    let mut app = room();
+fn alerts_show_acknowledgements_and_mutes() {
+    let mut app = sample_app();
     store(
         &mut app,
         vec![record(
             "alerts/stopped/metrics/docker/web/batch/state",
             600,
-            &json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it runs again" }),
+            &json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" }),
         )],
     );
     press(&mut app, "2");
     check(&mut app, include_str!("tests/alerts.txt"));
-    store(&mut app, vec![alert("firing", &json!({ "acknowledged_by": "bob@desk" }))]);
+    store(&mut app, vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))]);
     let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("● seen") && shown.contains("acknowledged by bob@desk"), "{shown}");
+    assert!(shown.contains("● acked") && shown.contains("acknowledged by bob@laptop"), "{shown}");
     store(&mut app, vec![alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }))]);
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("● muted") && shown.contains("muted for 30m"), "{shown}");
 }
 
 #[test]
-fn it_is_said_when_nobody_watches_and_what_is_muted() {
-    let mut app = room();
+fn inactive_alerting_and_mutes_are_shown() {
+    let mut app = sample_app();
     let mute = json!({ "rule": "+", "match": "metrics/#", "by": "ada", "until": NOW_MS + 60_000,
                        "reason": "deploy" });
-    app.hear(SubscriptionEvent::Message(consumer("working", &[mute])));
+    app.on_event(SubscriptionEvent::Message(consumer("working", &[mute])));
     press(&mut app, "2");
     let shown = screen(&mut app, 140, 24).join("\n");
-    assert!(shown.contains("c watches 3 containers on 1 machine by 12 rules"), "{shown}");
+    assert!(shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"), "{shown}");
     assert!(shown.contains("by ada: every rule for metrics/# (deploy)"), "{shown}");
-    app.hear(SubscriptionEvent::Message(consumer("ended", &[])));
+    app.on_event(SubscriptionEvent::Message(consumer("ended", &[])));
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(shown.contains("No consumer is running") && shown.contains("c has not run"), "{shown}");
     press(&mut app, "1");
-    assert!(screen(&mut app, 140, 24)[0].contains("no consumer runs"));
-    assert!(screen(&mut app, 80, 24)[0].contains("no consumer runs"));
-    app.hear(SubscriptionEvent::Message(consumer("forgotten", &[])));
+    assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
+    assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
+    app.on_event(SubscriptionEvent::Message(consumer("forgotten", &[])));
     assert!(!screen(&mut app, 140, 24).join("\n").contains("c has not run"));
 }
 
 #[test]
-fn what_is_done_about_an_alert_is_a_record() {
-    let mut app = room();
+fn an_alert_action_produces_a_record() {
+    let mut app = sample_app();
     let expect = [
         (
             "2a",
             json!({ "ts": NOW_MS, "action": "acknowledge", "rule": "memory-high",
-                       "match": "metrics/docker/web/db/memory", "by": "ada@desk" }),
+                       "match": "metrics/docker/web/db/memory", "by": "ada@laptop" }),
         ),
         (
             "m",
             json!({ "ts": NOW_MS, "action": "mute", "rule": "memory-high",
-                      "match": "metrics/docker/web/db/memory", "by": "ada@desk",
+                      "match": "metrics/docker/web/db/memory", "by": "ada@laptop",
                       "until": NOW_MS + 3_600_000 }),
         ),
         (
             "u",
             json!({ "ts": NOW_MS, "action": "unmute", "rule": "memory-high",
-                      "match": "metrics/docker/web/db/memory", "by": "ada@desk" }),
+                      "match": "metrics/docker/web/db/memory", "by": "ada@laptop" }),
         ),
     ];
     for (keys, expect) in expect {
-        let Some(Effect::Ask(Ask::Act(deed, about, record))) = press(&mut app, keys) else {
+        let Some(Effect::Request(BrokerRequest::AlertAction(action, about, record))) =
+            press(&mut app, keys)
+        else {
             panic!("{keys} does nothing");
         };
         assert_eq!(serde_json::from_str::<Value>(&record).expect("json"), expect);
-        app.answered(BrokerAnswer::Acted(deed, about));
+        app.on_response(BrokerResponse::ActionStored(action, about));
         let shown = screen(&mut app, 80, 24);
         assert!(shown[23].contains("memory-high of web/db memory"), "{shown:?}");
     }
 }
 
 #[test]
-fn the_cluster_is_shown_by_what_every_broker_tells() {
+fn the_cluster_page_works_without_http() {
     let members = |end: u64, at_ms: u64| {
         let brokers = [(1, "alive"), (2, "dead")].map(|(id, state)| BrokerInfo {
             id: BrokerId(id),
@@ -360,26 +368,27 @@ fn the_cluster_is_shown_by_what_every_broker_tells() {
             end: Offset(end),
         };
         let info = ClusterInfo { brokers: brokers.to_vec(), partitions: vec![partition] };
-        BrokerAnswer::Cluster(Box::new(Members { info, view: None, at_ms }))
+        BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view: None, at_ms }))
     };
-    let mut app = room();
-    assert!(matches!(press(&mut app, "3"), Some(Effect::Ask(Ask::Cluster))));
-    app.answered(members(1_000, NOW_MS));
-    app.answered(members(1_900, NOW_MS + 2_000));
+    let mut app = sample_app();
+    assert!(matches!(press(&mut app, "3"), Some(Effect::Request(BrokerRequest::Cluster))));
+    app.on_response(members(1_000, NOW_MS));
+    app.on_response(members(1_900, NOW_MS + 2_000));
     check(&mut app, include_str!("tests/cluster.txt"));
 }
 
-fn queue(name: &str, [waiting, delayed, in_hand, done]: [u64; 4]) -> Value {
-    let unfinished = waiting + delayed + in_hand;
+fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
+    let unfinished = waiting + delayed + in_flight;
     json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
             "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
-            "counts": { "sent": unfinished + done, "waiting": waiting, "delayed": delayed, "in_hand": in_hand,
+            "counts": { "sent": unfinished + done, "waiting": waiting, "delayed": delayed, "in_hand": in_flight,
                         "moving": 0, "done": done } })
 }
 
 fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
-    let queues = Queues::new(&json!({ "queues": queues }), Some(&json!({ "records": reports })));
-    app.answered(BrokerAnswer::Queues(queues.expect("queues")));
+    let queues =
+        QueuesSnapshot::new(&json!({ "queues": queues }), Some(&json!({ "records": reports })));
+    app.on_response(BrokerResponse::Queues(queues.expect("queues")));
 }
 
 #[test]
@@ -389,8 +398,8 @@ fn queues_are_shown_with_their_workers() {
                               "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": ended });
         json!({ "topic": format!("workers/{names}"), "payload": payload })
     };
-    let mut app = room();
-    assert!(matches!(press(&mut app, "4"), Some(Effect::Ask(Ask::Queues))));
+    let mut app = sample_app();
+    assert!(matches!(press(&mut app, "4"), Some(Effect::Request(BrokerRequest::Queues))));
     show_queues(&mut app, &[], &[]);
     assert!(screen(&mut app, 80, 24).join("\n").contains("aklight queue send"));
     let queues = [
@@ -406,30 +415,34 @@ fn queues_are_shown_with_their_workers() {
     ];
     show_queues(&mut app, &queues, &reports);
     check(&mut app, include_str!("tests/queues.txt"));
-    assert!(matches!(app.tick(NOW_MS + 2_000), Some(Ask::Queues)));
+    assert!(matches!(app.tick(NOW_MS + 2_000), Some(BrokerRequest::Queues)));
 }
 
 #[test]
 fn a_metric_is_searched_and_gets_a_rule() {
-    let mut app = room();
+    let mut app = sample_app();
     press(&mut app, "6/town q");
-    let Some(Effect::Ask(Ask::Metrics(question))) = press(&mut app, "⏎") else {
+    let Some(Effect::Request(BrokerRequest::Metrics(query))) = press(&mut app, "⏎") else {
         panic!("no request")
     };
-    assert!(question.path().ends_with("&search=town%20q"));
+    assert!(query.path().ends_with("&search=town%20q"));
     let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
     let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
                          { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
-    let listing = Listing::new(&json!({ "records": records, "left_out": 3 }));
-    app.answered(BrokerAnswer::Metrics(question.search, listing));
-    app.answered(BrokerAnswer::Metrics("an earlier search".to_owned(), Listing::new(&json!({}))));
+    let listing = MetricList::new(&json!({ "records": records, "left_out": 3 }));
+    app.on_response(BrokerResponse::Metrics(query.search, listing));
+    app.on_response(BrokerResponse::Metrics(
+        "an earlier search".to_owned(),
+        MetricList::new(&json!({})),
+    ));
     let shown = screen(&mut app, 80, 24).join("\n");
     for part in ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"]
     {
         assert!(shown.contains(part), "{shown}");
     }
-    assert!(press(&mut app, "↓ax⏎").is_none() && app.notice.is_some());
-    let Some(Effect::Ask(Ask::Act(_, _, record))) = press(&mut app, "a.5⏎") else {
+    assert!(press(&mut app, "↓ax⏎").is_none() && app.status_message.is_some());
+    let Some(Effect::Request(BrokerRequest::AlertAction(_, _, record))) = press(&mut app, "a.5⏎")
+    else {
         panic!("no rule")
     };
     let record: Value = serde_json::from_str(&record).expect("JSON");
@@ -454,26 +467,29 @@ fn jobs_are_shown_with_their_server_or_without_one() {
     let lease = json!({ "ts": NOW_MS, "valid_ms": 10_000, "server": "s1", "instance": "", "queries": 1,
                         "workers": [worker] });
     let leases = [message("jobs/server", &lease)];
-    let mut app = room();
-    assert!(matches!(press(&mut app, "5"), Some(Effect::Ask(Ask::Jobs))));
+    let mut app = sample_app();
+    assert!(matches!(press(&mut app, "5"), Some(Effect::Request(BrokerRequest::Jobs))));
     let mut shows = |jobs, texts: &[&str]| {
-        app.answered(BrokerAnswer::Jobs(jobs));
+        app.on_response(BrokerResponse::Jobs(jobs));
         let shown = screen(&mut app, 80, 24).join(" ");
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(texts.iter().all(|text| shown.contains(text)), "{shown}");
         assert!(!shown.contains('\u{1b}'), "{shown}");
     };
-    shows(Jobs::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
+    shows(JobsSnapshot::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
     let row = "words ● running 5/6 7 1200 3 2 5s ago";
     let all = ["Jobs 1", row, "words: no disk", "aklight job dead words", "w1 87 1/4 90 5"];
-    shows(Jobs::new(&statuses, Some(&leases), NOW_MS), &all);
-    shows(Jobs::new(&statuses, Some(&leases), NOW_MS + 15_000), &["● no server", "None runs"]);
-    shows(Jobs::new(&statuses, None, NOW_MS), &[row, "read jobs/server"]);
+    shows(JobsSnapshot::new(&statuses, Some(&leases), NOW_MS), &all);
+    shows(
+        JobsSnapshot::new(&statuses, Some(&leases), NOW_MS + 15_000),
+        &["● no server", "No server running"],
+    );
+    shows(JobsSnapshot::new(&statuses, None, NOW_MS), &[row, "read jobs/server"]);
 }
 
 #[test]
 fn many_queues_can_be_scrolled() {
-    let mut app = room();
+    let mut app = sample_app();
     press(&mut app, "4");
     let queues: Vec<_> = (0..50).map(|n| queue(&format!("q{n}"), [0; 4])).collect();
     show_queues(&mut app, &queues, &[]);
@@ -486,7 +502,7 @@ fn many_queues_can_be_scrolled() {
 
 #[test]
 fn the_list_is_sorted_by_any_column_both_ways() {
-    let mut app = room();
+    let mut app = sample_app();
     let expect = [
         ("", "api db batch"),
         ("r", "batch db api"),
@@ -497,15 +513,15 @@ fn the_list_is_sorted_by_any_column_both_ways() {
         ("nsS", "api batch db"),
         ("s", "batch api db"),
     ];
-    for (keys, names_then) in expect {
+    for (keys, expected_names) in expect {
         press(&mut app, keys);
-        assert_eq!(names(&app).join(" "), names_then, "{keys}: {:?}", app.sort);
+        assert_eq!(names(&app).join(" "), expected_names, "{keys}: {:?}", app.sort);
     }
 }
 
 #[test]
 fn the_list_is_filtered_by_a_part_of_a_name_or_by_a_pattern() {
-    let mut app = room();
+    let mut app = sample_app();
     let expect = [
         ("/DB", "db"),
         ("⎋/ba", "batch"),
@@ -519,17 +535,17 @@ fn the_list_is_filtered_by_a_part_of_a_name_or_by_a_pattern() {
         ("⎋/metrics/docker/+/+/pids", "api db batch"),
         ("⎋/db+", "api db batch"),
     ];
-    for (keys, names_then) in expect {
+    for (keys, expected_names) in expect {
         press(&mut app, keys);
-        assert_eq!(names(&app).join(" "), names_then, "{keys}");
+        assert_eq!(names(&app).join(" "), expected_names, "{keys}");
     }
     let shown = screen(&mut app, 80, 24);
     assert!(shown[23].contains("stand for whole levels"), "{shown:?}");
 }
 
 #[test]
-fn what_is_selected_stays_so_when_the_list_is_sorted_anew() {
-    let mut app = room();
+fn the_selection_survives_resorting() {
+    let mut app = sample_app();
     press(&mut app, "↓");
     assert_eq!(app.selected.as_ref().map(|key| key.container.as_str()), Some("db"));
     press(&mut app, "r⏎");
@@ -537,10 +553,10 @@ fn what_is_selected_stays_so_when_the_list_is_sorted_anew() {
 }
 
 #[test]
-fn a_late_sample_changes_no_present_number() {
-    let mut app = room();
+fn a_late_sample_does_not_change_the_current_value() {
+    let mut app = sample_app();
     let late = json!({ "value": 400, "cpus": 4, "late": true });
-    app.hear(SubscriptionEvent::Message(record("metrics/docker/web/db/cpu", 90, &late)));
+    app.on_event(SubscriptionEvent::Message(record("metrics/docker/web/db/cpu", 90, &late)));
     let rows = app.rows();
     let db = rows.iter().find(|row| row.name == "db").expect("there");
     assert_eq!(db.container.usage.cpu.get().map(|cpu| cpu.percent), Some(12.5));
@@ -548,30 +564,30 @@ fn a_late_sample_changes_no_present_number() {
 }
 
 #[test]
-fn a_removed_container_vanishes_and_its_last_samples_bring_no_ghost() {
-    let mut app = room();
+fn late_samples_do_not_resurrect_a_removed_container() {
+    let mut app = sample_app();
     let gone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
-    app.hear(SubscriptionEvent::Message(gone));
+    app.on_event(SubscriptionEvent::Message(gone));
     assert_eq!(names(&app), ["api", "batch"]);
-    let ghost = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
-    app.hear(SubscriptionEvent::Message(ghost));
+    let late_sample = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
+    app.on_event(SubscriptionEvent::Message(late_sample));
     assert_eq!(names(&app), ["api", "batch"]);
     app.now_ms += 5_000;
     let again = json!({ "ts": NOW_MS + 5_000, "value": 1, "image": "db:2" });
-    app.hear(SubscriptionEvent::Message(message("info/docker/web/db", &again)));
+    app.on_event(SubscriptionEvent::Message(message("info/docker/web/db", &again)));
     assert_eq!(names(&app), ["api", "db", "batch"]);
 }
 
 #[test]
-fn what_is_silent_is_grey_and_in_time_gone() {
-    let mut app = room();
+fn stale_containers_turn_grey_and_are_later_hidden() {
+    let mut app = sample_app();
     app.tick(NOW_MS + 20_000);
     let shown = screen(&mut app, 80, 24).join("\n");
-    assert!(shown.contains("○ silent 21s"), "{shown}");
+    assert!(shown.contains("○ stale 21s"), "{shown}");
     let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
-    // This sample's timestamp is two hours old, because the clock of its machine is behind. The app must
+    // This sample's timestamp is two hours old, because the clock of its host is behind. The app must
     // still treat the sample as current, because it arrives now.
-    app.hear(SubscriptionEvent::Message(message("metrics/docker/web/db/state", &sample)));
+    app.on_event(SubscriptionEvent::Message(message("metrics/docker/web/db/state", &sample)));
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("● running"), "{shown}");
     app.tick(NOW_MS + 3_610_000);
@@ -579,7 +595,7 @@ fn what_is_silent_is_grey_and_in_time_gone() {
 }
 
 #[test]
-fn a_name_can_neither_break_the_list_nor_speak_to_the_terminal() {
+fn names_cannot_break_the_layout_or_inject_escapes() {
     let mut app = app();
     let names =
         ["a".repeat(120), "数据库数据库数据库数据库数据库".to_owned(), "x%1B[2J%2Fy".to_owned()];
@@ -594,35 +610,41 @@ fn a_name_can_neither_break_the_list_nor_speak_to_the_terminal() {
 }
 
 #[test]
-fn an_empty_list_says_what_fills_it() {
+fn an_empty_list_shows_how_to_get_started() {
     let mut app = app();
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("Reading stored records"), "{shown}");
-    assert!(matches!(app.answered(BrokerAnswer::Stored(Vec::new())), Some(Ask::LastMinutes)));
+    assert!(matches!(
+        app.on_response(BrokerResponse::Stored(Vec::new())),
+        Some(BrokerRequest::RecentCpu)
+    ));
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("aklight producer") && shown.contains("aklight up"), "{shown}");
-    let mut app = room();
+    let mut app = sample_app();
     press(&mut app, "/nobody");
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("0 of 3") && shown.contains("esc shows all"), "{shown}");
 }
 
 #[test]
-fn what_was_not_answered_is_asked_again() {
+fn a_failed_request_is_retried() {
     let mut app = app();
     for _ in 0..2 {
-        assert!(matches!(app.tick(NOW_MS), Some(Ask::Newest)));
-        assert!(app.tick(NOW_MS).is_none(), "asked only once");
-        app.answered(BrokerAnswer::Failed(Ask::Newest, "no broker answers".to_owned()));
+        assert!(matches!(app.tick(NOW_MS), Some(BrokerRequest::LatestRecords)));
+        assert!(app.tick(NOW_MS).is_none(), "requested only once");
+        app.on_response(BrokerResponse::Failed(
+            BrokerRequest::LatestRecords,
+            "no broker responds".to_owned(),
+        ));
     }
     let shown = screen(&mut app, 80, 24);
-    assert!(shown[23].contains("no broker answers"), "{shown:?}");
+    assert!(shown[23].contains("no broker responds"), "{shown:?}");
 }
 
 #[test]
-fn a_lost_connection_is_told_and_so_is_its_return() {
-    let mut app = room();
-    app.hear(SubscriptionEvent::Disconnected {
+fn disconnects_and_reconnects_are_shown() {
+    let mut app = sample_app();
+    app.on_event(SubscriptionEvent::Disconnected {
         reason: "connection refused".to_owned(),
         retry_in: Duration::from_millis(2_300),
     });
@@ -630,7 +652,7 @@ fn a_lost_connection_is_told_and_so_is_its_return() {
     assert!(shown[0].contains("○ lost, trying again in 3s: connection refused"), "{}", shown[0]);
     let connected =
         SubscriptionEvent::Connected { broker: "b2:7000".to_owned(), positions: Vec::new() };
-    app.hear(connected);
+    app.on_event(connected);
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("● b2:7000") && shown[23].contains("connected to b2:7000 again"));
     app.tick(NOW_MS + 7_000);
@@ -639,15 +661,15 @@ fn a_lost_connection_is_told_and_so_is_its_return() {
 }
 
 #[test]
-fn a_small_terminal_is_told_how_large_it_must_be() {
-    let shown = screen(&mut room(), 79, 24).join("\n");
+fn a_small_terminal_shows_the_minimum_size() {
+    let shown = screen(&mut sample_app(), 79, 24).join("\n");
     assert!(shown.contains("80 columns and 24 lines") && shown.contains("79 and 24"), "{shown}");
-    screen(&mut room(), 1, 1);
+    screen(&mut sample_app(), 1, 1);
 }
 
 #[test]
 fn no_page_of_any_size_panics() {
-    let mut app = room();
+    let mut app = sample_app();
     for keys in ["", "?", "x⏎", "t", "⎋2", "3", "/long filter⏎"] {
         press(&mut app, keys);
         for (columns, lines) in [(80, 24), (81, 25), (119, 30), (200, 60), (400, 100)] {
@@ -658,48 +680,48 @@ fn no_page_of_any_size_panics() {
 
 #[test]
 fn ctrl_c_ends_with_130_and_q_with_0_but_not_while_one_types() {
-    let mut app = room();
+    let mut app = sample_app();
     press(&mut app, "/");
     assert!(press(&mut app, "q").is_none());
     assert_eq!(app.filter.text(), "q");
-    assert!(matches!(control(&mut app, 'c'), Some(Effect::End(130))));
+    assert!(matches!(control(&mut app, 'c'), Some(Effect::Exit(130))));
     press(&mut app, "⎋");
-    assert!(matches!(press(&mut app, "q"), Some(Effect::End(0))));
+    assert!(matches!(press(&mut app, "q"), Some(Effect::Exit(0))));
     assert!(matches!(control(&mut app, 'z'), Some(Effect::Suspend)));
 }
 
 #[test]
-fn what_is_kept_is_bounded() {
+fn the_model_size_is_bounded() {
     let mut app = app();
     for n in 0..5_000 {
         let sample = record(&format!("metrics/docker/web/c{n}/cpu"), 1, &json!({}));
-        app.hear(SubscriptionEvent::Message(sample));
+        app.on_event(SubscriptionEvent::Message(sample));
     }
     for n in 0..1_100 {
         let topic = format!("alerts/r{n}/metrics/docker/web/db/cpu");
-        app.hear(SubscriptionEvent::Message(record(&topic, 1, &json!({ "state": "firing" }))));
+        app.on_event(SubscriptionEvent::Message(record(&topic, 1, &json!({ "state": "firing" }))));
     }
     for n in 0..600 {
         let sample = record(&format!("metrics/docker/h{n}/cpu"), 1, &json!({}));
-        app.hear(SubscriptionEvent::Message(sample));
+        app.on_event(SubscriptionEvent::Message(sample));
     }
     let model = &app.model;
-    let kept = [model.containers.len(), model.alerts.len(), model.hosts.len()];
-    assert!(kept[0] <= 4000 && kept[1] <= 1000 && kept[2] <= 512, "{kept:?}");
+    let retained = [model.containers.len(), model.alerts.len(), model.hosts.len()];
+    assert!(retained[0] <= 4000 && retained[1] <= 1000 && retained[2] <= 512, "{retained:?}");
     let shown = screen(&mut app, 120, 24).join("\n");
-    assert!(shown.contains("some are left out"), "{shown}");
+    assert!(shown.contains("some are omitted"), "{shown}");
 }
 
 #[test]
-fn what_runs_is_listed_however_many_came_and_went() {
+fn running_containers_are_listed_despite_churn() {
     let mut app = app();
     let state = |name: &str, seconds_ago| {
         record(&format!("metrics/docker/web/{name}/cpu"), seconds_ago, &json!({ "cpus": 4 }))
     };
     let removed =
         |name: &str| record(&format!("info/docker/web/{name}"), 90, &json!({ "value": 0 }));
-    // The test stores the records in the order in which `ask::newest` returns them: first the `info` records, sorted by
-    // name, and then the samples, sorted by name.
+    // The test stores the records in the order in which `requests::latest_records` returns them: first the `info`
+    // records, sorted by name, and then the samples, sorted by name.
     let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
     let mut stored: Vec<Message> = jobs.iter().map(|name| removed(name)).collect();
     stored.extend(jobs.iter().map(|name| state(name, 100)));
@@ -710,12 +732,12 @@ fn what_runs_is_listed_however_many_came_and_went() {
     store(&mut app, stored);
     assert!(names(&app).contains(&"web".to_owned()), "{} others", names(&app).len());
     assert!(!names(&app).iter().any(|name| name.starts_with("job-")));
-    assert!(app.model.left_out > 0, "it says that there are more");
+    assert!(app.model.omitted > 0, "omitted containers are counted");
     assert!(app.model.containers.values().any(|container| container.info().is_some()));
 }
 
 #[test]
-fn what_has_ended_and_was_not_removed_takes_no_place_from_what_runs() {
+fn exited_containers_do_not_evict_running_ones() {
     let mut app = app();
     store(&mut app, running("web", 1.0, 2));
     let ended = json!({ "value": 0, "state": "exited" });
@@ -725,7 +747,7 @@ fn what_has_ended_and_was_not_removed_takes_no_place_from_what_runs() {
 }
 
 #[test]
-fn long_names_are_told_apart_at_any_width() {
+fn long_names_stay_distinguishable_at_any_width() {
     let mut app = app();
     let name = |n| format!("a-project-with-a-long-name-and-a-service-with-a-longer-one-{n}");
     store(&mut app, [running(&name(1), 1.0, 1), running(&name(2), 2.0, 1)].concat());

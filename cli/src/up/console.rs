@@ -11,7 +11,7 @@ use anstyle::{AnsiColor, Color, Style};
 /// The maximum length of a line. A longer one is split, so that memory stays bounded whatever a process writes.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The colours for the names of processes, used in turn. All of them are readable on black and on white
+/// The colours for the names of processes, used round-robin. All of them are readable on black and on white
 /// backgrounds.
 const COLOURS: [AnsiColor; 6] = [
     AnsiColor::Cyan,
@@ -43,9 +43,9 @@ impl Console {
         let colour = Color::Ansi(COLOURS[n % COLOURS.len()]);
         let style = Style::new().fg_color(Some(colour));
         let head = format!("{style}{name:<width$} | {style:#}", width = self.width);
-        let whole = [head.as_bytes(), line, b"\n"].concat();
+        let bytes = [head.as_bytes(), line, b"\n"].concat();
         // A closed terminal or pipe stays closed, but a full disk may get space again.
-        let written = self.stream.write_all(&whole).and_then(|()| self.stream.flush());
+        let written = self.stream.write_all(&bytes).and_then(|()| self.stream.flush());
         self.closed = written.is_err_and(|error| error.kind() != std::io::ErrorKind::StorageFull);
     }
 
@@ -57,29 +57,29 @@ impl Console {
 
 /// Splits the output of a process into lines.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LineSplitter {
     rest: Vec<u8>,
 }
 
-impl Lines {
+impl LineSplitter {
     /// Adds bytes, and calls `whole` for each line that these bytes complete.
-    pub fn push(&mut self, bytes: &[u8], mut whole: impl FnMut(&[u8])) {
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            self.rest.extend_from_slice(piece);
+    pub fn push(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
+        for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.rest.extend_from_slice(chunk);
             if self.rest.ends_with(b"\n") {
-                whole(self.rest.trim_ascii_end());
+                on_line(self.rest.trim_ascii_end());
                 self.rest.clear();
             } else if self.rest.len() > LINE_BYTES_MAX {
-                whole(&self.rest);
+                on_line(&self.rest);
                 self.rest.clear();
             }
         }
     }
 
     /// Passes the last line to `whole` if it has no line end. Called when the output has ended.
-    pub fn finish(&mut self, whole: impl FnOnce(&[u8])) {
+    pub fn finish(&mut self, on_line: impl FnOnce(&[u8])) {
         if !self.rest.is_empty() {
-            whole(&self.rest);
+            on_line(&self.rest);
             self.rest.clear();
         }
     }
@@ -89,25 +89,25 @@ impl Lines {
 mod tests {
     use super::*;
 
-    fn cut(pieces: &[&[u8]]) -> Vec<String> {
-        let mut lines = Lines::default();
+    fn split(chunks: &[&[u8]]) -> Vec<String> {
+        let mut lines = LineSplitter::default();
         let mut out = Vec::new();
         let mut take = |line: &[u8]| out.push(String::from_utf8_lossy(line).into_owned());
-        for piece in pieces {
-            lines.push(piece, &mut take);
+        for chunk in chunks {
+            lines.push(chunk, &mut take);
         }
         lines.finish(&mut take);
         out
     }
 
     #[test]
-    fn lines_come_out_whole_however_they_came_in() {
-        assert_eq!(cut(&[b"a\nb", b"c\r\n", b"\n", b"d"]), ["a", "bc", "", "d"]);
+    fn lines_are_reassembled_from_chunks() {
+        assert_eq!(split(&[b"a\nb", b"c\r\n", b"\n", b"d"]), ["a", "bc", "", "d"]);
     }
 
     #[test]
-    fn a_line_without_end_is_broken() {
+    fn an_overlong_line_is_split() {
         let endless = vec![b'x'; LINE_BYTES_MAX];
-        assert_eq!(cut(&[&endless, b"y", b"z\n"]).len(), 2);
+        assert_eq!(split(&[&endless, b"y", b"z\n"]).len(), 2);
     }
 }

@@ -1,12 +1,12 @@
-//! Which brokers `up` runs, with their numbers, ports and folders.
+//! Which brokers `up` runs, with their numbers, ports and directories.
 //!
 //! ```text
-//!            port for clients  for HTTP  for other brokers  for Kafka  for MQTT  folder
+//!            port for clients  for HTTP  for other brokers  for Kafka  for MQTT  directory
 //!  broker1               7000      7070               7090       9092      1883  DIR/data/broker1
 //!  broker2               7001      7071               7091       9093      1884  DIR/data/broker2
 //! ```
 //!
-//! The first version of `up` ran only one broker, with the folder `DIR/data`. Such a folder can still be used.
+//! The first version of `up` ran only one broker, with the directory `DIR/data`. Such a directory can still be used.
 //!
 //! Invariant: an existing cluster keeps its number of brokers. A cluster of one broker is not extended to three,
 //! although three is the default. A cluster of three brokers is not run with only one.
@@ -14,42 +14,42 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use aklight_broker::config::HTTP_ABOVE;
-use aklight_store::data_dir::IDENTITY;
+use aklight_broker::config::HTTP_PORT_OFFSET;
+use aklight_store::data_dir::IDENTITY_FILE;
 use anyhow::{Context, bail};
 
 /// The number that is added to a broker's client port to get the port on which it serves other brokers.
-const PEER_ABOVE: u16 = 90;
+const PEER_PORT_OFFSET: u16 = 90;
 
 /// The number of brokers in a new cluster. Three is the smallest number with which a cluster tolerates the loss of a
 /// broker.
 const BROKERS_DEFAULT: usize = 3;
 
-/// The maximum number of brokers. Five tolerate the loss of two, and nobody needs more on one machine.
+/// The maximum number of brokers. Five tolerate the loss of two, and nobody needs more on one host.
 const BROKERS_MAX: usize = 5;
 
 /// The client port of the first broker, unless the user chooses another one.
 pub const PORT_DEFAULT: u16 = 7000;
 
-/// The highest allowed client port of the first broker. It leaves room for all other ports, which have higher numbers.
-pub const PORT_MAX: u16 = u16::MAX - PEER_ABOVE - (BROKERS_MAX as u16 - 1);
+/// The highest allowed client port of the first broker. It leaves space for all other ports, which have higher numbers.
+pub const PORT_MAX: u16 = u16::MAX - PEER_PORT_OFFSET - (BROKERS_MAX as u16 - 1);
 
-/// The brokers to run, and a remark for the user.
+/// The brokers to run, and a note for the user.
 #[derive(Debug)]
-pub struct Layout {
-    /// The brokers with their addresses and folders.
-    pub brokers: Vec<Broker>,
+pub struct ClusterLayout {
+    /// The brokers with their addresses and directories.
+    pub brokers: Vec<BrokerSpec>,
     /// A message that explains the number of brokers. It is set only if the number may surprise the user.
-    pub remark: Option<String>,
-    /// The URL at which browsers reach the broker's web page, if the user has given one with `--public-url`.
+    pub note: Option<String>,
+    /// The URL at which browsers reach the broker's web UI, if the user has given one with `--public-url`.
     pub public_url: Option<String>,
-    /// Messages for the user that say at which addresses Kafka and MQTT are served, or why they are not served.
-    pub doors: Vec<String>,
+    /// Messages for the user that state at which addresses Kafka and MQTT are served, or why they are not served.
+    pub listener_notes: Vec<String>,
 }
 
-/// The addresses and the folder of one broker.
+/// The addresses and the directory of one broker.
 #[derive(Debug)]
-pub struct Broker {
+pub struct BrokerSpec {
     /// The broker's id.
     pub id: usize,
     /// The address for clients.
@@ -58,11 +58,11 @@ pub struct Broker {
     peer: SocketAddr,
     data: PathBuf,
     /// The flags that make the broker listen for Kafka and MQTT clients.
-    doors: Vec<String>,
+    listener_flags: Vec<String>,
 }
 
 /// Parses the number of brokers that the user chose, which must be 1, 3 or 5.
-pub fn count(text: &str) -> Result<usize, String> {
+pub fn parse_count(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(count @ (1 | 3 | 5)) => Ok(count),
         _ => {
@@ -71,15 +71,15 @@ pub fn count(text: &str) -> Result<usize, String> {
     }
 }
 
-impl Layout {
-    /// Returns the layout of the cluster that the folder already holds. If the folder is empty, returns the layout of a
-    /// new cluster with `wanted` brokers, or with the default number if `wanted` is `None`.
-    pub fn new(dir: &Path, port: u16, wanted: Option<usize>) -> anyhow::Result<Self> {
+impl ClusterLayout {
+    /// Returns the layout of the cluster that the directory already holds. If the directory is empty, returns the
+    /// layout of a new cluster with `requested` brokers, or with the default number if `requested` is `None`.
+    pub fn new(dir: &Path, port: u16, requested: Option<usize>) -> anyhow::Result<Self> {
         let data = dir.join("data");
-        let place = |id: usize, data: PathBuf| Broker::new(id, port, data);
-        if data.join(IDENTITY).exists() {
-            refuse_other(&data, 1, wanted)?;
-            let remark = wanted.is_none().then(|| {
+        let spec = |id: usize, data: PathBuf| BrokerSpec::new(id, port, data);
+        if data.join(IDENTITY_FILE).exists() {
+            ensure_same_count(&data, 1, requested)?;
+            let note = requested.is_none().then(|| {
                 format!(
                     "{} holds a cluster of one broker, which starts again; for {BROKERS_DEFAULT} \
                      brokers, start a new cluster with another --dir",
@@ -87,47 +87,54 @@ impl Layout {
                 )
             });
             return Ok(Self {
-                brokers: vec![place(1, data)],
-                remark,
+                brokers: vec![spec(1, data)],
+                note,
                 public_url: None,
-                doors: Vec::new(),
+                listener_notes: Vec::new(),
             });
         }
-        let folder = |id: usize| data.join(format!("broker{id}"));
-        let highest = (1..=BROKERS_MAX).rev().find(|id| folder(*id).join(IDENTITY).exists());
+        let broker_dir = |id: usize| data.join(format!("broker{id}"));
+        let highest =
+            (1..=BROKERS_MAX).rev().find(|id| broker_dir(*id).join(IDENTITY_FILE).exists());
         let count = match highest {
-            // A cluster has an odd number of brokers. So if the last folder is, say, `broker2`, then `broker3` is
-            // missing. `broker3` is started without its data anyway, because it then reports an error that tells the
-            // user what to do.
+            // A cluster has an odd number of brokers. So if the last directory is `broker2`, then `broker3` is missing.
+            // It is started without its data anyway, because it then reports an error with instructions.
             Some(highest) => {
-                let held = highest + usize::from(highest % 2 == 0);
-                refuse_other(&data, held, wanted)?;
-                held
+                let existing = highest + usize::from(highest % 2 == 0);
+                ensure_same_count(&data, existing, requested)?;
+                existing
             }
-            None => wanted.unwrap_or(BROKERS_DEFAULT),
+            None => requested.unwrap_or(BROKERS_DEFAULT),
         };
-        let brokers = (1..=count).map(|id| place(id, folder(id))).collect();
-        Ok(Self { brokers, remark: None, public_url: None, doors: Vec::new() })
+        let brokers = (1..=count).map(|id| spec(id, broker_dir(id))).collect();
+        Ok(Self { brokers, note: None, public_url: None, listener_notes: Vec::new() })
     }
 
     /// Returns the layout of `aklight serve`, which has one broker.
-    pub fn alone(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
+    pub fn single_broker(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
         Self {
-            brokers: vec![Broker { id: 1, line, http, peer: line, data, doors: Vec::new() }],
-            remark: None,
+            brokers: vec![BrokerSpec {
+                id: 1,
+                line,
+                http,
+                peer: line,
+                data,
+                listener_flags: Vec::new(),
+            }],
+            note: None,
             public_url: None,
-            doors: Vec::new(),
+            listener_notes: Vec::new(),
         }
     }
 
-    /// Checks that all ports are free. This happens before the brokers start, because another process that answers on a
+    /// Checks that all ports are free. This happens before the brokers start, because another process that listens on a
     /// port would be mistaken for a broker.
     pub fn check_ports_are_free(&self) -> anyhow::Result<()> {
-        let mut held = Vec::new();
+        let mut listeners = Vec::new();
         for broker in &self.brokers {
-            for address in broker.listens(self.is_alone()) {
+            for address in broker.listen_addresses(self.is_single_broker()) {
                 match TcpListener::bind(address) {
-                    Ok(listener) => held.push(listener),
+                    Ok(listener) => listeners.push(listener),
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => bail!(
                         "port {}, which broker{} would need, is taken: does another `aklight up` \
                          run? End it, or choose other ports with --port",
@@ -144,41 +151,41 @@ impl Layout {
     }
 
     /// Enables another protocol on all brokers, on ports that begin at `first`. If one of these ports is in use, the
-    /// protocol stays disabled on all brokers. That is not an error, because many machines already run such a server.
-    pub fn open_door(&mut self, protocol: &str, first: Option<u16>) {
+    /// protocol stays disabled on all brokers. That is not an error, because many hosts already run such a server.
+    pub fn enable_listener(&mut self, protocol: &str, first: Option<u16>) {
         let Some(first) = first else { return };
         let flag = protocol.to_lowercase();
         let addresses = (first..).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         let addresses: Vec<_> = addresses.take(self.brokers.len()).collect();
-        if let Some(taken) = addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
-            let port = taken.port();
-            self.doors.push(format!(
+        if let Some(in_use) = addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
+            let port = in_use.port();
+            self.listener_notes.push(format!(
                 "{protocol} is not served, because port {port} is taken: see --{flag}-port"
             ));
             return;
         }
         for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
-            broker.doors.push(format!("--{flag}-listen={address}"));
+            broker.listener_flags.push(format!("--{flag}-listen={address}"));
         }
-        self.doors.push(format!(
+        self.listener_notes.push(format!(
             "{protocol} clients: {}",
             join(addresses.iter().map(ToString::to_string))
         ));
     }
 
     /// Returns the addresses of all brokers for clients, in the format of `--brokers`.
-    pub fn for_clients(&self) -> String {
+    pub fn client_addresses(&self) -> String {
         join(self.brokers.iter().map(|broker| broker.line.to_string()))
     }
 
-    /// Returns the address of the first broker's web page.
-    pub fn page(&self) -> String {
+    /// Returns the address of the first broker's web UI.
+    pub fn web_url(&self) -> String {
         let first = || self.brokers.first().map(|broker| format!("http://{}/", broker.http));
         self.public_url.clone().or_else(first).unwrap_or_default()
     }
 
     /// Returns the command line of a broker.
-    pub fn command_of(&self, broker: &Broker) -> Vec<String> {
+    pub fn command_for(&self, broker: &BrokerSpec) -> Vec<String> {
         let mut command = vec![
             "broker".to_owned(),
             format!("--node-id={}", broker.id),
@@ -186,8 +193,8 @@ impl Layout {
             format!("--listen={}", broker.line),
             format!("--listen-http={}", broker.http),
         ];
-        command.extend(broker.doors.iter().cloned());
-        if !self.is_alone() {
+        command.extend(broker.listener_flags.iter().cloned());
+        if !self.is_single_broker() {
             let peers = self.brokers.iter().map(|peer| format!("{}@{}", peer.id, peer.peer));
             command.push(format!("--listen-peer={}", broker.peer));
             command.push(format!("--peers={}", join(peers)));
@@ -195,12 +202,12 @@ impl Layout {
         command
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_single_broker(&self) -> bool {
         self.brokers.len() == 1
     }
 }
 
-impl Broker {
+impl BrokerSpec {
     fn new(id: usize, port: u16, data: PathBuf) -> Self {
         let above = u16::try_from(id - 1).unwrap_or(u16::MAX);
         let at = |step: u16| {
@@ -209,23 +216,23 @@ impl Broker {
         Self {
             id,
             line: at(0),
-            http: at(HTTP_ABOVE),
-            peer: at(PEER_ABOVE),
+            http: at(HTTP_PORT_OFFSET),
+            peer: at(PEER_PORT_OFFSET),
             data,
-            doors: Vec::new(),
+            listener_flags: Vec::new(),
         }
     }
 
-    fn listens(&self, alone: bool) -> impl Iterator<Item = SocketAddr> {
-        [self.line, self.http].into_iter().chain((!alone).then_some(self.peer))
+    fn listen_addresses(&self, is_single_broker: bool) -> impl Iterator<Item = SocketAddr> {
+        [self.line, self.http].into_iter().chain((!is_single_broker).then_some(self.peer))
     }
 }
 
-fn refuse_other(data: &Path, held: usize, wanted: Option<usize>) -> anyhow::Result<()> {
-    match wanted {
-        Some(wanted) if wanted != held => bail!(
-            "{} holds a cluster of {held}: start it with --brokers {held}, or start a new \
-             one of {wanted} with another --dir",
+fn ensure_same_count(data: &Path, existing: usize, requested: Option<usize>) -> anyhow::Result<()> {
+    match requested {
+        Some(requested) if requested != existing => bail!(
+            "{} holds a cluster of {existing}: start it with --brokers {existing}, or start a new \
+             one of {requested} with another --dir",
             data.display()
         ),
         _ => Ok(()),
@@ -240,62 +247,64 @@ fn join(items: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    /// Creates a temporary folder with one broker folder for each of `names`. An empty name stands for the layout of
-    /// the first version, in which the only broker uses `data` itself.
-    fn holding(names: &[&str]) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().expect("a folder");
+    /// Creates a temporary directory with one broker directory for each of `names`. An empty name stands for the layout
+    /// of the first version, in which the only broker uses `data` itself.
+    fn dir_with(names: &[&str]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a directory");
         for name in names {
-            let folder = dir.path().join("data").join(name);
-            std::fs::create_dir_all(&folder).expect("made");
-            std::fs::write(folder.join(IDENTITY), "{}").expect("written");
+            let broker_dir = dir.path().join("data").join(name);
+            std::fs::create_dir_all(&broker_dir).expect("made");
+            std::fs::write(broker_dir.join(IDENTITY_FILE), "{}").expect("written");
         }
         dir
     }
 
-    fn brokers(names: &[&str], wanted: Option<usize>) -> Result<usize, String> {
-        let dir = holding(names);
-        let layout = Layout::new(dir.path(), 7000, wanted).map_err(|error| error.to_string())?;
+    fn brokers(names: &[&str], requested: Option<usize>) -> Result<usize, String> {
+        let dir = dir_with(names);
+        let layout =
+            ClusterLayout::new(dir.path(), 7000, requested).map_err(|error| error.to_string())?;
         Ok(layout.brokers.len())
     }
 
     #[test]
-    fn an_empty_folder_gets_three_or_as_many_as_are_wanted() {
+    fn an_empty_directory_gets_three_brokers_or_the_requested_count() {
         assert_eq!((brokers(&[], None), brokers(&[], Some(1))), (Ok(3), Ok(1)));
         assert_eq!(brokers(&[], Some(5)), Ok(5));
-        assert!(["0", "2", "4", "7", "x"].iter().all(|text| count(text).is_err()));
-        assert_eq!(count("3"), Ok(3));
+        assert!(["0", "2", "4", "7", "x"].iter().all(|text| parse_count(text).is_err()));
+        assert_eq!(parse_count("3"), Ok(3));
     }
 
     #[test]
-    fn a_folder_goes_on_as_what_it_was() {
+    fn an_existing_directory_keeps_its_broker_count() {
         assert_eq!((brokers(&[""], None), brokers(&[""], Some(1))), (Ok(1), Ok(1)));
         assert!(brokers(&[""], Some(3)).expect_err("refused").contains("--brokers 1"));
         let three = ["broker1", "broker2", "broker3"];
         assert_eq!((brokers(&three, None), brokers(&three, Some(3))), (Ok(3), Ok(3)));
         assert!(brokers(&three, Some(5)).expect_err("refused").contains("--brokers 3"));
-        assert_eq!(brokers(&["broker1", "broker2"], None), Ok(3), "the third folder is lost");
+        assert_eq!(brokers(&["broker1", "broker2"], None), Ok(3), "the third directory is lost");
         assert_eq!(brokers(&["broker1"], None), Ok(1));
-        let old = holding(&[""]);
-        let layout = Layout::new(old.path(), 7000, None).expect("goes on");
-        assert!(layout.remark.expect("said").contains("a cluster of one broker"));
+        let old = dir_with(&[""]);
+        let layout = ClusterLayout::new(old.path(), 7000, None).expect("goes on");
+        assert!(layout.note.expect("a note").contains("a cluster of one broker"));
         assert_eq!(layout.brokers[0].data, old.path().join("data"));
     }
 
     #[test]
-    fn each_broker_has_ports_and_a_folder_of_its_own() {
-        let layout = Layout::new(Path::new("/x"), 7000, Some(3)).expect("a layout");
-        assert_eq!(layout.for_clients(), "127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002");
-        let command = layout.command_of(&layout.brokers[1]).join(" ");
+    fn each_broker_has_its_own_ports_and_directory() {
+        let layout = ClusterLayout::new(Path::new("/x"), 7000, Some(3)).expect("a layout");
+        assert_eq!(layout.client_addresses(), "127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002");
+        let command = layout.command_for(&layout.brokers[1]).join(" ");
         assert_eq!(
             command,
             "broker --node-id=2 --data-dir=/x/data/broker2 --listen=127.0.0.1:7001 \
              --listen-http=127.0.0.1:7071 --listen-peer=127.0.0.1:7091 \
              --peers=1@127.0.0.1:7090,2@127.0.0.1:7091,3@127.0.0.1:7092"
         );
-        let alone = Layout::new(Path::new("/x"), 7000, Some(1)).expect("a layout");
-        let command = alone.command_of(&alone.brokers[0]).join(" ");
+        let is_single_broker =
+            ClusterLayout::new(Path::new("/x"), 7000, Some(1)).expect("a layout");
+        let command = is_single_broker.command_for(&is_single_broker.brokers[0]).join(" ");
         assert!(!command.contains("peer"), "{command}");
-        let last = Broker::new(BROKERS_MAX, PORT_MAX, PathBuf::new());
+        let last = BrokerSpec::new(BROKERS_MAX, PORT_MAX, PathBuf::new());
         assert_eq!(last.peer.port(), u16::MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! `aklight up`: runs brokers, two producers and a consumer on this machine with one command, for a demonstration.
+//! `aklight up`: runs brokers, two producers and a consumer on this host with one command, for a demonstration.
 //! [`serve`] is for permanent use.
 //!
 //! Each broker, producer and consumer is a separate process that runs this same program with another subcommand. A
@@ -6,14 +6,13 @@
 //! names, and a process that dies is restarted. Ctrl-C ends the processes in an order in which no data is lost: the
 //! consumer, the producers, the brokers.
 //!
-//! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints
-//! the output of all of them, and [`supervisor`] is the loop that keeps them running. [`access`] gives clients their
-//! keys if the brokers require a login. Unlike docker-compose, `up` does not support features such as resource limits
-//! and networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started by
-//! hand.
+//! [`layout`] decides which brokers run and where, [`service`] handles one process, [`console`] prints the output of
+//! all of them, and [`supervisor`] is the loop that keeps them running. [`key_provisioner`] gives clients their keys if
+//! authentication is required. Unlike docker-compose, `up` does not support features such as resource limits and
+//! networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started manually.
 
-mod access;
 mod console;
+mod key_provisioner;
 mod layout;
 pub mod serve;
 mod service;
@@ -25,16 +24,16 @@ use std::process::ExitCode;
 use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, ROOT, SECRET_FILE, Secrets};
 use aklight_common::atomic_file;
 use aklight_common::clock::SystemClock;
+use aklight_common::file_mode;
 use aklight_common::logging::{LogArgs, LogFormat};
-use aklight_common::private;
 use aklight_common::settings::state_dir;
-use aklight_producer::apps::Given;
+use aklight_producer::apps::ScrapeArg;
 use anyhow::Context;
 use clap::Args;
 
 use crate::job::program::ProgramArgs;
-use access::Access;
-use layout::{Layout, PORT_DEFAULT, PORT_MAX};
+use key_provisioner::KeyProvisioner;
+use layout::{ClusterLayout, PORT_DEFAULT, PORT_MAX};
 use service::Service;
 use supervisor::Supervisor;
 
@@ -43,14 +42,14 @@ const STAGE_CONSUMERS: u8 = 0;
 const STAGE_PRODUCERS: u8 = 1;
 const STAGE_BROKERS: u8 = 2;
 
-/// The upper limit of `--workers`. It is low, because each worker can use all processors of the machine.
+/// The upper limit of `--workers`. It is low, because each worker can use all processors of the host.
 const WORKERS_MAX: i64 = 32;
 
 /// The arguments of `aklight up`.
 #[derive(Debug, Args)]
 pub struct UpArgs {
-    /// How many brokers: 1, 3 or 5 [default: 3, or as many as the folder holds]
-    #[arg(long, env = "AKLIGHT_UP_BROKERS", value_name = "N", value_parser = layout::count)]
+    /// How many brokers: 1, 3 or 5 [default: 3, or as many as the directory holds]
+    #[arg(long, env = "AKLIGHT_UP_BROKERS", value_name = "N", value_parser = layout::parse_count)]
     brokers: Option<usize>,
     /// The first broker's port; the other brokers use the next ports. HTTP is 70 ports above, and connections between
     /// brokers are 90 above
@@ -65,13 +64,13 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_UP_MQTT_PORT", value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
     mqtt_port: Option<u16>,
-    /// Let `aklight fault` break the brokers on purpose
+    /// Allow `aklight fault` to inject faults into the brokers
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
-    /// Ask for a key or a login, for machines that several people share; the secret is DIR/cluster.secret
+    /// Require authentication, for hosts that several users share; the secret is DIR/cluster.secret
     #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
     closed: bool,
-    /// The folder for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
+    /// The directory for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
     /// root, in ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_UP_DIR", default_value_os_t = state_dir().join("up"),
           hide_default_value = true, value_name = "DIR")]
@@ -86,16 +85,16 @@ pub struct UpArgs {
     samples: bool,
     /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated
     #[arg(long, env = "AKLIGHT_SCRAPE", value_name = "[JOB=]URL", value_delimiter = ',',
-          hide_env_values = true, value_parser = |text: &str| text.parse::<Given>().map(|_| text.to_owned()))]
+          hide_env_values = true, value_parser = |text: &str| text.parse::<ScrapeArg>().map(|_| text.to_owned()))]
     scrape: Vec<String>,
     /// Also run a jobs server with this many workers; with 0 the server computes everything itself
     #[arg(long, env = "AKLIGHT_UP_WORKERS", value_name = "N",
           value_parser = clap::value_parser!(u8).range(..=WORKERS_MAX))]
     workers: Option<u8>,
-    /// The folder of the programs that jobs may run [default: none]
+    /// The directory of the programs that jobs may run [default: none]
     #[arg(long, value_name = "DIR", requires = "workers")]
     programs: Option<PathBuf>,
-    /// The folder in which jobs may read and write files [default: none]
+    /// The directory in which jobs may read and write files [default: none]
     #[arg(long, value_name = "DIR", requires = "workers")]
     files: Option<PathBuf>,
     #[command(flatten)]
@@ -104,15 +103,15 @@ pub struct UpArgs {
 
 /// Runs all processes until the program is ended.
 pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let mut layout = Layout::new(&args.dir, args.port, args.brokers)?;
+    let mut layout = ClusterLayout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
     // Kafka and MQTT get their standard ports only if `--port` has its default value. So a second cluster on this
-    // machine, which needs another `--port`, does not take these ports from the first.
-    let usual = |port| (args.port == PORT_DEFAULT).then_some(port);
-    layout.open_door("Kafka", args.kafka_port.or(usual(9092)));
-    layout.open_door("MQTT", args.mqtt_port.or(usual(1883)));
-    private::keep();
-    private::close(&args.dir, |name| {
+    // host, which needs another `--port`, does not take these ports from the first.
+    let default_port = |port| (args.port == PORT_DEFAULT).then_some(port);
+    layout.enable_listener("Kafka", args.kafka_port.or(default_port(9092)));
+    layout.enable_listener("MQTT", args.mqtt_port.or(default_port(1883)));
+    file_mode::set_private_umask();
+    file_mode::restrict(&args.dir, |name| {
         matches!(name, "data" | "spool" | "offsets" | "jobs" | "demo.toml")
     });
     let rules = match &args.rules {
@@ -123,18 +122,18 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     aklight_consumer::load::load_rules(&rules)?;
     let mut services = services(args, &layout, &rules);
     services.extend(job_services(args, &layout)?);
-    with_log(&mut services, log);
+    add_log_flags(&mut services, log);
     let secret_file = args.dir.join(SECRET_FILE);
     if args.closed {
         Secrets::read_or_create(&secret_file)?;
     }
-    let mut access = args.closed.then(|| Access::new(secret_file, &args.dir));
-    access.iter_mut().for_each(|access| access.has_jobs = args.workers.is_some());
-    with_access(&mut services, access.as_ref());
-    Supervisor::new(services, layout, access, &args.dir, SystemClock::new())?.run()
+    let mut keys = args.closed.then(|| KeyProvisioner::new(secret_file, &args.dir));
+    keys.iter_mut().for_each(|keys| keys.has_jobs = args.workers.is_some());
+    add_auth_flags(&mut services, keys.as_ref());
+    Supervisor::new(services, layout, keys, &args.dir, SystemClock::new())?.run()
 }
 
-/// Writes the rules of the demonstration, for people to read and change. An existing file is kept.
+/// Writes the rules of the demonstration, for users to read and change. An existing file is kept.
 fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     const DEMO: &str = include_str!("../../../config/demo.toml");
     let file = dir.join("demo.toml");
@@ -146,12 +145,12 @@ fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
-    let in_dir = |name: &str| text(&args.dir.join(name));
-    let brokers = ["--brokers".to_owned(), layout.for_clients()];
+fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service> {
+    let in_dir = |name: &str| path_arg(&args.dir.join(name));
+    let brokers = ["--brokers".to_owned(), layout.client_addresses()];
     let mut services = Vec::new();
     for broker in &layout.brokers {
-        let mut command = layout.command_of(broker);
+        let mut command = layout.command_for(broker);
         command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
         command.extend(args.closed.then(|| "--closed".to_owned()));
         services.push(Service::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
@@ -159,7 +158,7 @@ fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
         command.push(format!("--spool-dir={}", in_dir(&format!("spool/{id}"))));
-        // Both producers run on this machine. Only the first one collects from containers and applications, because
+        // Both producers run on this host. Only the first one collects from containers and applications, because
         // each of these would otherwise be counted twice.
         let is_first = id == "producer1";
         command.extend((!is_first).then(|| "--docker=off".to_owned()));
@@ -173,7 +172,7 @@ fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
     }
     let mut command = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     command.push(format!("--offsets-dir={}", in_dir("offsets")));
-    command.push(format!("--rules={}", text(rules)));
+    command.push(format!("--rules={}", path_arg(rules)));
     command.extend(args.samples.then(|| "--samples".to_owned()));
     command.extend(brokers);
     services.push(Service::new("consumer1", STAGE_CONSUMERS, command));
@@ -181,18 +180,18 @@ fn services(args: &UpArgs, layout: &Layout, rules: &Path) -> Vec<Service> {
 }
 
 /// Returns the jobs server and its workers, if `--workers` is given.
-fn job_services(args: &UpArgs, layout: &Layout) -> anyhow::Result<Vec<Service>> {
+fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Service>> {
     let Some(workers) = args.workers else { return Ok(Vec::new()) };
     anyhow::ensure!(
         !args.closed || workers == 0,
-        "the ports of workers ask for no login, so every user of this machine could get around --closed: use --workers 0"
+        "the ports of workers require no login, so every user of this host could bypass --closed: use --workers 0"
     );
     let program = args.program.find()?;
-    let mut shared = vec![format!("--brokers={}", layout.for_clients())];
+    let mut shared = vec![format!("--brokers={}", layout.client_addresses())];
     for dir in args.programs.iter().chain(&args.files) {
-        anyhow::ensure!(dir.is_dir(), "{} is not a folder", dir.display());
+        anyhow::ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     }
-    shared.extend(args.programs.iter().map(|dir| format!("--programs={}", text(dir))));
+    shared.extend(args.programs.iter().map(|dir| format!("--programs={}", path_arg(dir))));
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
         let mut service = Service::new(name, STAGE_CONSUMERS, command);
@@ -202,30 +201,30 @@ fn job_services(args: &UpArgs, layout: &Layout) -> anyhow::Result<Vec<Service>> 
     };
     let mut server = service("server", "jobs1");
     server.add_args((workers > 0).then(|| "--listen=127.0.0.1:0".to_owned()));
-    server.add_args(args.files.iter().map(|dir| format!("--files={}", text(dir))));
+    server.add_args(args.files.iter().map(|dir| format!("--files={}", path_arg(dir))));
     let workers = (1..=workers).map(|number| {
         let mut worker = service("worker", &format!("worker{number}"));
-        worker.add_args([format!("--work-dir={}", text(&args.dir.join("jobs")))]);
+        worker.add_args([format!("--work-dir={}", path_arg(&args.dir.join("jobs")))]);
         worker
     });
     Ok([server].into_iter().chain(workers).collect())
 }
 
-/// Tells the brokers where the secret is, and the clients where their keys are.
-fn with_access(services: &mut [Service], access: Option<&Access>) {
-    let Some(access) = access else { return };
+/// Adds the flags that locate the secret for the brokers, and the keys for the clients.
+fn add_auth_flags(services: &mut [Service], keys: Option<&KeyProvisioner>) {
+    let Some(keys) = keys else { return };
     for service in services {
         match service.stage {
-            STAGE_BROKERS => service.add_args(access.broker_flags()),
-            STAGE_PRODUCERS => service.add_args(access.client_flags(PRODUCER_KEY)),
-            _ if service.program.is_some() => service.add_args(access.client_flags(ROOT)),
-            _ => service.add_args(access.client_flags(CONSUMER_KEY)),
+            STAGE_BROKERS => service.add_args(keys.broker_flags()),
+            STAGE_PRODUCERS => service.add_args(keys.client_flags(PRODUCER_KEY)),
+            _ if service.program.is_some() => service.add_args(keys.client_flags(ROOT)),
+            _ => service.add_args(keys.client_flags(CONSUMER_KEY)),
         }
     }
 }
 
 /// Passes the log settings of this command to all processes.
-fn with_log(services: &mut [Service], log: &LogArgs) {
+fn add_log_flags(services: &mut [Service], log: &LogArgs) {
     for service in services {
         service.add_args(log.log_level.iter().map(|level| format!("--log-level={level}")));
         if log.log_format == LogFormat::Json {
@@ -234,7 +233,7 @@ fn with_log(services: &mut [Service], log: &LogArgs) {
     }
 }
 
-/// Returns a path as text for the command line of a child process. Folder names that are not UTF-8 are not expected.
-fn text(path: &Path) -> String {
+/// Returns a path as text for the command line of a child process. Directory names that are not UTF-8 are not expected.
+fn path_arg(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

@@ -15,17 +15,17 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::console::Lines;
+use super::console::LineSplitter;
 use crate::child;
 
 /// How long to wait before a dead process is restarted. The wait is half a second at first, so that a single failure is
 /// hardly noticed. It is ten seconds at most, so that the process is back soon after a lasting problem is solved.
 const BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
+    Backoff { initial: Duration::from_millis(500), max: Duration::from_secs(10) };
 
 /// How long a process must run to count as healthy again. Its count of failures and its restart delay
 /// are then reset.
-const WELL_MS: u64 = 30_000;
+const HEALTHY_AFTER_MS: u64 = 30_000;
 
 /// The number of bytes that are read from a pipe at once.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -43,12 +43,12 @@ pub struct Service {
     /// The standard input, if it is not `/dev/null`.
     pub stdin: Option<OwnedFd>,
     args: Vec<String>,
-    running: Option<Running>,
+    running: Option<RunningProcess>,
     due_ms: Option<u64>,
     failures: u32,
 }
 
-struct Running {
+struct RunningProcess {
     child: Child,
     since_ms: u64,
     stdout: Pipe<ChildStdout>,
@@ -58,7 +58,7 @@ struct Running {
 /// Standard output or standard error of a child. `reader` is `None` once the output has ended.
 struct Pipe<R> {
     reader: Option<R>,
-    lines: Lines,
+    lines: LineSplitter,
 }
 
 impl Service {
@@ -89,7 +89,7 @@ impl Service {
     }
 
     /// Schedules the process to start at `now_ms`.
-    pub fn make_due(&mut self, now_ms: u64) {
+    pub fn schedule_start(&mut self, now_ms: u64) {
         self.due_ms = Some(now_ms);
     }
 
@@ -104,7 +104,7 @@ impl Service {
     }
 
     /// Returns for how long the current process has run, or 0 if none runs.
-    pub fn runs_for_ms(&self, now_ms: u64) -> u64 {
+    pub fn uptime_ms(&self, now_ms: u64) -> u64 {
         self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.since_ms))
     }
 
@@ -114,7 +114,7 @@ impl Service {
         let mut command = match &self.program {
             // The jobs server and its workers pass their environment to the programs of users.
             Some(program) => {
-                child::without_secrets(child::command_of(program, &self.args, Signal::SIGTERM))
+                child::without_secrets(child::command_for(program, &self.args, Signal::SIGTERM))
             }
             None => child::command(&self.args, Signal::SIGTERM),
         };
@@ -139,12 +139,12 @@ impl Service {
             .spawn()?;
         let stdout = Pipe::new(child.stdout.take())?;
         let stderr = Pipe::new(child.stderr.take())?;
-        self.running = Some(Running { child, since_ms: now_ms, stdout, stderr });
+        self.running = Some(RunningProcess { child, since_ms: now_ms, stdout, stderr });
         Ok(())
     }
 
     /// Calls `line` for each line that the process has written and that has not been passed on yet.
-    pub fn hear(&mut self, mut line: impl FnMut(&[u8])) {
+    pub fn drain_output(&mut self, mut line: impl FnMut(&[u8])) {
         if let Some(running) = &mut self.running {
             running.stdout.drain(&mut line);
             running.stderr.drain(&mut line);
@@ -160,19 +160,19 @@ impl Service {
     }
 
     /// Returns how the process ended, if it has ended. Its last lines are passed to `line` first.
-    pub fn reap(&mut self, mut line: impl FnMut(&[u8])) -> Option<Death> {
+    pub fn reap(&mut self, mut line: impl FnMut(&[u8])) -> Option<ExitReason> {
         let running = self.running.as_mut()?;
         let status = running.child.try_wait().ok()??;
-        self.hear(&mut line);
+        self.drain_output(&mut line);
         let mut running = self.running.take()?;
         running.stdout.lines.finish(&mut line);
         running.stderr.lines.finish(&mut line);
-        Some(Death { status, since_ms: running.since_ms })
+        Some(ExitReason { status, since_ms: running.since_ms })
     }
 
     /// Schedules a restart after the process has ended. Returns the delay until the restart.
-    pub fn plan_restart(&mut self, death: &Death, now_ms: u64) -> Duration {
-        if now_ms.saturating_sub(death.since_ms) >= WELL_MS {
+    pub fn plan_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
+        if now_ms.saturating_sub(exit_reason.since_ms) >= HEALTHY_AFTER_MS {
             self.failures = 0;
         }
         let wait = BACKOFF.ceiling(self.failures);
@@ -182,7 +182,7 @@ impl Service {
     }
 
     /// Sends a signal to the process, and cancels its restart if one is scheduled.
-    pub fn end(&mut self, signal: Signal) {
+    pub fn signal_stop(&mut self, signal: Signal) {
         self.due_ms = None;
         if let Some(running) = &self.running
             && let Ok(pid) = i32::try_from(running.child.id())
@@ -194,19 +194,19 @@ impl Service {
 }
 
 /// How a process ended.
-pub struct Death {
+pub struct ExitReason {
     status: ExitStatus,
     since_ms: u64,
 }
 
-impl Death {
+impl ExitReason {
     /// The exit code, if the process was not killed by a signal.
     pub fn code(&self) -> Option<i32> {
         self.status.code()
     }
 }
 
-impl std::fmt::Display for Death {
+impl std::fmt::Display for ExitReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.status.code(), self.status.signal()) {
             (Some(code), _) => write!(f, "ended with exit code {code}"),
@@ -225,7 +225,7 @@ impl<R: Read + AsFd> Pipe<R> {
             let flags = OFlag::from_bits_retain(fcntl(reader, FcntlArg::F_GETFL)?);
             fcntl(reader, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
         }
-        Ok(Self { reader, lines: Lines::default() })
+        Ok(Self { reader, lines: LineSplitter::default() })
     }
 
     /// Reads the bytes that are available, without waiting for more.
@@ -248,20 +248,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn back_off_grows_and_a_good_life_ends_it() {
+    fn backoff_grows_and_resets_after_a_healthy_run() {
         let mut service = Service::new("x", 0, Vec::new());
-        let death = Death { status: ExitStatus::from_raw(9), since_ms: 0 };
+        let exit_reason = ExitReason { status: ExitStatus::from_raw(9), since_ms: 0 };
         let waits: Vec<u128> =
-            (0..6).map(|_| service.plan_restart(&death, 100).as_millis()).collect();
+            (0..6).map(|_| service.plan_restart(&exit_reason, 100).as_millis()).collect();
         assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 10_000]);
-        assert_eq!(service.plan_restart(&death, WELL_MS).as_millis(), 500);
-        assert_eq!(service.due_ms(), Some(WELL_MS + 500));
+        assert_eq!(service.plan_restart(&exit_reason, HEALTHY_AFTER_MS).as_millis(), 500);
+        assert_eq!(service.due_ms(), Some(HEALTHY_AFTER_MS + 500));
     }
 
     #[test]
-    fn a_death_is_told_in_words() {
-        let told = |raw| Death { status: ExitStatus::from_raw(raw), since_ms: 0 }.to_string();
-        assert_eq!(told(9), "was killed by SIGKILL");
-        assert_eq!(told(1 << 8), "ended with exit code 1");
+    fn an_exit_reason_is_displayed_as_text() {
+        let display =
+            |raw| ExitReason { status: ExitStatus::from_raw(raw), since_ms: 0 }.to_string();
+        assert_eq!(display(9), "was killed by SIGKILL");
+        assert_eq!(display(1 << 8), "ended with exit code 1");
     }
 }

@@ -7,7 +7,7 @@
 //! some of the brokers have is an error too.
 //!
 //! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
-//! and blank entries; the module `folders` compares those in the data directories. The second kind is topics that begin
+//! and blank entries; the module `dirs` compares those in the data directories. The second kind is topics that begin
 //! with `$`, because the pattern for all topics does not match them.
 
 use std::collections::VecDeque;
@@ -24,12 +24,12 @@ use super::findings::Findings;
 
 /// The amount of data that was compared.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Compared {
+pub struct CompareStats {
     /// The number of partitions.
     pub partitions: u64,
-    /// The number of records. All copies of a record count as one.
+    /// The number of records. All replicas of a record count as one.
     pub records: u64,
-    /// The total size of the keys and payloads, in bytes. All copies of a record count as one.
+    /// The total size of the keys and payloads, in bytes. All replicas of a record count as one.
     pub bytes: u64,
 }
 
@@ -37,7 +37,10 @@ pub struct Compared {
 ///
 /// # Errors
 /// Returns an error if a request to a broker fails. It is then unknown whether the records are equal.
-pub async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Result<Compared> {
+pub async fn compare(
+    config: &ClientConfig,
+    findings: &mut Findings,
+) -> anyhow::Result<CompareStats> {
     let mut clients = Vec::new();
     for broker in &config.brokers {
         let config = ClientConfig { brokers: vec![broker.clone()], ..config.clone() };
@@ -45,7 +48,7 @@ pub async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::
         let cluster = client.cluster().await.with_context(|| broker.clone())?;
         clients.push((client, cluster));
     }
-    let mut compared = Compared::default();
+    let mut stats = CompareStats::default();
     let mut all: Vec<PartitionId> =
         clients.iter().flat_map(|(_, cluster)| &cluster.partitions).map(|p| p.id).collect();
     all.sort_unstable();
@@ -53,31 +56,31 @@ pub async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::
     for partition in all {
         let mut readers = Vec::new();
         for (client, cluster) in &mut clients {
-            match of(cluster, partition) {
-                Some(info) => readers.push((info, Reader::new(client, partition))),
+            match partition_info(cluster, partition) {
+                Some(info) => readers.push((info, PartitionReader::new(client, partition))),
                 None => {
                     findings.add(format!("{} has no partition {partition}", client.broker()));
                 }
             }
         }
-        compared.partitions += 1;
-        compare_partition(readers, findings, &mut compared).await?;
+        stats.partitions += 1;
+        compare_partition(readers, findings, &mut stats).await?;
     }
     for (client, _) in clients {
         // The comparison is finished, so an error while closing the connection does not matter.
         let _ = client.quit().await;
     }
-    Ok(compared)
+    Ok(stats)
 }
 
-fn of(cluster: &ClusterInfo, partition: PartitionId) -> Option<PartitionInfo> {
+fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<PartitionInfo> {
     cluster.partitions.iter().find(|found| found.id == partition).copied()
 }
 
 async fn compare_partition(
-    readers: Vec<(PartitionInfo, Reader<'_>)>,
+    readers: Vec<(PartitionInfo, PartitionReader<'_>)>,
     findings: &mut Findings,
-    compared: &mut Compared,
+    stats: &mut CompareStats,
 ) -> anyhow::Result<()> {
     let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else { return Ok(()) };
     let until = readers.iter().map(|(info, _)| info.end).min().unwrap_or(from);
@@ -91,36 +94,38 @@ async fn compare_partition(
             // Retention deleted records during the comparison. All readers continue after the deleted records.
             continue;
         }
-        let at = readers.iter().filter_map(Reader::first).map(|message| message.offset).min();
+        let at =
+            readers.iter().filter_map(PartitionReader::first).map(|message| message.offset).min();
         let at = at.unwrap_or(until);
         if at < until {
-            compare_at(at, &readers, findings, compared);
+            compare_at(at, &readers, findings, stats);
         }
         from = at.next();
     }
     Ok(())
 }
 
-/// Compares the brokers' copies of the record at the offset `at`.
+/// Compares the replicas of the record at the offset `at`.
 fn compare_at(
     at: Offset,
-    readers: &[Reader<'_>],
+    readers: &[PartitionReader<'_>],
     findings: &mut Findings,
-    compared: &mut Compared,
+    stats: &mut CompareStats,
 ) {
-    let here: Vec<_> = readers.iter().map(|r| (r, r.first().filter(|m| m.offset == at))).collect();
-    let Some((one, first)) = here.iter().find_map(|(r, message)| Some((r, (*message)?))) else {
+    let records: Vec<_> =
+        readers.iter().map(|r| (r, r.first().filter(|m| m.offset == at))).collect();
+    let Some((one, first)) = records.iter().find_map(|(r, message)| Some((r, (*message)?))) else {
         return;
     };
-    compared.records += 1;
-    compared.bytes += (first.key.len() + first.payload.len()) as u64;
-    for (other, message) in &here {
-        let place = format!("offset {at} of partition {}", first.partition);
+    stats.records += 1;
+    stats.bytes += (first.key.len() + first.payload.len()) as u64;
+    for (other, message) in &records {
+        let position = format!("offset {at} of partition {}", first.partition);
         match message {
-            None if other.is_damaged_at(at) => {}
+            None if other.is_corrupt_at(at) => {}
             None => {
                 findings.add(format!(
-                    "{place}: {} has a record, {} has none",
+                    "{position}: {} has a record, {} has none",
                     one.name(),
                     other.name()
                 ));
@@ -128,9 +133,9 @@ fn compare_at(
             Some(message) if *message != first => {
                 let (one, other) = (one.name(), other.name());
                 findings.add(format!(
-                    "{place}: {one} and {other} hold different records: {} and {}",
-                    brief(first),
-                    brief(message)
+                    "{position}: {one} and {other} hold different records: {} and {}",
+                    describe(first),
+                    describe(message)
                 ));
             }
             Some(_) => {}
@@ -139,26 +144,26 @@ fn compare_at(
 }
 
 /// Describes a record in one line: its topic, size and checksum.
-fn brief(message: &Message) -> String {
+fn describe(message: &Message) -> String {
     let (topic, bytes) = (message.topic.as_str(), message.payload.len());
     let digest = crc32c::crc32c(&message.payload);
     format!("'{topic}' with {bytes} bytes (crc32c {digest:08x})")
 }
 
 /// Reads one partition of one broker.
-struct Reader<'a> {
+struct PartitionReader<'a> {
     client: &'a mut Client,
     partition: PartitionId,
     page: VecDeque<Message>,
     /// The offset up to which records have been requested.
-    asked: Offset,
-    /// The range of offsets that the broker most recently reported as damaged. The end is exclusive.
-    damaged: Option<(Offset, Offset)>,
+    requested: Offset,
+    /// The range of offsets that the broker most recently reported as corrupt. The end is exclusive.
+    corrupt_range: Option<(Offset, Offset)>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> PartitionReader<'a> {
     fn new(client: &'a mut Client, partition: PartitionId) -> Self {
-        Self { client, partition, page: VecDeque::new(), asked: Offset(0), damaged: None }
+        Self { client, partition, page: VecDeque::new(), requested: Offset(0), corrupt_range: None }
     }
 
     fn name(&self) -> &str {
@@ -169,8 +174,8 @@ impl<'a> Reader<'a> {
         self.page.front()
     }
 
-    fn is_damaged_at(&self, at: Offset) -> bool {
-        self.damaged.is_some_and(|(from, resume)| (from..resume).contains(&at))
+    fn is_corrupt_at(&self, at: Offset) -> bool {
+        self.corrupt_range.is_some_and(|(from, resume)| (from..resume).contains(&at))
     }
 
     /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
@@ -186,33 +191,33 @@ impl<'a> Reader<'a> {
         while self.first().is_some_and(|message| message.offset < from) {
             self.page.pop_front();
         }
-        self.asked = self.asked.max(from);
-        while self.page.is_empty() && self.asked < until {
+        self.requested = self.requested.max(from);
+        while self.page.is_empty() && self.requested < until {
             let request = FetchRequest {
                 pattern: Pattern::all(),
-                offset: self.asked,
+                offset: self.requested,
                 partition: Some(self.partition),
                 max: FETCH_RECORDS_DEFAULT,
                 wait_ms: 0,
             };
-            let fetched = match self.client.fetch(&request).await {
-                Ok(fetched) => fetched,
-                Err(ClientError::Refused(error)) if error.code == ErrorCode::OffsetOutOfRange => {
+            let response = match self.client.fetch(&request).await {
+                Ok(response) => response,
+                Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
                     let start = self.start().await?;
-                    if start > self.asked {
-                        self.asked = start;
+                    if start > self.requested {
+                        self.requested = start;
                         return Ok(start);
                     }
-                    self.skip_damage(&error.text, until, findings);
+                    self.skip_corruption(&error.text, until, findings);
                     continue;
                 }
                 Err(error) => return Err(error).context(self.name().to_owned()),
             };
-            self.page.extend(fetched.messages);
-            let next = fetched.next.iter().find(|(partition, _)| *partition == self.partition);
-            self.asked = next
+            self.page.extend(response.messages);
+            let next = response.next.iter().find(|(partition, _)| *partition == self.partition);
+            self.requested = next
                 .map(|(_, next)| *next)
-                .filter(|next| *next > self.asked)
+                .filter(|next| *next > self.requested)
                 .with_context(|| format!("{} does not report the next offset", self.name()))?;
         }
         Ok(from)
@@ -220,18 +225,18 @@ impl<'a> Reader<'a> {
 
     async fn start(&mut self) -> anyhow::Result<Offset> {
         let cluster = self.client.cluster().await.context(self.client.broker().to_owned())?;
-        Ok(of(&cluster, self.partition).map_or(Offset(0), |info| info.start))
+        Ok(partition_info(&cluster, self.partition).map_or(Offset(0), |info| info.start))
     }
 
-    /// Skips a range of offsets that the broker reports as damaged. The protocol guarantees that the error
+    /// Skips a range of offsets that the broker reports as corrupt. The protocol guarantees that the error
     /// text contains the first offset after the range. AKLight's brokers put this offset at the end of the
     /// text.
-    fn skip_damage(&mut self, text: &str, until: Offset, findings: &mut Findings) {
+    fn skip_corruption(&mut self, text: &str, until: Offset, findings: &mut Findings) {
         findings.add(format!("{}: partition {}: {text}", self.name(), self.partition));
         let last = text.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.asked);
+        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.requested);
         let resume = resume.unwrap_or(until);
-        self.damaged = Some((self.asked, resume));
-        self.asked = resume;
+        self.corrupt_range = Some((self.requested, resume));
+        self.requested = resume;
     }
 }

@@ -4,38 +4,38 @@
 use serde_json::{Value, json};
 
 /// The maximum number of findings that are listed. Further ones are only counted.
-const TOLD_MAX: usize = 1_000;
+const LISTED_MAX: usize = 1_000;
 
 /// The list of findings.
 #[derive(Debug, Default)]
 pub struct Findings {
-    told: Vec<String>,
-    more: u64,
+    listed: Vec<String>,
+    omitted: u64,
 }
 
 impl Findings {
     /// Adds a finding.
     pub fn add(&mut self, text: String) {
-        if self.told.len() < TOLD_MAX {
-            self.told.push(text);
+        if self.listed.len() < LISTED_MAX {
+            self.listed.push(text);
         } else {
-            self.more += 1;
+            self.omitted += 1;
         }
     }
 
     /// Returns the number of findings.
     pub fn count(&self) -> u64 {
-        self.told.len() as u64 + self.more
+        self.listed.len() as u64 + self.omitted
     }
 
-    /// Returns the findings as lines of text. If some findings were left out, a last line says how many.
+    /// Returns the findings as lines of text. If some findings were omitted, a last line says how many.
     pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
-        let more = (self.more > 0).then(|| format!("and {} more", self.more));
-        self.told.iter().cloned().chain(more)
+        let omitted = (self.omitted > 0).then(|| format!("and {} more", self.omitted));
+        self.listed.iter().cloned().chain(omitted)
     }
 
     /// Returns the findings as JSON.
     pub fn json(&self) -> Value {
-        json!({ "findings": self.told, "more": self.more })
+        json!({ "findings": self.listed, "more": self.omitted })
     }
 }

@@ -1,12 +1,12 @@
-//! `aklight verify`: checks whether the stored data is undamaged, and the same on all brokers.
+//! `aklight verify`: checks whether the stored data is intact, and the same on all brokers.
 //!
-//! [`folders`] reads data directories and compares the replicas in them, and [`brokers`] compares what running brokers
+//! [`dirs`] reads data directories and compares the replicas in them, and [`brokers`] compares what running brokers
 //! serve. The exit code is 0 if nothing is wrong, 1 if something is wrong or the check failed (standard error then has
 //! a message), and 2 if the arguments are invalid.
 
 mod brokers;
+pub mod dirs;
 mod findings;
-pub mod folders;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -48,56 +48,55 @@ fn addresses(list: &str) -> Result<Addresses, String> {
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     let mut findings = Findings::default();
-    let (counts, said) = match &args.brokers {
-        Some(Addresses(brokers)) => of_brokers(brokers, &args.login, &mut findings)?,
-        None => of_folders(&args.dirs, &mut findings)?,
+    let (counts, summary) = match &args.brokers {
+        Some(Addresses(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
+        None => verify_dirs(&args.dirs, &mut findings)?,
     };
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let mut output = Output::new(&args.output);
     match output.format() {
         Format::Json => {
-            let mut told = findings.json();
-            told["checked"] = counts;
-            told["seconds"] = json!(seconds);
-            output.line(&format!("{told:#}"))?;
+            let mut report = findings.json();
+            report["checked"] = counts;
+            report["seconds"] = json!(seconds);
+            output.line(&format!("{report:#}"))?;
         }
         Format::Table => {
             for line in findings.lines() {
                 output.line(&line)?;
             }
-            output.line(&format!("{said} in {seconds:.1} s: {} findings", findings.count()))?;
+            output.line(&format!("{summary} in {seconds:.1} s: {} findings", findings.count()))?;
         }
     }
     Ok(if findings.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// A summary of how much data was checked, once as JSON and once as text.
-type Told = (Value, String);
+type CheckSummary = (Value, String);
 
-fn of_brokers(
+fn verify_brokers(
     brokers: &[String],
     login: &CommandLoginArgs,
     findings: &mut Findings,
-) -> anyhow::Result<Told> {
-    let brokers::Compared { partitions, records, bytes } = block_on(async {
+) -> anyhow::Result<CheckSummary> {
+    let brokers::CompareStats { partitions, records, bytes } = block_on(async {
         brokers::compare(&connect::config(brokers, login).await?, findings).await
     })?;
     let count = brokers.len();
-    let said = format!(
+    let summary = format!(
         "{count} brokers, {partitions} partitions, {records} records \
          ({bytes} bytes of keys and payloads) compared"
     );
     let counts = json!({
         "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes,
     });
-    Ok((counts, said))
+    Ok((counts, summary))
 }
 
-fn of_folders(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<Told> {
-    let folders::Checked { logs, batches, records, bytes, compared } =
-        folders::check(dirs, findings)?;
+fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckSummary> {
+    let dirs::CheckStats { logs, batches, records, bytes, compared } = dirs::check(dirs, findings)?;
     let count = dirs.len();
-    let said = format!(
+    let summary = format!(
         "{count} directories, {logs} logs, {batches} batches, {records} records ({bytes} bytes) \
          checked, {compared} entries compared"
     );
@@ -105,5 +104,5 @@ fn of_folders(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<Told>
         "directories": count, "logs": logs, "batches": batches, "records": records,
         "bytes": bytes, "compared": compared,
     });
-    Ok((counts, said))
+    Ok((counts, summary))
 }

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use aklight_common::queue::{QueueName, Receipt, header};
-use aklight_common::record::Extras;
+use aklight_common::record::RecordAttributes;
 use anyhow::ensure;
 use nix::unistd::{AccessFlags, access};
 
@@ -25,36 +25,41 @@ const INHERITED: [&str; 3] = ["AKLIGHT_BROKERS", "AKLIGHT_HTTP", "AKLIGHT_CA"];
 const BYTES_MAX: usize = 64 << 10;
 
 /// The headers that the broker sets on a dead letter, which is a message that has used up its attempts.
-const OF_DEAD_LETTERS: [&str; 4] =
+const DEAD_LETTER_HEADERS: [&str; 4] =
     [header::FROM, header::REASON, header::ATTEMPTS, header::HISTORY];
 
-/// The folders that the C library searches if `PATH` is not set.
+/// The directories that the C library searches if `PATH` is not set.
 const PATH_DEFAULT: &str = "/bin:/usr/bin";
 
 /// The variables that describe a message.
 #[derive(Debug, Default)]
-pub struct Variables {
+pub struct MessageEnv {
     /// The values by name.
     pub values: BTreeMap<String, OsString>,
     /// The names of the variables that were omitted. A variable is omitted if its value has a NUL byte, if it would
     /// exceed `BYTES_MAX`, or if its name is already in use.
-    pub left_out: Vec<String>,
+    pub omitted: Vec<String>,
     bytes: usize,
 }
 
-impl Variables {
+impl MessageEnv {
     /// Returns the variables for a message.
-    pub fn of(queue: &QueueName, receipt: Receipt, group: &[u8], extras: Extras<'_>) -> Self {
+    pub fn new(
+        queue: &QueueName,
+        receipt: Receipt,
+        group: &[u8],
+        attributes: RecordAttributes<'_>,
+    ) -> Self {
         let mut all = Self::default();
         all.set("AKLIGHT_QUEUE".to_owned(), queue.as_str().as_bytes());
         all.set("AKLIGHT_MESSAGE_ID".to_owned(), receipt.id.to_string().as_bytes());
         all.set("AKLIGHT_ATTEMPT".to_owned(), receipt.attempt.to_string().as_bytes());
         all.set("AKLIGHT_GROUP".to_owned(), group);
-        for (name, value) in extras.headers() {
+        for (name, value) in attributes.headers() {
             match name.strip_prefix('$') {
-                None => all.set(format!("AKLIGHT_ATTR_{}", plain(name)), value),
-                Some(rest) if OF_DEAD_LETTERS.contains(&name) => {
-                    all.set(format!("AKLIGHT_DEAD_{}", plain(rest)), value);
+                None => all.set(format!("AKLIGHT_ATTR_{}", to_variable_name(name)), value),
+                Some(rest) if DEAD_LETTER_HEADERS.contains(&name) => {
+                    all.set(format!("AKLIGHT_DEAD_{}", to_variable_name(rest)), value);
                 }
                 Some(_) => {}
             }
@@ -65,7 +70,7 @@ impl Variables {
     fn set(&mut self, name: String, value: &[u8]) {
         let bytes = self.bytes + name.len() + value.len();
         if value.contains(&0) || bytes > BYTES_MAX || self.values.contains_key(&name) {
-            self.left_out.push(name);
+            self.omitted.push(name);
         } else {
             self.values.insert(name, OsStr::from_bytes(value).to_owned());
             self.bytes = bytes;
@@ -74,15 +79,16 @@ impl Variables {
 }
 
 /// Converts a header name to a variable name that every shell accepts: capital letters, digits and `_`.
-fn plain(name: &str) -> String {
-    let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-    name.chars().map(letter).collect()
+fn to_variable_name(name: &str) -> String {
+    let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+    name.chars().map(normalize).collect()
 }
 
 /// Returns the names of the worker's variables that a command must not inherit.
 pub fn withheld() -> Vec<OsString> {
     let is_withheld = |name: &OsString| {
-        name.as_bytes().starts_with(b"AKLIGHT_") && !INHERITED.iter().any(|kept| name == kept)
+        name.as_bytes().starts_with(b"AKLIGHT_")
+            && !INHERITED.iter().any(|inherited| name == inherited)
     };
     env::vars_os().map(|(name, _)| name).filter(is_withheld).collect()
 }
@@ -96,32 +102,32 @@ pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
         ensure!(may_run(&path), "the command {name} may not be run: try `chmod +x {name}`");
         return Ok(());
     }
-    let folders = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
+    let search_path = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
     ensure!(
-        env::split_paths(&folders).any(|folder| may_run(&folder.join(program))),
-        "the command '{name}' is not in PATH: write ./NAME for a file in this folder, and sh -c '…' for a line of shell"
+        env::split_paths(&search_path).any(|dir| may_run(&dir.join(program))),
+        "the command '{name}' is not in PATH: write ./NAME for a file in this directory, and sh -c '…' for a line of shell"
     );
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::record::ExtrasBuf;
+    use aklight_common::record::RecordAttributesBuf;
 
     use super::*;
 
     #[test]
-    fn an_attribute_is_set_under_a_valid_name_or_is_left_out() {
-        let mut extras = ExtrasBuf::default();
-        extras.push("trace-id", b"4bf9");
-        extras.push("trace.id", b"second");
-        extras.push("a=ä", b"\xff\n");
-        extras.push("binary", b"a\0b");
-        extras.push("large", &[b'x'; BYTES_MAX]);
-        extras.push("$delay", b"5");
-        extras.push("$reason", b"no disk");
+    fn an_attribute_is_set_under_a_valid_name_or_omitted() {
+        let mut attributes = RecordAttributesBuf::default();
+        attributes.push("trace-id", b"4bf9");
+        attributes.push("trace.id", b"second");
+        attributes.push("a=ä", b"\xff\n");
+        attributes.push("binary", b"a\0b");
+        attributes.push("large", &[b'x'; BYTES_MAX]);
+        attributes.push("$delay", b"5");
+        attributes.push("$reason", b"no disk");
         let queue = "jobs".parse().expect("a name");
-        let all = Variables::of(&queue, Receipt::new(17, 2), b"ada", extras.get());
+        let all = MessageEnv::new(&queue, Receipt::new(17, 2), b"ada", attributes.get());
         let set = all.values.iter().map(|(name, value)| format!("{name}={}", value.display()));
         let expected = [
             "AKLIGHT_ATTEMPT=2",
@@ -133,7 +139,7 @@ mod tests {
             "AKLIGHT_QUEUE=jobs",
         ];
         assert_eq!(set.collect::<Vec<_>>(), expected);
-        let left_out = ["AKLIGHT_ATTR_TRACE_ID", "AKLIGHT_ATTR_BINARY", "AKLIGHT_ATTR_LARGE"];
-        assert_eq!(all.left_out, left_out);
+        let omitted = ["AKLIGHT_ATTR_TRACE_ID", "AKLIGHT_ATTR_BINARY", "AKLIGHT_ATTR_LARGE"];
+        assert_eq!(all.omitted, omitted);
     }
 }

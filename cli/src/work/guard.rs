@@ -1,7 +1,7 @@
 //! The guard: a second process that kills the commands of a worker if the worker dies, for example by `kill -9`.
 //!
-//! The broker hands the messages of a dead worker to other workers, so its commands must not continue. The kernel can
-//! kill the child of a dead process, but not the child's children, such as the programs that a shell script starts.
+//! The broker redelivers the messages of a dead worker to other workers, so its commands must not continue. The kernel
+//! can kill the child of a dead process, but not the child's children, such as the programs that a shell script starts.
 //!
 //! The worker writes lines to the guard's standard input: `+ID` when a process group starts, and `-ID` once it has
 //! killed the group, before the kernel can reuse the id. When the input ends, the guard kills the groups that are left.
@@ -17,9 +17,9 @@ use nix::unistd::Pid;
 use crate::child;
 
 /// The worker's handle to the guard process.
-pub struct Guard(Child);
+pub struct ProcessGuard(Child);
 
-impl Guard {
+impl ProcessGuard {
     /// Starts the guard process. `queue` only appears in the guard's arguments, so that `ps` shows it.
     pub fn start(queue: &QueueName) -> io::Result<Self> {
         let args = ["work", "--guard", &format!("guard-of-{queue}"), "--", "-"].map(str::to_owned);
@@ -28,17 +28,17 @@ impl Guard {
         command.env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
     }
 
-    /// Tells the guard that a process group has started.
+    /// Notifies the guard that a process group has started.
     pub fn watch(&self, group: Pid) {
-        self.tell(&format!("+{group}\n"));
+        self.send(&format!("+{group}\n"));
     }
 
-    /// Tells the guard that a process group has ended.
+    /// Notifies the guard that a process group has ended.
     pub fn forget(&self, group: Pid) {
-        self.tell(&format!("-{group}\n"));
+        self.send(&format!("-{group}\n"));
     }
 
-    fn tell(&self, line: &str) {
+    fn send(&self, line: &str) {
         if let Some(mut input) = self.0.stdin.as_ref()
             && let Err(error) = input.write_all(line.as_bytes())
             && line.starts_with('+')
@@ -48,7 +48,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for ProcessGuard {
     fn drop(&mut self) {
         // `wait` closes the guard's input, which makes the guard exit. An error means that the guard has ended already.
         let _ = self.0.wait();

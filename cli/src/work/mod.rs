@@ -1,7 +1,7 @@
 //! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
 //!
-//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`link`) and at most one
-//! running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
+//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`connection`) and at most
+//! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
 //! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
 //! commands if the worker dies.
 //!
@@ -11,10 +11,10 @@
 mod args;
 mod backoff;
 mod breaker;
+mod connection;
 mod environment;
 mod guard;
 mod job;
-mod link;
 mod process;
 mod reports;
 mod state;
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use aklight_common::client::{Client, ClientConfig, ClientError};
 use aklight_common::clock::SystemClock;
-use aklight_common::settings::{EXIT_DONE, EXIT_INTERRUPTED};
+use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use anyhow::{Context, anyhow};
 use futures_util::future::join_all;
 use nix::unistd::gethostname;
@@ -34,11 +34,11 @@ use tokio::time::sleep;
 
 use crate::connect::block_on;
 pub use args::WorkArgs;
-use breaker::Breaker;
-use guard::Guard;
-use job::Job;
-use link::Link;
-use reports::Reports;
+use breaker::CircuitBreaker;
+use connection::FailoverConnection;
+use guard::ProcessGuard;
+use job::WorkerJob;
+use reports::StatusReporter;
 use state::{Phase, WorkerState};
 
 /// After killing its commands, the worker tries for this long to return their messages to the queue. The brokers return
@@ -49,15 +49,16 @@ const RETURN_WAIT: Duration = Duration::from_secs(3);
 pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
     if args.guard {
         guard::run()?;
-        return Ok(ExitCode::from(EXIT_DONE));
+        return Ok(ExitCode::from(EXIT_SUCCESS));
     }
     environment::check_program(args.command.first().context("name a command after --")?)?;
     let name = match &args.name {
         Some(name) => name.clone(),
         None => gethostname()?.to_string_lossy().into_owned(),
     };
-    let reports = Reports::claim(&args.queue, &name)?;
-    let guard = Guard::start(&args.queue).context("the guard of the commands cannot be started")?;
+    let reports = StatusReporter::claim(&args.queue, &name)?;
+    let guard =
+        ProcessGuard::start(&args.queue).context("the guard of the commands cannot be started")?;
     block_on(async {
         let config = args.brokers.config().await?;
         // A test connection reports a wrong address or key at once. After this point, the worker retries failed
@@ -71,17 +72,17 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
 async fn work(
     args: &WorkArgs,
     config: &ClientConfig,
-    guard: &Guard,
-    reports: &Reports,
+    guard: &ProcessGuard,
+    reports: &StatusReporter,
 ) -> anyhow::Result<u8> {
-    let breaker = Breaker::new(args.breaker_failures, args.breaker_pause_ms.into());
+    let breaker = CircuitBreaker::new(args.breaker_failures, args.breaker_pause_ms.into());
     let state = WorkerState::new(SystemClock::shared(), breaker, args.jobs);
-    let job = Job { args, state: &state, guard };
-    let (code, failure) = (Cell::new(EXIT_DONE), RefCell::new(None));
-    let signals = obey_signals(&state, &code)?;
+    let job = WorkerJob { args, state: &state, guard };
+    let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
+    let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
     let jobs = (0..args.jobs).map(|_| async {
-        if let Err(error) = job.work(Link::new(config.clone())).await {
+        if let Err(error) = job.work(FailoverConnection::new(config.clone())).await {
             state.enter(Phase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.
@@ -96,7 +97,7 @@ async fn work(
         }
         state.enter(Phase::Ended);
     };
-    tokio::join!(working, reports.send(Link::new(config.clone()), &state));
+    tokio::join!(working, reports.send(FailoverConnection::new(config.clone()), &state));
     let report = state.report();
     tracing::info!(done = report.done, failed = report.failed, "the worker has stopped");
     failure.take().map_or(Ok(code.get()), Err)
@@ -104,14 +105,17 @@ async fn work(
 
 /// Returns a future that handles SIGINT and SIGTERM. The first signal sets the exit code and lets the running commands
 /// finish. The second signal kills them, and the future completes `RETURN_WAIT` later.
-fn obey_signals(state: &WorkerState, code: &Cell<u8>) -> std::io::Result<impl Future<Output = ()>> {
+fn handle_signals(
+    state: &WorkerState,
+    code: &Cell<u8>,
+) -> std::io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
         let mut next = async || {
             tokio::select! {
                 _ = interrupt.recv() => EXIT_INTERRUPTED,
-                _ = terminate.recv() => EXIT_DONE,
+                _ = terminate.recv() => EXIT_SUCCESS,
             }
         };
         code.set(next().await);

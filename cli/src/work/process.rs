@@ -1,7 +1,7 @@
 //! Runs the command for one message: feeds its standard input, copies its standard error, and waits for its end.
 //!
 //! The command has a process group of its own, so Ctrl-C in the terminal reaches only the worker. When the command
-//! ends, or a [`Process`] is dropped, the whole group is killed. So nothing continues to work on the message.
+//! ends, or a [`CommandProcess`] is dropped, the whole group is killed. So nothing continues to work on the message.
 //!
 //! Invariant: the command is reaped only after its group was killed. Until the command is reaped, no other process can
 //! get its id, so the kill cannot hit an unrelated group.
@@ -21,8 +21,8 @@ use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::task::spawn_blocking;
 
-use super::environment::{Variables, withheld};
-use super::guard::Guard;
+use super::environment::{MessageEnv, withheld};
+use super::guard::ProcessGuard;
 use crate::child;
 
 /// The size of one read from standard error. It equals the default capacity of a pipe.
@@ -33,25 +33,32 @@ const CHUNK_BYTES: usize = 64 << 10;
 const LAST_READS_MAX: usize = 16;
 
 /// A running command.
-pub struct Process<'a> {
+pub struct CommandProcess<'a> {
     child: Child,
-    guard: &'a Guard,
+    guard: &'a ProcessGuard,
     /// Wakes the caller when any child of the worker has ended.
-    ends: unix::Signal,
+    sigchld: unix::Signal,
 }
 
-impl<'a> Process<'a> {
+impl<'a> CommandProcess<'a> {
     /// Starts a program. Call this on the main thread, because the program is killed when the calling thread ends.
-    pub fn start(words: &[OsString], variables: &Variables, guard: &'a Guard) -> io::Result<Self> {
-        let (program, args) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
-        let ends = unix::signal(SignalKind::child())?;
+    pub fn start(
+        argv: &[OsString],
+        variables: &MessageEnv,
+        guard: &'a ProcessGuard,
+    ) -> io::Result<Self> {
+        let (program, args) = argv.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let sigchld = unix::signal(SignalKind::child())?;
         let mut command = child::without_secrets(Command::new(program));
         for name in withheld() {
             command.env_remove(name);
         }
         command.args(args).envs(&variables.values).process_group(0);
-        child::tie(command.stdin(Stdio::piped()).stderr(Stdio::piped()), Signal::SIGKILL);
-        let process = Self { child: command.spawn()?, guard, ends };
+        child::set_parent_death_signal(
+            command.stdin(Stdio::piped()).stderr(Stdio::piped()),
+            Signal::SIGKILL,
+        );
+        let process = Self { child: command.spawn()?, guard, sigchld };
         guard.watch(process.id());
         Ok(process)
     }
@@ -77,7 +84,7 @@ impl<'a> Process<'a> {
         let (mut chunk, mut last) = (vec![0; CHUNK_BYTES], LastLine::default());
         let end = loop {
             tokio::select! {
-                end = self.end() => break end?,
+                end = self.wait_for_exit() => break end?,
                 _ = &mut feeding, if !is_fed => is_fed = true,
                 count = errors.read(&mut chunk), if !is_read => match count? {
                     0 => is_read = true,
@@ -93,28 +100,28 @@ impl<'a> Process<'a> {
             copy(&chunk[..count], &mut last).await;
         }
         Ok(match (end, last.text()) {
-            (End::Code(0), _) => None,
-            (End::Code(_), Some(line)) => Some(line),
-            (End::Code(code), None) => Some(format!("exit code {code}")),
-            (End::Killed(signal), Some(line)) => Some(format!("killed by {signal}: {line}")),
-            (End::Killed(signal), None) => Some(format!("killed by {signal}")),
+            (ExitKind::Code(0), _) => None,
+            (ExitKind::Code(_), Some(line)) => Some(line),
+            (ExitKind::Code(code), None) => Some(format!("exit code {code}")),
+            (ExitKind::Killed(signal), Some(line)) => Some(format!("killed by {signal}: {line}")),
+            (ExitKind::Killed(signal), None) => Some(format!("killed by {signal}")),
         })
     }
 
     /// Waits until the command has ended, without reaping it.
-    async fn end(&mut self) -> io::Result<End> {
+    async fn wait_for_exit(&mut self) -> io::Result<ExitKind> {
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         loop {
             match waitid(Id::Pid(self.id()), flags)? {
-                WaitStatus::Exited(_, code) => return Ok(End::Code(code)),
-                WaitStatus::Signaled(_, signal, _) => return Ok(End::Killed(signal)),
-                _ => self.ends.recv().await,
+                WaitStatus::Exited(_, code) => return Ok(ExitKind::Code(code)),
+                WaitStatus::Signaled(_, signal, _) => return Ok(ExitKind::Killed(signal)),
+                _ => self.sigchld.recv().await,
             };
         }
     }
 }
 
-impl Drop for Process<'_> {
+impl Drop for CommandProcess<'_> {
     fn drop(&mut self) {
         // The command is also killed directly, because it may have left its process group. An error from either call
         // means that the processes have already ended.
@@ -131,7 +138,7 @@ impl Drop for Process<'_> {
 }
 
 /// How a command has ended.
-enum End {
+enum ExitKind {
     Code(i32),
     Killed(Signal),
 }

@@ -6,10 +6,10 @@ use std::cell::{Cell, RefCell};
 
 use aklight_common::client::ClientError;
 use aklight_common::clock::SharedClock;
-use aklight_common::worker::{BreakerState, Report};
+use aklight_common::worker::{BreakerState, WorkerReport};
 use tokio::sync::{Notify, watch};
 
-use super::breaker::{Breaker, Outcome, Pass, SUCCESSES};
+use super::breaker::{CircuitBreaker, Outcome, Permit, SUCCESSES_TO_CLOSE};
 
 /// The stages of a worker's life, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,18 +27,18 @@ pub enum Phase {
 /// The state of a worker.
 pub struct WorkerState {
     clock: SharedClock,
-    breaker: RefCell<Breaker>,
-    report: RefCell<Report>,
+    breaker: RefCell<CircuitBreaker>,
+    report: RefCell<WorkerReport>,
     phase: watch::Sender<Phase>,
-    is_cut_off: Cell<bool>,
+    is_disconnected: Cell<bool>,
     /// Signalled when the worker's report has changed. It wakes the task that sends the reports to the broker.
     pub changed: Notify,
 }
 
 impl WorkerState {
     /// Returns the state of a worker that has done nothing yet.
-    pub fn new(clock: SharedClock, breaker: Breaker, jobs: u32) -> Self {
-        let report = Report {
+    pub fn new(clock: SharedClock, breaker: CircuitBreaker, jobs: u32) -> Self {
+        let report = WorkerReport {
             ts: 0,
             breaker: breaker.state(),
             jobs,
@@ -53,15 +53,15 @@ impl WorkerState {
             breaker: RefCell::new(breaker),
             report: RefCell::new(report),
             phase: watch::Sender::new(Phase::Working),
-            is_cut_off: Cell::new(false),
+            is_disconnected: Cell::new(false),
             changed: Notify::new(),
         }
     }
 
     /// Returns a report of the worker's current state.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> WorkerReport {
         let ended = self.phase() == Phase::Ended;
-        Report { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
+        WorkerReport { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
     }
 
     /// Returns the present phase.
@@ -80,33 +80,33 @@ impl WorkerState {
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
     }
 
-    /// Asks the breaker whether a message may be taken.
-    pub fn admit(&self) -> Option<Pass> {
-        let pass = self.breaker.borrow_mut().admit(self.clock.monotonic_ms());
+    /// Returns a permit if the breaker allows taking a message.
+    pub fn try_acquire(&self) -> Option<Permit> {
+        let permit = self.breaker.borrow_mut().try_acquire(self.clock.monotonic_ms());
         self.note_breaker();
-        pass
+        permit
     }
 
-    /// Gives a pass back to the circuit breaker, with the outcome of the command.
-    pub fn record(&self, pass: Pass, outcome: Outcome) {
-        self.breaker.borrow_mut().record(pass, outcome, self.clock.monotonic_ms());
+    /// Returns a permit to the circuit breaker, with the outcome of the command.
+    pub fn record(&self, permit: Permit, outcome: Outcome) {
+        self.breaker.borrow_mut().record(permit, outcome, self.clock.monotonic_ms());
         self.note_breaker();
     }
 
     /// Applies `change` to the worker's report, and wakes the task that sends the reports.
-    pub fn count(&self, change: impl FnOnce(&mut Report)) {
+    pub fn update_report(&self, change: impl FnOnce(&mut WorkerReport)) {
         change(&mut self.report.borrow_mut());
         self.changed.notify_one();
     }
 
-    /// Logs when requests to the brokers begin to fail, and when they succeed again. `trouble` is the temporary error
-    /// of the latest request, if it had one.
-    pub fn note_broker(&self, trouble: Option<&ClientError>) {
-        match (self.is_cut_off.replace(trouble.is_some()), trouble) {
+    /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the temporary
+    /// error of the latest request, if it had one.
+    pub fn note_broker(&self, transient_error: Option<&ClientError>) {
+        match (self.is_disconnected.replace(transient_error.is_some()), transient_error) {
             (false, Some(error)) => {
-                tracing::warn!(%error, "a request failed, and is repeated until a broker answers");
+                tracing::warn!(%error, "a request failed, and is retried until a broker responds");
             }
-            (true, None) => tracing::info!("a broker answers again"),
+            (true, None) => tracing::info!("a broker responds again"),
             _ => {}
         }
     }
@@ -116,13 +116,13 @@ impl WorkerState {
         if state == self.report.borrow().breaker {
             return;
         }
-        self.count(|report| report.breaker = state);
+        self.update_report(|report| report.breaker = state);
         match state {
             BreakerState::Open => tracing::warn!(
                 "the breaker is open: the command keeps failing, so no message is taken during --breaker-pause"
             ),
             BreakerState::HalfOpen => tracing::info!(
-                "the breaker is half-open: one message is taken at a time, until {SUCCESSES} have succeeded"
+                "the breaker is half-open: one message is taken at a time, until {SUCCESSES_TO_CLOSE} have succeeded"
             ),
             BreakerState::Closed => tracing::info!("the breaker is closed: all jobs take messages"),
         }

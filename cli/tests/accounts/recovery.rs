@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::support::{Running, aklight, children, free_port, send, wait_until};
-use super::{Machine, read, said};
+use super::support::{RunningProcess, aklight, children, free_port, send, wait_until};
+use super::{TestServer, read, stdout_text};
 
 /// Returns the whole HTTP response to a GET request without a credential, or an empty text if there is none.
 fn get(port: u16, path: &str) -> String {
@@ -24,7 +24,7 @@ fn get(port: u16, path: &str) -> String {
     response
 }
 
-impl Machine {
+impl TestServer {
     fn is_ready(&self) -> bool {
         get(self.port, "/readyz").starts_with("HTTP/1.1 200")
     }
@@ -48,7 +48,7 @@ impl Machine {
     /// Waits until the consumer has received a new sample of the host `name`.
     fn wait_for_consumer(&mut self, name: &str) {
         let topic = format!("metrics/docker/{name}/cpu");
-        self.says(&["produce", &topic, "k", r#"{"value":1}"#]);
+        self.stdout(&["produce", &topic, "k", r#"{"value":1}"#]);
         self.serve.wait_for(&["consumer | ", &topic]);
     }
 }
@@ -61,18 +61,18 @@ fn recovers_from_a_failed_fsync(log: &str) {
         Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status();
     assert!(compiled.expect("a C compiler").success());
     let variables = [("LD_PRELOAD", &*library), ("FAIL_FSYNC", &*trigger)];
-    let mut machine = Machine::start_in(dir, "127.0.0.1", &["--closed"], &variables);
+    let mut server = TestServer::start_in(dir, "127.0.0.1", &["--closed"], &variables);
     for key in ["a", "b"] {
-        machine.says(&["produce", "kept", key, &format!("acknowledged-{key}")]);
+        server.stdout(&["produce", "kept", key, &format!("acknowledged-{key}")]);
     }
 
     symlink(format!("{log}/0"), &trigger).expect("created");
-    machine.serve.wait_for(&["broker", "the log refuses writes", log]);
-    machine.serve.wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
-    wait_until("the broker is ready", || machine.is_ready());
-    machine.wait_for_consumer("after");
-    let kept = machine.says(&["fetch", "kept"]);
-    assert!(kept.contains("acknowledged-a") && kept.contains("acknowledged-b"), "{kept}");
+    server.serve.wait_for(&["broker", "the log refuses writes", log]);
+    server.serve.wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
+    wait_until("the broker is ready", || server.is_ready());
+    server.wait_for_consumer("after");
+    let records = server.stdout(&["fetch", "kept"]);
+    assert!(records.contains("acknowledged-a") && records.contains("acknowledged-b"), "{records}");
 }
 
 #[test]
@@ -87,53 +87,51 @@ fn a_single_broker_recovers_from_a_failed_fsync_and_reports_it() {
 
 #[test]
 fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
-    let machine = Machine::start("127.0.0.1", &["--closed"]);
-    wait_until("the check passes", || machine.health_check(&[]).0);
-    let family = children(machine.serve.child.id());
-    let consumer = family.iter().find(|(_, line)| line.contains("--id=consumer1"));
+    let server = TestServer::start("127.0.0.1", &["--closed"]);
+    wait_until("the check passes", || server.health_check(&[]).0);
+    let processes = children(server.serve.child.id());
+    let consumer = processes.iter().find(|(_, line)| line.contains("--id=consumer1"));
     let consumer = consumer.expect("a consumer").0;
     send(consumer, Signal::SIGSTOP);
     // A stopped process would outlive a failed test, so the results are checked after it has been resumed.
     let results = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        wait_until("alerting is down", || {
-            get(machine.port, "/readyz").contains("alerting is down")
-        });
+        wait_until("alerting is down", || get(server.port, "/readyz").contains("alerting is down"));
         wait_until("the check passes without alerting", || {
-            machine.health_check(&["exclude=alerting"]).0
+            server.health_check(&["exclude=alerting"]).0
         });
-        (machine.health_check(&[]), machine.problems())
+        (server.health_check(&[]), server.problems())
     }));
     send(consumer, Signal::SIGCONT);
     let ((passed, output), problems) = results.expect("no failure");
     assert!(!passed && output.contains("alerting is down"), "{output}");
     assert!(problems.contains("consumer1 has not evaluated"), "{problems}");
     assert!(!problems.contains("aklight consumer"), "{problems}");
-    wait_until("the broker is ready", || machine.is_ready());
+    wait_until("the broker is ready", || server.is_ready());
 }
 
 #[test]
 fn the_keys_that_the_server_uses_cannot_be_broken() {
-    let mut machine = Machine::start("127.0.0.1", &["--closed"]);
+    let mut server = TestServer::start("127.0.0.1", &["--closed"]);
     for id in ["producer", "consumer"] {
         for change in [&["remove"][..], &["set", "--role=viewer"], &["set", "--connections=1"]] {
             let output =
-                machine.command(&[&["keys"], change, &[id]].concat()).output().expect("ran");
+                server.command(&[&["keys"], change, &[id]].concat()).output().expect("ran");
             let error = String::from_utf8_lossy(&output.stderr);
             assert!(!output.status.success() && error.contains("built-in"), "{change:?}: {error}");
         }
-        let renewed = machine.says(&["keys", "renew", id]);
-        let file = machine.file(&format!("keys/{id}/{id}.key"));
+        let renewed = server.stdout(&["keys", "renew", id]);
+        let file = server.file(&format!("keys/{id}/{id}.key"));
         wait_until("the file holds the new key", || read(&file) == renewed);
     }
-    machine.wait_for_consumer("renewed");
-    assert_eq!(machine.says(&["keys"]).matches("built-in").count(), 2);
-    assert_eq!(machine.json(&["keys"])[0]["built_in"], json!(true));
+    server.wait_for_consumer("renewed");
+    assert_eq!(server.stdout(&["keys"]).matches("built-in").count(), 2);
+    assert_eq!(server.json(&["keys"])[0]["built_in"], json!(true));
 
     // Older releases left the revoked key in the file.
-    machine.serve.signal(Signal::SIGTERM);
-    machine.serve.wait();
-    fs::remove_dir_all(machine.file("keys")).expect("removed");
-    Machine::start_in(machine.dir, "127.0.0.1", &["--closed"], &[]);
+    server.serve.signal(Signal::SIGTERM);
+    server.serve.wait();
+    fs::remove_dir_all(server.file("keys")).expect("removed");
+    TestServer::start_in(server.dir, "127.0.0.1", &["--closed"], &[]);
 }
 
 #[test]
@@ -146,18 +144,18 @@ fn commands_wait_for_a_broker_that_is_starting() {
         command.env("AKLIGHT_BROKERS", format!("127.0.0.1:{port}"));
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
-        let mut notice = [0; b"waiting for the broker".len()];
-        child.stderr.as_mut().expect("piped").read_exact(&mut notice).expect("a notice");
-        assert_eq!(String::from_utf8_lossy(&notice), "waiting for the broker");
+        let mut message = [0; b"waiting for the broker".len()];
+        child.stderr.as_mut().expect("piped").read_exact(&mut message).expect("a message");
+        assert_eq!(String::from_utf8_lossy(&message), "waiting for the broker");
         // The command is suspended, so that a slow start of the broker cannot exhaust its attempts.
         send(child.id(), Signal::SIGSTOP);
         child
     });
     let mut broker = aklight(&["broker", "--closed", &format!("--listen=127.0.0.1:{port}")]);
     broker.env("AKLIGHT_DATA_DIR", dir.path());
-    let _broker = Running::start(broker);
+    let _broker = RunningProcess::start(broker);
     wait_until("the broker listens", || get(port, "/livez").contains("alive"));
     commands.iter().for_each(|child| send(child.id(), Signal::SIGCONT));
-    let outputs = commands.map(|child| said(&child.wait_with_output().expect("ended")));
+    let outputs = commands.map(|child| stdout_text(&child.wait_with_output().expect("ended")));
     assert!(outputs[0].starts_with("early."), "{outputs:?}");
 }

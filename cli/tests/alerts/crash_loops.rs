@@ -8,14 +8,14 @@ use std::time::Duration;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_consumer::notify::message::state;
 use aklight_consumer::rules::DEFAULTS;
-use aklight_producer::docker::Watch;
-use aklight_producer::docker::containers::{Containers, News};
-use aklight_producer::docker::details::Details;
-use aklight_producer::docker::events::{Action, Happening};
-use aklight_producer::docker::group::Hierarchies;
-use aklight_producer::pipe::Lines;
-use aklight_producer::readings::{Moment, Root};
-use aklight_producer::record::{Said, parse_line};
+use aklight_producer::docker::DockerConfig;
+use aklight_producer::docker::cgroup::CgroupHierarchies;
+use aklight_producer::docker::containers::{ContainerRegistry, DockerUpdate};
+use aklight_producer::docker::details::ContainerDetails;
+use aklight_producer::docker::events::{ContainerEvent, EventAction};
+use aklight_producer::host::{ClockReading, FsRoot};
+use aklight_producer::pipe::PipeBuffer;
+use aklight_producer::record::{PipeMessage, parse_line};
 use aklight_producer::sample::mark_interval;
 use serde_json::{Value, json};
 
@@ -45,8 +45,8 @@ enum Fault {
 
 /// A producer that watches the container `web`, and a consumer that receives its records.
 struct Pipeline {
-    containers: Containers,
-    lines: Lines,
+    containers: ContainerRegistry,
+    lines: PipeBuffer,
     pipe: (PipeReader, PipeWriter),
     clock: SharedClock,
     consumer: Harness,
@@ -59,26 +59,26 @@ fn timestamp(at_ms: u64) -> String {
     jiff::Timestamp::from_millisecond((START_MS + at_ms).cast_signed()).expect("a time").to_string()
 }
 
-fn collector(spool: &tempfile::TempDir) -> Containers {
-    let host = Root::at(spool.path());
-    let watch = Watch {
+fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
+    let host = FsRoot::new(spool.path());
+    let watch = DockerConfig {
         producer: "vm".to_owned(),
         address: None,
         filter: Default::default(),
         host: host.clone(),
-        folder: spool.path().to_owned(),
-        output: true,
-        scrape_every: Duration::from_secs(15),
+        state_dir: spool.path().to_owned(),
+        send_logs: true,
+        scrape_interval: Duration::from_secs(15),
     };
-    Containers::new(&watch, Hierarchies::find(host), INTERVAL_MS * 1000)
+    ContainerRegistry::new(&watch, CgroupHierarchies::find(host), INTERVAL_MS * 1000)
 }
 
 impl Pipeline {
     fn new() -> Self {
-        let spool = tempfile::tempdir().expect("a folder");
+        let spool = tempfile::tempdir().expect("a directory");
         let mut pipeline = Self {
             containers: collector(&spool),
-            lines: Lines::default(),
+            lines: PipeBuffer::default(),
             pipe: std::io::pipe().expect("a pipe"),
             clock: SystemClock::shared(),
             consumer: Harness::new(DEFAULTS, GROUP_WAIT_MS),
@@ -91,21 +91,26 @@ impl Pipeline {
         pipeline
     }
 
-    fn now(&self) -> Moment {
-        Moment { wall_ms: START_MS + self.at_ms, monotonic_us: self.at_ms * 1000 }
+    fn now(&self) -> ClockReading {
+        ClockReading { wall_ms: START_MS + self.at_ms, monotonic_us: self.at_ms * 1000 }
     }
 
-    fn event(&mut self, action: Option<Action>) {
+    fn event(&mut self, action: Option<EventAction>) {
         let now = self.now();
-        let details = Details::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
-        let cause = action.map(|action| Happening { action, ts_ms: now.wall_ms });
-        self.containers.take(News::Seen(Box::new(details), cause), now, &mut self.lines);
+        let details =
+            ContainerDetails::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
+        let cause = action.map(|action| ContainerEvent { action, ts_ms: now.wall_ms });
+        self.containers.apply(
+            DockerUpdate::Inspected(Box::new(details), cause),
+            now,
+            &mut self.lines,
+        );
     }
 
     fn set_health(&mut self, status: &str) {
         let log = json!([{"ExitCode": 7, "Output": "Failed to connect to localhost port 9200\n"}]);
         self.inspected["State"]["Health"] = json!({"Status": status, "Log": log});
-        self.event(Some(Action::Health(Some(status.to_owned()))));
+        self.event(Some(EventAction::Health(Some(status.to_owned()))));
     }
 
     /// The container exits, and Docker restarts it before the next measurement.
@@ -115,31 +120,31 @@ impl Pipeline {
         self.inspected["State"] = json!({"Status": "restarting", "ExitCode": code, "FinishedAt": now,
             "OOMKilled": code == 137, "StartedAt": self.inspected["State"]["StartedAt"]});
         if code == 137 {
-            self.event(Some(Action::Oom));
+            self.event(Some(EventAction::Oom));
         }
-        self.event(Some(Action::Die(Some(code))));
+        self.event(Some(EventAction::Die(Some(code))));
         self.inspected["State"] = json!({"Status": "running", "StartedAt": now, "FinishedAt": now});
-        self.event(Some(Action::Start));
+        self.event(Some(EventAction::Start));
     }
 
     /// The container exits with code 1 and is not restarted.
     fn exit(&mut self) {
         self.inspected["State"] = json!({"Status": "exited", "ExitCode": 1,
             "FinishedAt": timestamp(self.at_ms), "StartedAt": self.inspected["State"]["StartedAt"]});
-        self.event(Some(Action::Die(Some(1))));
+        self.event(Some(EventAction::Die(Some(1))));
     }
 
     fn remove(&mut self) {
         let (now, id) = (self.now(), self.inspected["Id"].as_str().expect("an id").to_owned());
-        let destroyed = Happening { action: Action::Destroy, ts_ms: now.wall_ms };
-        self.containers.take(News::Happened(id, destroyed), now, &mut self.lines);
+        let destroyed = ContainerEvent { action: EventAction::Destroy, ts_ms: now.wall_ms };
+        self.containers.apply(DockerUpdate::Event(id, destroyed), now, &mut self.lines);
     }
 
     /// Starts a new container of the same name.
     fn create(&mut self) {
         self.inspected["Id"] = json!(format!("{:x}", self.at_ms));
         self.inspected["State"] = json!({"Status": "running", "StartedAt": timestamp(self.at_ms)});
-        self.event(Some(Action::Start));
+        self.event(Some(EventAction::Start));
     }
 
     /// Advances the clock by one interval, measures the container, and delivers all records.
@@ -148,7 +153,11 @@ impl Pipeline {
         let now = self.now();
         let stats = json!({"memory_stats": {"usage": memory_percent, "limit": 100}});
         let stats = Box::new(serde_json::from_value(stats).expect("valid"));
-        self.containers.take(News::Measured("ab".to_owned(), stats, now), now, &mut self.lines);
+        self.containers.apply(
+            DockerUpdate::Stats("ab".to_owned(), stats, now),
+            now,
+            &mut self.lines,
+        );
         self.containers.tick(now, &mut self.lines);
         self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
         let mut bytes = [0; 1 << 15];
@@ -156,7 +165,7 @@ impl Pipeline {
         self.pipe.1.write_all(b"\n").expect("written");
         let length = self.pipe.0.read(&mut bytes).expect("read");
         for line in bytes[..length].split(|byte| *byte == b'\n') {
-            if let Some(Said::Record(mut record)) = parse_line(line) {
+            if let Some(PipeMessage::Record(mut record)) = parse_line(line) {
                 mark_interval(&mut record.payload, INTERVAL_MS * 1000);
                 self.consumer.record(self.at_ms, &record.topic, &record.payload);
             }
@@ -196,7 +205,8 @@ fn check_all_periods(fault: Fault) {
         let stable_ms = pipeline.at_ms;
         pipeline.run_stable(13 * MINUTE);
         let sent = &pipeline.consumer.sent;
-        let firing = sent.iter().filter(|(_, notice)| state(notice) == "firing").count();
+        let firing =
+            sent.iter().filter(|(_, notification)| state(notification) == "firing").count();
         let resolved: Vec<_> = sent.iter().filter(|(_, it)| state(it) == "resolved").collect();
         let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
         let is_right = if fault == Fault::Unhealthy && period_ms / 2 <= MINUTE {
@@ -310,6 +320,7 @@ fn a_crash_while_the_producer_was_stopped_is_notified_once() {
         pipeline.event(None);
         pipeline.run_stable(13 * MINUTE);
     }
-    let states: Vec<_> = pipeline.consumer.sent.iter().map(|(_, notice)| state(notice)).collect();
+    let states: Vec<_> =
+        pipeline.consumer.sent.iter().map(|(_, notification)| state(notification)).collect();
     assert_eq!(states, ["firing", "resolved"], "{}", pipeline.consumer.transcript());
 }

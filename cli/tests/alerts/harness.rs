@@ -4,13 +4,13 @@ use std::path::Path;
 
 use aklight_common::client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::dead::DeadLetters;
-use aklight_consumer::alerts::{Announcement, Destination, Memory, Notice};
-use aklight_consumer::engine::{Engine, Outlet, Parts};
-use aklight_consumer::notify::console::{Console, Output};
+use aklight_consumer::alerts::dead_letter::DeadLetterFile;
+use aklight_consumer::alerts::{AlertEvent, ConsumerState, Destination, PendingNotification};
+use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
+use aklight_consumer::notify::console::{Console, OutputFormat};
 use aklight_consumer::notify::message::lines;
-use aklight_consumer::notify::sender::{Event, Order};
-use aklight_consumer::rules::{Book, Channel, file};
+use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
+use aklight_consumer::rules::{Channel, RuleEvaluator, file};
 use tokio::sync::mpsc;
 
 /// The time at which each test begins, in Unix milliseconds.
@@ -21,39 +21,43 @@ pub const MINUTE: u64 = 60 * SECOND;
 pub struct Harness {
     pub engine: Engine,
     /// Each notification with the time at which it was sent, in milliseconds after `START_MS`.
-    pub sent: Vec<(u64, Notice)>,
-    orders: mpsc::Receiver<Order>,
-    announcements: mpsc::Receiver<Announcement>,
+    pub sent: Vec<(u64, PendingNotification)>,
+    commands: mpsc::Receiver<SendRequest>,
+    alert_events: mpsc::Receiver<AlertEvent>,
     offset: u64,
 }
 
 impl Harness {
     pub fn new(rules: &str, group_wait_ms: u64) -> Self {
-        let (orders_in, orders) = mpsc::channel(256);
-        let (announcements_in, announcements) = mpsc::channel(256);
+        let (commands_tx, commands) = mpsc::channel(256);
+        let (alert_events_tx, alert_events) = mpsc::channel(256);
         let destinations = vec![Destination::Email { to: "anna@example.org".to_owned() }];
-        let parts = Parts {
-            book: Book::new(file::parse(Path::new("test"), rules).expect(rules).list),
-            quiet: None,
+        let parts = EngineParts {
+            evaluator: RuleEvaluator::new(file::parse(Path::new("test"), rules).expect(rules).list),
+            quiet_hours: None,
             group_wait_ms,
-            memory: Memory::new("c1", START_MS),
+            state: ConsumerState::new("c1", START_MS),
             store: None,
-            dead: DeadLetters::of(Path::new("/nonexistent")),
-            console: Console::new(Box::new(std::io::sink()), Output::Text, false),
-            outlets: vec![Outlet { channel: Channel::Email, destinations, orders: orders_in }],
-            announcements: announcements_in,
+            dead_letter_file: DeadLetterFile::new(Path::new("/nonexistent")),
+            console: Console::new(Box::new(std::io::sink()), OutputFormat::Text, false),
+            notifiers: vec![NotifierHandle {
+                channel: Channel::Email,
+                destinations,
+                requests: commands_tx,
+            }],
+            alert_events: alert_events_tx,
         };
         let mut engine = Engine::new(parts, START_MS);
-        engine.begin(START_MS);
-        engine.watch(Some(START_MS));
-        Self { engine, sent: Vec::new(), orders, announcements, offset: 0 }
+        engine.activate(START_MS);
+        engine.set_receiving_since(Some(START_MS));
+        Self { engine, sent: Vec::new(), commands, alert_events, offset: 0 }
     }
 
     /// Delivers a record `at_ms` after the start.
     pub fn record(&mut self, at_ms: u64, topic: &str, payload: &[u8]) {
         self.offset += 1;
         let message = Message {
-            extras: Default::default(),
+            attributes: Default::default(),
             topic: Topic::new(topic).expect(topic),
             offset: Offset(self.offset),
             partition: PartitionId(0),
@@ -71,18 +75,23 @@ impl Harness {
             return;
         }
         self.engine.commit(now_ms);
-        while let Ok(Order { notice, .. }) = self.orders.try_recv() {
-            self.engine.on_event(Event::Delivered { id: notice.id, arrived: true }, now_ms);
-            self.sent.push((at_ms, notice));
+        while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
+            self.engine.on_event(
+                DeliveryEvent::Delivered { id: notification.id, confirmed: true },
+                now_ms,
+            );
+            self.sent.push((at_ms, notification));
         }
-        while let Ok(announcement) = self.announcements.try_recv() {
-            self.engine.on_announced(announcement.sequence);
+        while let Ok(alert_event) = self.alert_events.try_recv() {
+            self.engine.on_published(alert_event.sequence);
         }
     }
 
     /// Returns the notifications as text, each with its time in seconds.
     pub fn transcript(&self) -> String {
-        let line = |(ms, notice): &(u64, Notice)| format!("{} s: {}\n", ms / SECOND, lines(notice));
+        let line = |(ms, notification): &(u64, PendingNotification)| {
+            format!("{} s: {}\n", ms / SECOND, lines(notification))
+        };
         self.sent.iter().map(line).collect()
     }
 }

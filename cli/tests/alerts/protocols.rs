@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::now_ms;
-use super::support::{Running, aklight, free_port, run, stdout_of, wait_until};
+use super::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
 
 const RULES: &str = r#"rule = [
   { name = "mqtt-json", match = "home/+", field = "temperature", fire = "> 8" },
@@ -23,7 +23,7 @@ const RULES: &str = r#"rule = [
   { name = "misspelt", match = "home/+", field = "temprature", fire = "> 8" },
 ]"#;
 
-/// Starts an HTTP server that answers every request with `body`. Returns its URL and the bodies of the requests.
+/// Starts an HTTP server that responds to every request with `body`. Returns its URL and the bodies of the requests.
 fn http_server(body: &'static str) -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/", listener.local_addr().expect("an address"));
@@ -109,7 +109,7 @@ fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
     serve.env("AKLIGHT_LISTEN", format!("127.0.0.1:{line}")).env("AKLIGHT_RULES", &rules);
     serve.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", line + 70));
     serve.env("AKLIGHT_DOCKER", "off");
-    let mut serve = Running::start(serve);
+    let mut serve = RunningProcess::start(serve);
     serve.wait_for(&["THRESHOLD", "any-memory"]);
     wait_until("doctor names the rule", || {
         let mut doctor = aklight(&["doctor", &format!("--http=127.0.0.1:{}", line + 70)]);
@@ -121,7 +121,7 @@ fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
 
 #[test]
 fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, RULES).expect("written");
     let [line, mqtt, kafka, statsd] = [(); 4].map(|()| free_port());
@@ -141,7 +141,7 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     serve.env("AKLIGHT_GROUP_WAIT", "0s").env("AKLIGHT_DOCKER", "off");
     serve.env("AKLIGHT_SCRAPE", exporter).env("AKLIGHT_SCRAPE_INTERVAL", "1s");
     serve.env("AKLIGHT_STATSD", format!("127.0.0.1:{statsd}"));
-    let mut serve = Running::start(serve);
+    let mut serve = RunningProcess::start(serve);
     let has = |text: &str| notifications.lock().expect("a lock").contains(text);
     // This alert shows that the consumer has subscribed and that the collector of applications runs.
     wait_until("the scraped gauge fires", || has("] scrape: "));

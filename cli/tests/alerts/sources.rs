@@ -1,8 +1,8 @@
 //! Every form of rule against the payloads that every source stores, with an injected clock. `protocols` sends the
 //! same payloads through a real broker.
 
-use aklight_common::series::{Family, Kind as SeriesKind, Series};
-use aklight_consumer::rules::Kind;
+use aklight_common::series::{MetricFamily, MetricType as SeriesKind, Series};
+use aklight_consumer::rules::ChangeKind;
 use aklight_producer::sample::{Sample, mark_interval};
 use serde_json::{Value, json};
 
@@ -34,7 +34,8 @@ fn text(topic: &str, payload: impl ToString) -> (String, Vec<u8>) {
 }
 
 fn series(point: &Point, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
-    let series = Series::new(Family { name: "errors", kind, unit: "" }, vec![("job", "shop")]);
+    let series =
+        Series::new(MetricFamily { name: "errors", kind, unit: "" }, vec![("job", "shop")]);
     let series = series.expect("a series");
     (series.topic().to_owned(), series.payload(point.ts, Some(point.number), interval_ms))
 }
@@ -139,8 +140,13 @@ fn rule(pattern: &str, keys: &str) -> String {
     format!("[[rule]]\nname = 'r'\nmatch = '{pattern}'\n{keys}\n")
 }
 
-fn kinds(consumer: &Harness) -> Vec<Kind> {
-    consumer.sent.iter().flat_map(|(_, notice)| notice.alerts()).map(|it| it.kind).collect()
+fn kinds(consumer: &Harness) -> Vec<ChangeKind> {
+    consumer
+        .sent
+        .iter()
+        .flat_map(|(_, notification)| notification.alerts())
+        .map(|it| it.kind)
+        .collect()
 }
 
 /// Runs a normal phase, a phase with the problem, and another normal phase. Returns what is wrong.
@@ -178,9 +184,9 @@ fn check(source: &Source, gaps: Gaps, form: &str) -> Result<(), String> {
     let during = phase(&mut consumer, 21.0, "open", is_absent);
     let after = phase(&mut consumer, if is_increase { 21.0 } else { 4.0 }, "closed", false);
     let is_right = before.is_empty()
-        && during.first() == Some(&Kind::Fired)
-        && after.last() == Some(&Kind::Resolved)
-        && after.contains(&Kind::Reminder) == form.contains("repeat");
+        && during.first() == Some(&ChangeKind::Fired)
+        && after.last() == Some(&ChangeKind::Resolved)
+        && after.contains(&ChangeKind::Reminder) == form.contains("repeat");
     is_right.then_some(()).ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
 }
 
@@ -198,7 +204,7 @@ fn every_form_of_rule_fires_and_resolves_for_every_source() {
 }
 
 /// Delivers each payload at its second, while the clock runs for ten minutes. Returns the notifications.
-fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Kind)> {
+fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, ChangeKind)> {
     let mut consumer = Harness::new(&rule("#", keys), 0);
     for second in 0..600 {
         for (_, payload) in payloads.iter().filter(|(at, _)| *at == second) {
@@ -206,26 +212,30 @@ fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Kind
         }
         consumer.tick(second * SECOND);
     }
-    consumer.sent.iter().map(|(at_ms, notice)| (at_ms / SECOND, notice.alert.kind)).collect()
+    consumer
+        .sent
+        .iter()
+        .map(|(at_ms, notification)| (at_ms / SECOND, notification.alert.kind))
+        .collect()
 }
 
 #[test]
 fn a_sensor_that_reports_less_often_than_for_fires_with_its_second_sample() {
     let sent = timeline("fire = '> 8'\nfor = '1m'", "home/fridge", &[(0, "21"), (75, "21")]);
-    assert_eq!(sent, [(75, Kind::Fired)]);
+    assert_eq!(sent, [(75, ChangeKind::Fired)]);
 }
 
 #[test]
 fn a_state_that_is_sent_only_when_it_changes_holds_until_the_next_change() {
     let keys = "fire = '== ON'\nfor = '1m'\nclear_for = '1m'";
     let sent = timeline(keys, "home/door", &[(0, "ON"), (30, "OFF"), (100, "ON"), (300, "OFF")]);
-    assert_eq!(sent, [(160, Kind::Fired), (360, Kind::Resolved)]);
+    assert_eq!(sent, [(160, ChangeKind::Fired), (360, ChangeKind::Resolved)]);
 }
 
 #[test]
 fn a_total_that_is_sent_only_when_it_grows_fires_for_each_increase() {
     let sent = timeline("fire = '> 0'\nincrease = '1m'", "a/b", &[(0, "7"), (10, "8"), (200, "9")]);
-    let (fired, resolved) = (Kind::Fired, Kind::Resolved);
+    let (fired, resolved) = (ChangeKind::Fired, ChangeKind::Resolved);
     assert_eq!(sent, [(10, fired), (70, resolved), (200, fired), (260, resolved)]);
 }
 
@@ -234,7 +244,7 @@ fn an_old_total_fires_nothing_and_a_restarted_counter_counts_from_zero() {
     let total = |value: u64| json!({"value": value, "type": "counter"}).to_string();
     let payloads = [(0, &*total(900)), (15, &*total(900)), (30, &*total(2))];
     let sent = timeline("fire = '> 0'\nincrease = '20m'", "a/b", &payloads);
-    assert_eq!(sent, [(30, Kind::Fired)]);
+    assert_eq!(sent, [(30, ChangeKind::Fired)]);
 }
 
 #[test]
@@ -245,7 +255,7 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
         for (topic, payload) in records {
             consumer.record(0, topic, payload.as_bytes());
         }
-        serde_json::to_value(consumer.engine.watching()).expect("JSON")["rule_warnings"].take()
+        serde_json::to_value(consumer.engine.status()).expect("JSON")["rule_warnings"].take()
     };
     let (good, bad) = (("home/a", r#"{"temperature":1}"#), ("home/a", r#"{"temp":1}"#));
     // The built-in rules about file systems do not apply to this sample, which is no reason for a warning.
@@ -272,14 +282,17 @@ fn a_busy_counter_is_compared_by_its_growth_within_the_window() {
     let payloads: Vec<_> = totals.iter().map(|(second, total)| (*second, &**total)).collect();
     assert_eq!(timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads), []);
     let sent = timeline("fire = '< 60'\nincrease = '2m'", "a/b", &payloads);
-    assert!(matches!(sent[..], [(560..=563, Kind::Fired)]), "{sent:?}");
+    assert!(matches!(sent[..], [(560..=563, ChangeKind::Fired)]), "{sent:?}");
 }
 
 #[test]
 fn a_total_that_is_no_longer_sent_has_stalled() {
     let payloads = [(0, "1"), (10, "2"), (50, "3"), (300, "4")];
     let sent = timeline("fire = '< 1'\nincrease = '1m'", "a/b", &payloads);
-    assert_eq!(sent, [(110, Kind::Fired), (300, Kind::Resolved), (360, Kind::Fired)]);
+    assert_eq!(
+        sent,
+        [(110, ChangeKind::Fired), (300, ChangeKind::Resolved), (360, ChangeKind::Fired)]
+    );
 }
 
 #[test]
@@ -289,8 +302,8 @@ fn an_outage_pauses_the_time_of_a_rule_and_does_not_start_it_again() {
         consumer.record(0, "home/door", b"OPEN");
         for second in 1..300 {
             match second % 50 {
-                0 => consumer.engine.watch(Some(START_MS + second * SECOND)),
-                41 => consumer.engine.watch(None),
+                0 => consumer.engine.set_receiving_since(Some(START_MS + second * SECOND)),
+                41 => consumer.engine.set_receiving_since(None),
                 _ => {}
             }
             consumer.tick(second * SECOND);
@@ -305,10 +318,10 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     let mut consumer = Harness::new("", 0);
     let action = json!({"action": "add_rule", "rule": "r", "match": "a", "fire": "= 1"});
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
-    let warnings = consumer.engine.watching().rule_warnings;
+    let warnings = consumer.engine.status().rule_warnings;
     assert!(matches!(&warnings[..], [it] if it.error && it.text.contains("rule r was not added")));
     let consumer = Harness::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
-    assert!(consumer.engine.watching().rule_warnings[0].text.contains("notifies nobody"));
+    assert!(consumer.engine.status().rule_warnings[0].text.contains("notifies nobody"));
 }
 
 #[test]
@@ -318,7 +331,7 @@ fn long_actions_and_labels_do_not_reach_the_state() {
     let mute =
         json!({"action": "mute", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
     consumer.record(0, "actions/alerts", mute.to_string().as_bytes());
-    assert_eq!(consumer.engine.watching().mutes.len(), 0);
+    assert_eq!(consumer.engine.status().mutes.len(), 0);
     let info = json!({"value": 1, "aklight.alert.cpu": "> 1", "aklight.alert.memory": long});
     consumer.record(0, "info/docker/vm/web", info.to_string().as_bytes());
     consumer.record(0, "metrics/docker/vm/web/cpu", b"50");
@@ -327,7 +340,7 @@ fn long_actions_and_labels_do_not_reach_the_state() {
 }
 
 #[test]
-fn a_container_engine_that_no_longer_answers_is_one_incident() {
+fn an_unresponsive_container_engine_is_one_incident() {
     let mut consumer = Harness::new(aklight_consumer::rules::DEFAULTS, 0);
     for second in (0..600).step_by(10) {
         let cost = match second {
@@ -337,7 +350,7 @@ fn a_container_engine_that_no_longer_answers_is_one_incident() {
         consumer.record(second * SECOND, "metrics/docker/vm/cost", cost.to_string().as_bytes());
         consumer.tick(second * SECOND);
     }
-    assert_eq!(kinds(&consumer), [Kind::Fired, Kind::Resolved]);
+    assert_eq!(kinds(&consumer), [ChangeKind::Fired, ChangeKind::Resolved]);
     assert!(consumer.transcript().contains("connection refused"), "{}", consumer.transcript());
 }
 
@@ -347,7 +360,7 @@ fn a_repeated_value_is_no_sign_of_life_and_a_new_series_may_be_rare() {
     let repeat = r#"{"repeated":true,"value":1,"interval_ms":15000}"#;
     let mut payloads = vec![(0, r#"{"value":1,"interval_ms":15000}"#)];
     payloads.extend((15..600).step_by(15).map(|second| (second, repeat)));
-    assert_eq!(timeline("absent = '1m'", TOPIC, &payloads), [(60, Kind::Fired)]);
+    assert_eq!(timeline("absent = '1m'", TOPIC, &payloads), [(60, ChangeKind::Fired)]);
     let first = r#"{"interval_assumed":true,"value":1,"interval_ms":60000}"#;
-    assert_eq!(timeline("fire = '== 1'", TOPIC, &[(0, first)]), [(0, Kind::Fired)]);
+    assert_eq!(timeline("fire = '== 1'", TOPIC, &[(0, first)]), [(0, ChangeKind::Fired)]);
 }

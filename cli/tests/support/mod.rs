@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 /// The longest time that a test waits for an event. The limit is generous, because processes run slowly
-/// on a busy machine. Only a failing test waits for the whole time.
+/// on a busy host. Only a failing test waits for the whole time.
 pub const DEADLINE: Duration = Duration::from_secs(90);
 
 /// Returns a command that runs `aklight` with `args`. Any `AKLIGHT_…` variables are removed from its
@@ -31,7 +31,7 @@ pub fn aklight(args: &[&str]) -> Command {
 /// broker's HTTP port (client port + 70) and its port for other brokers (client port + 90).
 pub fn free_ports(brokers: u16) -> u16 {
     let above: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
-    ports::reserve_with(&above).expect("free ports")
+    ports::reserve_with_offsets(&above).expect("free ports")
 }
 
 /// Returns a free port for one broker.
@@ -40,13 +40,13 @@ pub fn free_port() -> u16 {
 }
 
 /// A running process whose standard output is read line by line. Killed when dropped.
-pub struct Running {
+pub struct RunningProcess {
     pub child: Child,
     lines: Receiver<String>,
     pub seen: Vec<String>,
 }
 
-impl Running {
+impl RunningProcess {
     pub fn start(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("started");
         let stdout = child.stdout.take().expect("piped");
@@ -101,7 +101,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -134,9 +134,9 @@ pub fn send(pid: u32, signal: Signal) {
     kill(Pid::from_raw(i32::try_from(pid).expect("a pid")), signal).expect("sent");
 }
 
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(started.elapsed() < DEADLINE, "never: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -17,7 +17,7 @@ pub struct Screen {
     row: usize,
     column: usize,
     /// Whether a program uses the alternate screen.
-    pub taken: bool,
+    pub is_alternate: bool,
     /// Whether the cursor is hidden.
     pub hidden: bool,
     /// Everything that was written outside of the alternate screen.
@@ -31,7 +31,7 @@ impl Screen {
             cells: vec![vec![' '; columns]; rows],
             row: 0,
             column: 0,
-            taken: false,
+            is_alternate: false,
             hidden: false,
             log: String::new(),
             escape: None,
@@ -49,7 +49,7 @@ impl Screen {
             escape.push(c);
             let whole = escape.len() > 1 && c.is_ascii_alphabetic() || !escape.starts_with('[');
             if whole {
-                self.obey(&escape);
+                self.apply_escape(&escape);
             } else {
                 self.escape = Some(escape);
             }
@@ -60,11 +60,11 @@ impl Screen {
             '\r' => self.column = 0,
             '\n' => {
                 self.row = (self.row + 1).min(self.cells.len() - 1);
-                self.note(c);
+                self.log_char(c);
             }
             c if c.is_control() => {}
             c => {
-                self.note(c);
+                self.log_char(c);
                 let (row, column) = (self.row, self.column);
                 if let Some(cell) = self.cells.get_mut(row).and_then(|line| line.get_mut(column)) {
                     *cell = c;
@@ -74,13 +74,13 @@ impl Screen {
         }
     }
 
-    fn note(&mut self, c: char) {
-        if !self.taken {
+    fn log_char(&mut self, c: char) {
+        if !self.is_alternate {
             self.log.push(c);
         }
     }
 
-    fn obey(&mut self, escape: &str) {
+    fn apply_escape(&mut self, escape: &str) {
         let (arguments, command) = escape.split_at(escape.len() - 1);
         let arguments = arguments.trim_start_matches('[');
         let number = |n: usize| {
@@ -91,7 +91,7 @@ impl Screen {
             ("H", _) => (self.row, self.column) = (number(0), number(1)),
             ("J", _) => self.cells.iter_mut().for_each(|line| line.fill(' ')),
             ("h" | "l", "?1049") => {
-                self.taken = command == "h";
+                self.is_alternate = command == "h";
                 self.cells.iter_mut().for_each(|line| line.fill(' '));
             }
             ("h" | "l", "?25") => self.hidden = command == "l",
@@ -200,10 +200,10 @@ fn descendant(pid: u32, name: &str) -> Option<u32> {
 }
 
 /// Waits like `wait_until`. If the condition never holds, the failure message also includes the text
-/// that the function `instead` returns.
-fn wait_until_or(what: &str, instead: &dyn Fn() -> String, mut holds: impl FnMut() -> bool) {
+/// that the function `context` returns.
+fn wait_until_or(what: &str, context: &dyn Fn() -> String, mut condition: impl FnMut() -> bool) {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        wait_until(what, &mut holds);
+        wait_until(what, &mut condition);
     }));
-    assert!(outcome.is_ok(), "never: {what}; instead:\n{}", instead());
+    assert!(outcome.is_ok(), "never: {what}; instead:\n{}", context());
 }

@@ -11,16 +11,16 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     /// The upper limit of the wait before the first retry.
-    pub first: Duration,
+    pub initial: Duration,
     /// The upper limit of every wait.
     pub max: Duration,
 }
 
 impl Default for Backoff {
-    /// Returns the default limits. The first wait is at most 100 ms, which is too short for people to
+    /// Returns the default limits. The first wait is at most 100 ms, which is too short for users to
     /// notice. No wait is longer than 5 s, so that a client soon notices that a broker is back.
     fn default() -> Self {
-        Self { first: Duration::from_millis(100), max: Duration::from_secs(5) }
+        Self { initial: Duration::from_millis(100), max: Duration::from_secs(5) }
     }
 }
 
@@ -30,13 +30,13 @@ impl Backoff {
     #[must_use]
     pub fn ceiling(&self, failures: u32) -> Duration {
         let factor = 1_u32.checked_shl(failures).unwrap_or(u32::MAX);
-        self.first.saturating_mul(factor).min(self.max)
+        self.initial.saturating_mul(factor).min(self.max)
     }
 
-    /// Returns the wait in milliseconds. `draw` is a random number from 0 to 1.
+    /// Returns the wait in milliseconds. `jitter` is a random number from 0 to 1.
     #[must_use]
-    pub fn wait_ms(&self, failures: u32, draw: f64) -> u64 {
-        let wait = self.ceiling(failures).mul_f64(draw.clamp(0.0, 1.0));
+    pub fn wait_ms(&self, failures: u32, jitter: f64) -> u64 {
+        let wait = self.ceiling(failures).mul_f64(jitter.clamp(0.0, 1.0));
         u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)
     }
 }

@@ -16,13 +16,13 @@
 //!
 //! Only one step may block: resolving a broker's name (`getaddrinfo`). This is usually fast, but in the
 //! worst case it lasts until the resolver times out. A name is resolved once, and again only after its
-//! address has failed for half a minute (see `names`). A caller that must never block gives addresses
+//! address has failed for half a minute (see `dns_cache`). A caller that must never block gives addresses
 //! instead of names.
 //!
 //! The caller must ensure that one producer id never uses a sequence number for two different records, even after a
-//! restart. So the caller keeps [`ProducerLink::next_sequence`] and the unanswered records with their sequence numbers,
-//! and sends these records again with [`ProducerLink::send_with`]. The program `aklight producer` does this with its
-//! spool, a folder of files.
+//! restart. So the caller keeps [`ProducerLink::next_sequence`] and the unacknowledged records with their sequence
+//! numbers, and sends these records again with [`ProducerLink::send_with_sequence`]. The program `aklight producer`
+//! does this with its spool, a directory of files.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -34,13 +34,13 @@ use bytes::Buf;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::channel::Channel;
 use super::config::ClientConfig;
 use super::dialer::Dialer;
+use super::dns_cache::DnsCache;
 use super::login::{Credentials, LoginError};
-use super::names::Names;
-use super::pipeline::{Pipeline, Settled};
-use super::socket::{self, closed, plain};
+use super::nonblocking_socket::NonblockingSocket;
+use super::pipeline::{DeliveryResult, Pipeline};
+use super::socket::{self, eof_error, error_text};
 use crate::clock::SharedClock;
 use crate::wire::WireError;
 use crate::{Offset, PartitionId};
@@ -57,7 +57,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 /// An event on the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkEvent {
+pub enum ProducerEvent {
     /// A broker accepted the registration. Records can be sent.
     Connected {
         /// The broker's address, as it was configured.
@@ -79,8 +79,8 @@ pub enum LinkEvent {
         /// The partition of the record.
         partition: PartitionId,
     },
-    /// A record is refused for good; it will not be sent again.
-    Refused {
+    /// A record is rejected permanently; it will not be sent again.
+    Rejected {
         /// The sequence number of the record.
         sequence: u64,
         /// The reason.
@@ -88,13 +88,13 @@ pub enum LinkEvent {
     },
 }
 
-impl From<Settled> for LinkEvent {
-    fn from(answer: Settled) -> Self {
-        match answer {
-            Settled::Stored { sequence, offset, partition } => {
+impl From<DeliveryResult> for ProducerEvent {
+    fn from(result: DeliveryResult) -> Self {
+        match result {
+            DeliveryResult::Stored { sequence, offset, partition } => {
                 Self::Stored { sequence, offset, partition }
             }
-            Settled::Refused { sequence, error } => Self::Refused { sequence, error },
+            DeliveryResult::Rejected { sequence, error } => Self::Rejected { sequence, error },
         }
     }
 }
@@ -107,11 +107,11 @@ enum LinkState {
     Connecting {
         socket: Socket,
         deadline_ms: u64,
-        further: VecDeque<SocketAddr>,
+        remaining: VecDeque<SocketAddr>,
         credentials: Credentials,
     },
     Connected {
-        stream: Channel,
+        stream: NonblockingSocket,
     },
 }
 
@@ -120,17 +120,17 @@ pub struct ProducerLink {
     config: ClientConfig,
     clock: SharedClock,
     dialer: Dialer,
-    names: Names,
+    dns_cache: DnsCache,
     pipeline: Pipeline,
     state: LinkState,
-    announced: bool,
+    connect_reported: bool,
 }
 
 impl std::fmt::Debug for ProducerLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ProducerLink")
             .field("state", &self.state)
-            .field("unanswered", &self.pipeline.unanswered())
+            .field("unacked", &self.pipeline.unacked())
             .finish_non_exhaustive()
     }
 }
@@ -143,48 +143,48 @@ impl ProducerLink {
     pub fn new(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
         Self {
             dialer: Dialer::new(config.brokers.clone(), config.backoff),
-            names: Names::default(),
+            dns_cache: DnsCache::default(),
             pipeline: Pipeline::new(config.clone(), next_sequence),
             config,
             clock,
             state: LinkState::Idle { retry_at_ms: 0 },
-            announced: false,
+            connect_reported: false,
         }
     }
 
     /// Adds a record under the next sequence number. The next call of `drive` sends it. If the topic is
-    /// invalid or the record is too long for a line, the link reports [`LinkEvent::Refused`], as if a broker
-    /// had refused the record.
+    /// invalid or the record is too long for a line, the link reports [`ProducerEvent::Rejected`], as if a broker
+    /// had rejected the record.
     ///
     /// # Errors
-    /// Returns an error if too many records are unanswered. Call `drive` and then try again.
+    /// Returns an error if too many records are unacknowledged. Call `drive` and then try again.
     pub fn send(&mut self, topic: &str, key: &[u8], payload: &[u8]) -> Result<u64, WindowFull> {
         self.pipeline.send(topic, key, payload)
     }
 
     /// Adds a record that already has a sequence number, for example a record that the caller saved in a file before a
-    /// restart. If an unanswered record has the same sequence, it is taken to be the same record, and the call does
+    /// restart. If an unacknowledged record has the same sequence, it is taken to be the same record, and the call does
     /// nothing. Records are sent in the order of their sequences, so add the lowest first.
     ///
     /// # Errors
-    /// Returns an error if too many records are unanswered. Call `drive` and then try again.
-    pub fn send_with(
+    /// Returns an error if too many records are unacknowledged. Call `drive` and then try again.
+    pub fn send_with_sequence(
         &mut self,
         sequence: u64,
         topic: &str,
         key: &[u8],
         payload: &[u8],
     ) -> Result<(), WindowFull> {
-        self.pipeline.send_with(sequence, topic, key, payload)
+        self.pipeline.send_with_sequence(sequence, topic, key, payload)
     }
 
     /// Changes the producer id under which records are sent. While there is a connection, call it only when no
-    /// record is unanswered. Otherwise the unanswered records are sent under the new id.
+    /// record is unacknowledged. Otherwise the unacknowledged records are sent under the new id.
     ///
     /// # Errors
     /// When `id` is not a valid id, or the broker has not yet confirmed the previous id.
-    pub fn rename(&mut self, id: &str) -> Result<(), String> {
-        self.pipeline.rename(id, self.clock.monotonic_ms())
+    pub fn set_id(&mut self, id: &str) -> Result<(), String> {
+        self.pipeline.set_id(id, self.clock.monotonic_ms())
     }
 
     /// Returns the sequence number that the next `send` will use. The caller keeps this number across restarts.
@@ -193,10 +193,10 @@ impl ProducerLink {
         self.pipeline.next_sequence()
     }
 
-    /// Returns the number of records that no broker has answered yet.
+    /// Returns the number of records that no broker has acknowledged yet.
     #[must_use]
-    pub fn unanswered(&self) -> usize {
-        self.pipeline.unanswered()
+    pub fn unacked(&self) -> usize {
+        self.pipeline.unacked()
     }
 
     /// Whether a broker has accepted the registration on the current connection.
@@ -255,34 +255,34 @@ impl ProducerLink {
     }
 
     /// Connects, sends and receives as far as possible without blocking. Returns the resulting events in order.
-    pub fn drive(&mut self) -> Vec<LinkEvent> {
+    pub fn drive(&mut self) -> Vec<ProducerEvent> {
         let now_ms = self.clock.monotonic_ms();
         let mut events = Vec::new();
         if let Err(reason) = self.advance(now_ms, &mut events) {
-            self.collect(&mut events);
-            self.pipeline.disconnected();
-            self.announced = false;
+            self.collect_results(&mut events);
+            self.pipeline.on_disconnected();
+            self.connect_reported = false;
             if let Some(broker) = self.dialer.broker() {
-                self.names.failed(broker, now_ms);
+                self.dns_cache.on_failure(broker, now_ms);
             }
-            let retry_in_ms = self.dialer.failed(&reason);
+            let retry_in_ms = self.dialer.on_failure(&reason);
             self.state = LinkState::Idle { retry_at_ms: now_ms + retry_in_ms };
-            events.push(LinkEvent::Disconnected { reason, retry_in_ms });
+            events.push(ProducerEvent::Disconnected { reason, retry_in_ms });
         }
-        self.collect(&mut events);
+        self.collect_results(&mut events);
         events
     }
 
-    fn collect(&mut self, events: &mut Vec<LinkEvent>) {
-        events.extend(self.pipeline.take_answers().into_iter().map(LinkEvent::from));
+    fn collect_results(&mut self, events: &mut Vec<ProducerEvent>) {
+        events.extend(self.pipeline.take_results().into_iter().map(ProducerEvent::from));
     }
 
     /// Advances the connection by one step. Returns the reason as an error if connecting fails or the connection ends.
-    fn advance(&mut self, now_ms: u64, events: &mut Vec<LinkEvent>) -> Result<(), String> {
+    fn advance(&mut self, now_ms: u64, events: &mut Vec<ProducerEvent>) -> Result<(), String> {
         if matches!(self.state, LinkState::Idle { retry_at_ms } if now_ms >= retry_at_ms) {
             let broker = self.dialer.broker().ok_or("no broker was given")?;
             let credentials = self.config.login.read()?;
-            let addresses = self.names.addresses(broker, now_ms, resolve)?;
+            let addresses = self.dns_cache.addresses(broker, now_ms, resolve)?;
             self.dial(addresses, credentials, now_ms)?;
         }
         if matches!(self.state, LinkState::Connecting { .. }) {
@@ -290,10 +290,10 @@ impl ProducerLink {
         }
         if matches!(self.state, LinkState::Connected { .. }) {
             let read = self.read(now_ms);
-            self.announce(events);
+            self.report_connected(events);
             read?;
             self.write(now_ms)?;
-            self.pipeline.check_time(now_ms)?;
+            self.pipeline.check_timeout(now_ms)?;
         }
         Ok(())
     }
@@ -307,13 +307,13 @@ impl ProducerLink {
     ) -> Result<(), String> {
         let mut reason = "its name has no address".to_owned();
         while let Some(address) = addresses.pop_front() {
-            match begin(address) {
+            match start_connect(address) {
                 Ok(socket) => {
                     let deadline_ms = now_ms + millis(self.config.connect_timeout);
                     self.state = LinkState::Connecting {
                         socket,
                         deadline_ms,
-                        further: addresses,
+                        remaining: addresses,
                         credentials,
                     };
                     return Ok(());
@@ -326,7 +326,7 @@ impl ProducerLink {
 
     fn check_connecting(&mut self, now_ms: u64) -> Result<(), String> {
         let idle = LinkState::Idle { retry_at_ms: now_ms };
-        let LinkState::Connecting { socket, deadline_ms, further, credentials } =
+        let LinkState::Connecting { socket, deadline_ms, remaining, credentials } =
             std::mem::replace(&mut self.state, idle)
         else {
             return Ok(());
@@ -336,23 +336,24 @@ impl ProducerLink {
                 socket::configure(&SockRef::from(&socket), self.config.request_timeout)
                     .map_err(|error| format!("the socket cannot be set up: {error}"))?;
                 let peer = peer.as_socket().ok_or("the broker has no IP address")?;
-                let greeting = self.config.greeting(&credentials, peer.ip())?;
+                let greeting = self.config.handshake(&credentials, peer.ip())?;
                 let broker = self.dialer.broker().unwrap_or_default();
-                let stream = Channel::new(socket.into(), credentials.trust(), broker);
+                let stream =
+                    NonblockingSocket::new(socket.into(), credentials.tls_config(), broker);
                 self.state = LinkState::Connected { stream: stream.map_err(LoginError)? };
-                return self.pipeline.connected(greeting, now_ms);
+                return self.pipeline.on_connected(greeting, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
-                self.state = LinkState::Connecting { socket, deadline_ms, further, credentials };
+                self.state = LinkState::Connecting { socket, deadline_ms, remaining, credentials };
                 return Ok(());
             }
             (Ok(None), Err(_)) => {
                 format!("no connection within {} ms", millis(self.config.connect_timeout))
             }
-            (Ok(Some(error)) | Err(error), _) => plain(&error),
+            (Ok(Some(error)) | Err(error), _) => error_text(&error),
         };
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
-        if further.is_empty() { Err(failure) } else { self.dial(further, credentials, now_ms) }
+        if remaining.is_empty() { Err(failure) } else { self.dial(remaining, credentials, now_ms) }
     }
 
     fn read(&mut self, now_ms: u64) -> Result<(), String> {
@@ -361,15 +362,15 @@ impl ProducerLink {
         let mut total = 0;
         while total < READ_BYTES_MAX || stream.has_unread() {
             match stream.read(&mut chunk) {
-                Ok(0) => return Err(closed().to_string()),
+                Ok(0) => return Err(eof_error().to_string()),
                 Ok(read) => {
                     total += read;
-                    self.pipeline.received(&chunk[..read], now_ms)?;
+                    self.pipeline.on_input(&chunk[..read], now_ms)?;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    return Err(LoginError::of_handshake(&error)
+                    return Err(LoginError::from_tls_error(&error)
                         .map_or_else(|| error.to_string(), String::from));
                 }
             }
@@ -395,19 +396,19 @@ impl ProducerLink {
     }
 
     /// Adds the event `Connected` if the broker has just accepted the registration. It is called before the
-    /// answers to records are collected, so that `Connected` precedes them in `events`.
-    fn announce(&mut self, events: &mut Vec<LinkEvent>) {
-        if self.pipeline.is_ready() && !self.announced {
-            self.announced = true;
-            self.dialer.connected();
+    /// delivery results are collected, so that `Connected` precedes them in `events`.
+    fn report_connected(&mut self, events: &mut Vec<ProducerEvent>) {
+        if self.pipeline.is_ready() && !self.connect_reported {
+            self.connect_reported = true;
+            self.dialer.on_connected();
             if let Some(broker) = self.dialer.broker() {
-                self.names.answered(broker);
+                self.dns_cache.on_success(broker);
             }
             let broker = self.dialer.broker().unwrap_or_default().to_owned();
-            events.push(LinkEvent::Connected { broker });
+            events.push(ProducerEvent::Connected { broker });
         }
-        if self.pipeline.is_proved() {
-            self.dialer.proved();
+        if self.pipeline.has_made_progress() {
+            self.dialer.on_progress();
         }
     }
 }
@@ -424,7 +425,7 @@ fn resolve(broker: &str) -> Result<VecDeque<SocketAddr>, String> {
 }
 
 /// Returns a socket that has started to connect.
-fn begin(address: SocketAddr) -> io::Result<Socket> {
+fn start_connect(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     match socket.connect(&address.into()) {

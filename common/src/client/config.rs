@@ -18,7 +18,7 @@ pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 /// How long the client waits for the first reply on a connection. A broker without a leader replies `unavailable` after
 /// five seconds, so the timeout must exceed five seconds. The margin is small, because a broker that is suspended or
 /// waiting for its peers accepts connections but does not reply.
-pub const GREETING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
 /// How long the client waits for a reply. It must be more than six seconds, because a broker may take that long to
 /// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
@@ -34,7 +34,7 @@ pub struct ClientConfig {
     /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
     /// Whether a client that logs in with a key registers as `KEY_ID:id` instead of `id`. An account needs no special
-    /// right to use ids that begin with its own key id.
+    /// permission to use ids that begin with its own key id.
     pub prefixes_id: bool,
     /// Where the client finds its login key and the certificate authorities that it trusts.
     pub login: Login,
@@ -43,14 +43,14 @@ pub struct ClientConfig {
     /// How long an attempt to connect may take.
     pub connect_timeout: Duration,
     /// How long the client waits for the first reply on a connection.
-    pub greeting_timeout: Duration,
+    pub handshake_timeout: Duration,
     /// How long the client waits for a reply.
     pub request_timeout: Duration,
     /// The maximum length of a line that the brokers accept, in bytes without its newline.
     pub line_bytes_max: usize,
-    /// Whether the client asks for the headers of records. A broker whose release does not support headers sends the
+    /// Whether the client requests the headers of records. A broker whose release does not support headers sends the
     /// records without them.
-    pub shows_headers: bool,
+    pub include_headers: bool,
 }
 
 impl ClientConfig {
@@ -64,10 +64,10 @@ impl ClientConfig {
             login: Login::default(),
             backoff: Backoff::default(),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
-            greeting_timeout: GREETING_TIMEOUT_DEFAULT,
+            handshake_timeout: HANDSHAKE_TIMEOUT_DEFAULT,
             request_timeout: REQUEST_TIMEOUT_DEFAULT,
             line_bytes_max: LINE_BYTES_MAX,
-            shows_headers: false,
+            include_headers: false,
         }
     }
 
@@ -80,31 +80,31 @@ impl ClientConfig {
     }
 
     /// Returns the `AUTH` line and the id prefix for a new connection to the broker at the address `peer`.
-    pub(super) fn greeting(
+    pub(super) fn handshake(
         &self,
         credentials: &Credentials,
         peer: IpAddr,
-    ) -> Result<Greeting, LoginError> {
+    ) -> Result<Handshake, LoginError> {
         let mut auth = Vec::new();
         if let Some(key) = credentials.key_for(peer)? {
             Command::Auth { token: key.as_bytes() }.encode(&mut auth);
         }
         let key_id = credentials.key_id().filter(|_| self.prefixes_id);
-        Ok(Greeting { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })
+        Ok(Handshake { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })
     }
 }
 
 /// What a client needs to log in on a new connection: the `AUTH` line and the prefix for its id. This type has no
 /// `Debug`, because it holds the key.
 #[derive(Default)]
-pub(super) struct Greeting {
+pub(super) struct Handshake {
     /// The `AUTH` line. It is empty if there is no key.
     pub(super) auth: Vec<u8>,
     /// The text to put before the client's id with [`prefixed`].
     pub(super) id_prefix: String,
 }
 
-/// Returns `prefix` followed by `id`. If that would be too long, the beginning of `id` is left out, because generated
+/// Returns `prefix` followed by `id`. If that would be too long, the beginning of `id` is dropped, because generated
 /// ids differ at their ends.
 pub(super) fn prefixed(prefix: &str, id: &str) -> String {
     let excess = (prefix.len() + id.len()).saturating_sub(CLIENT_ID_BYTES_MAX);
@@ -128,23 +128,23 @@ pub enum BrokersError {
 /// # Errors
 /// When an entry is invalid. The error names the entry and shows the correct form.
 pub fn parse_brokers(list: &str) -> Result<Vec<String>, BrokersError> {
-    list.split(',').map(|place| parse_broker(place.trim())).collect()
+    list.split(',').map(|entry| parse_broker(entry.trim())).collect()
 }
 
-fn parse_broker(place: &str) -> Result<String, BrokersError> {
-    if place.is_empty() {
+fn parse_broker(entry: &str) -> Result<String, BrokersError> {
+    if entry.is_empty() {
         return Err(BrokersError::Empty);
     }
-    let malformed = || BrokersError::Malformed(place.to_owned());
+    let malformed = || BrokersError::Malformed(entry.to_owned());
     // An IPv6 address needs brackets if a port follows, because the address itself contains colons.
-    let host_end = match place.strip_prefix('[') {
+    let host_end = match entry.strip_prefix('[') {
         Some(rest) => rest.find(']').ok_or_else(malformed)? + 2,
-        None => place.find(':').unwrap_or(place.len()),
+        None => entry.find(':').unwrap_or(entry.len()),
     };
-    let (host, port) = place.split_at(host_end);
-    let named = host.bytes().any(|b| b.is_ascii_alphanumeric() || b == b':')
+    let (host, port) = entry.split_at(host_end);
+    let is_valid_host = host.bytes().any(|b| b.is_ascii_alphanumeric() || b == b':')
         && host.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b'|'));
-    if !named {
+    if !is_valid_host {
         return Err(malformed());
     }
     if port.is_empty() {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_broker_is_named() {
+    fn an_invalid_broker_address_is_named() {
         for bad in ["a:", "a:x", "a:0", "a:70000", ":7000", "a:1:2", "[::1", "http://a:1", "a b"] {
             let error = parse_brokers(&format!("ok:7000,{bad}")).expect_err(bad);
             assert_eq!(error, BrokersError::Malformed(bad.to_owned()));

@@ -5,10 +5,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::config::{ClientConfig, Greeting};
+use super::config::{ClientConfig, Handshake};
 use super::login::LoginError;
-use super::socket::{self, plain};
-use super::stream::Stream;
+use super::socket::{self, error_text};
+use super::stream::MaybeTlsStream;
 
 /// The reason why there is no connection to a broker.
 #[derive(Debug, thiserror::Error)]
@@ -26,36 +26,38 @@ impl From<DialError> for String {
 }
 
 /// Connects to one broker. Its name is resolved again each time, and all its addresses are tried. Returns the
-/// connection, and the greeting with which the client must log in.
+/// connection, and the handshake with which the client must log in.
 pub(super) async fn dial(
     config: &ClientConfig,
     broker: &str,
-) -> Result<(Stream, Greeting), DialError> {
+) -> Result<(MaybeTlsStream, Handshake), DialError> {
     let credentials = config.login.read()?;
-    let waited = config.connect_timeout;
-    let stream = match timeout(waited, TcpStream::connect(broker)).await {
-        Ok(connected) => connected.map_err(|error| DialError::Other(plain(&error)))?,
-        Err(_) => return Err(DialError::Other(format!("no connection within {waited:?}"))),
+    let limit = config.connect_timeout;
+    let stream = match timeout(limit, TcpStream::connect(broker)).await {
+        Ok(connected) => connected.map_err(|error| DialError::Other(error_text(&error)))?,
+        Err(_) => return Err(DialError::Other(format!("no connection within {limit:?}"))),
     };
     let peer = socket::configure(&SockRef::from(&stream), config.request_timeout)
         .and_then(|()| stream.peer_addr())
         .map_err(|error| DialError::Other(format!("the socket cannot be set up: {error}")))?;
-    let greeting = config.greeting(&credentials, peer.ip())?;
-    let Some(trust) = credentials.trust() else { return Ok((Stream::new(stream), greeting)) };
-    let name = trust.name_of(broker).map_err(LoginError)?;
+    let handshake = config.handshake(&credentials, peer.ip())?;
+    let Some(tls_config) = credentials.tls_config() else {
+        return Ok((MaybeTlsStream::new(stream), handshake));
+    };
+    let name = tls_config.server_name(broker).map_err(LoginError)?;
     // The handshake is boxed because its state is large. Otherwise it would enlarge every future that calls `dial`.
-    let handshake = Box::pin(TlsConnector::from(trust.config()).connect(name, stream));
-    let waited = config.greeting_timeout;
-    match timeout(waited, handshake).await {
-        Ok(Ok(stream)) => Ok((Stream::new(stream), greeting)),
-        Ok(Err(error)) => Err(match LoginError::of_handshake(&error) {
+    let tls_handshake = Box::pin(TlsConnector::from(tls_config.config()).connect(name, stream));
+    let limit = config.handshake_timeout;
+    match timeout(limit, tls_handshake).await {
+        Ok(Ok(stream)) => Ok((MaybeTlsStream::new(stream), handshake)),
+        Ok(Err(error)) => Err(match LoginError::from_tls_error(&error) {
             Some(error) => error.into(),
             None => DialError::Other(format!(
                 "the connection ended during the TLS handshake: {}",
-                plain(&error)
+                error_text(&error)
             )),
         }),
-        Err(_) => Err(DialError::Other(format!("no TLS handshake within {waited:?}"))),
+        Err(_) => Err(DialError::Other(format!("no TLS handshake within {limit:?}"))),
     }
 }
 

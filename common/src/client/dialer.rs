@@ -2,17 +2,17 @@
 //!
 //! This is pure state without sockets. After a failure the client tries the next broker in the list at
 //! once. It waits only after every broker has failed, and the wait grows with each round ([`Backoff`]).
-//! Connecting alone does not reset the count of failures. The count is reset only when the connection
-//! has *proved* itself, which means that the broker did real work, such as storing or sending a record.
-//! Otherwise a client would reconnect in a busy loop to brokers that accept connections and close them.
+//! Connecting does not reset the count of failures. The count is reset only when the connection has made progress, such
+//! as storing or delivering a record. Otherwise a client would reconnect in a busy loop to brokers that accept
+//! connections and close them.
 //!
-//! [`Telling`] decides what is logged about the connections. The attempts themselves are logged at debug level.
+//! [`ConnectionLog`] decides what is logged about the connections. The attempts themselves are logged at debug level.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::backoff::Backoff;
-use super::telling::{Telling, Word};
+use super::connection_log::{ConnectionEvent, ConnectionLog};
 
 /// Chooses the broker that a client connects to next, and counts failed attempts.
 #[derive(Debug)]
@@ -22,15 +22,15 @@ pub(crate) struct Dialer {
     failures: u32,
     backoff: Backoff,
     rng: SmallRng,
-    telling: Telling,
+    log: ConnectionLog,
 }
 
 impl Dialer {
     /// Starts with the first broker.
     pub(crate) fn new(brokers: Vec<String>, backoff: Backoff) -> Self {
         let rng = SmallRng::from_os_rng();
-        let telling = Telling::new(brokers.len());
-        Self { brokers, next: 0, failures: 0, backoff, rng, telling }
+        let log = ConnectionLog::new(brokers.len());
+        Self { brokers, next: 0, failures: 0, backoff, rng, log }
     }
 
     /// Returns the current broker: the one in use or the next to try. `None` only if the list is empty.
@@ -38,32 +38,32 @@ impl Dialer {
         self.brokers.get(self.next).map(String::as_str)
     }
 
-    /// Notes that the broker accepted this client.
-    pub(crate) fn connected(&mut self) {
+    /// Records that the broker accepted this client.
+    pub(crate) fn on_connected(&mut self) {
         if let Some(broker) = self.brokers.get(self.next) {
             tracing::debug!(broker, after_failures = self.failures, "accepted by the broker");
-            tell(self.telling.connected(broker));
+            log_event(self.log.on_connected(broker));
         }
     }
 
-    /// Notes that the current broker is serving this client. Unlike `proved`, this does not reset the count of failed
-    /// connections.
-    pub(crate) fn serves(&mut self) {
+    /// Records that the current broker is serving this client. Unlike `on_progress`, this does not reset the count of
+    /// failed connections.
+    pub(crate) fn on_serving(&mut self) {
         if let Some(broker) = self.brokers.get(self.next) {
-            tell(self.telling.serves(broker));
+            log_event(self.log.on_serving(broker));
         }
     }
 
     /// Resets the count of failed connections. Call this when the broker has done real work, such as storing or sending
     /// a record. Merely accepting the connection is not enough.
-    pub(crate) fn proved(&mut self) {
-        self.serves();
+    pub(crate) fn on_progress(&mut self) {
+        self.on_serving();
         self.failures = 0;
     }
 
-    /// Notes that the connection was lost or could not be made. Returns the wait before the next attempt, in
+    /// Records that the connection was lost or could not be made. Returns the wait before the next attempt, in
     /// milliseconds.
-    pub(crate) fn failed(&mut self, reason: &str) -> u64 {
+    pub(crate) fn on_failure(&mut self, reason: &str) -> u64 {
         let count = u32::try_from(self.brokers.len()).unwrap_or(u32::MAX).max(1);
         let broker = self.broker().unwrap_or("(none)").to_owned();
         self.next = (self.next + 1) % self.brokers.len().max(1);
@@ -75,16 +75,16 @@ impl Dialer {
         };
         let next = self.broker().unwrap_or("(none)");
         tracing::debug!(broker, reason, next, wait_ms, "no connection");
-        tell(self.telling.failed(&broker, reason));
+        log_event(self.log.on_failure(&broker, reason));
         wait_ms
     }
 }
 
-fn tell(word: Option<Word>) {
-    match word {
+fn log_event(event: Option<ConnectionEvent>) {
+    match event {
         None => {}
-        Some(Word::Good(text)) => tracing::info!("{text}"),
-        Some(Word::Bad(text)) => tracing::warn!("{text}"),
+        Some(ConnectionEvent::Info(text)) => tracing::info!("{text}"),
+        Some(ConnectionEvent::Warning(text)) => tracing::warn!("{text}"),
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
         for round in 0..3 {
             for broker in ["a:1", "b:1", "c:1"] {
                 assert_eq!(dialer.broker(), Some(broker));
-                let wait_ms = dialer.failed("refused");
+                let wait_ms = dialer.on_failure("refused");
                 let ceiling_ms = if broker == "c:1" { 100 << round } else { 0 };
                 assert!(wait_ms <= ceiling_ms, "{wait_ms} ms in round {round} after {broker}");
             }
@@ -115,7 +115,7 @@ mod tests {
             let waits: Vec<u64> = (0..200)
                 .map(|_| {
                     let mut dialer = dialer(&["a:1"]);
-                    (0..failures).map(|_| dialer.failed("refused")).last().unwrap_or(0)
+                    (0..failures).map(|_| dialer.on_failure("refused")).last().unwrap_or(0)
                 })
                 .collect();
             assert!(waits.iter().min() < waits.iter().max(), "no jitter: {waits:?}");
@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_proven_connection_ends_the_row_of_failures() {
+    fn only_progress_resets_the_failure_count() {
         let mut dialer = dialer(&["a:1"]);
         for _ in 0..10 {
-            dialer.connected();
-            dialer.failed("hung up");
+            dialer.on_connected();
+            dialer.on_failure("hung up");
         }
         assert_eq!(dialer.failures, 10);
-        dialer.connected();
-        dialer.proved();
-        assert!(dialer.failed("hung up") <= 100);
+        dialer.on_connected();
+        dialer.on_progress();
+        assert!(dialer.on_failure("hung up") <= 100);
     }
 }

@@ -1,17 +1,17 @@
-//! The errors between a client and its brokers, with texts that tell users what to do.
+//! Client errors. Each message names a remedy.
 
 use std::io;
 use std::time::Duration;
 
 use super::login::LoginError;
 use crate::wire::WireError;
-use crate::wire::reply::NoReply;
+use crate::wire::reply::InvalidReply;
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// None of the brokers could be reached.
-    #[error("no broker answers at {tried}: is one running, and is this its address?")]
+    #[error("no broker responds at {tried}: is one running, and is this its address?")]
     NoBroker {
         /// Each broker that was tried, with the reason.
         tried: String,
@@ -26,56 +26,56 @@ pub enum ClientError {
     },
     /// The connection broke. It is not known whether the broker carried out the request.
     #[error("the connection to {broker} broke ({source}): try again when the broker is back")]
-    Lost {
+    ConnectionLost {
         /// The broker.
         broker: String,
         /// The reason.
         source: io::Error,
     },
     /// No reply arrived in time. It is not known whether the broker will still carry out the request.
-    #[error("{broker} did not answer within {waited:?}: is it overloaded or stopped? try again")]
+    #[error("{broker} did not respond within {waited:?}: is it overloaded or stopped? try again")]
     TimedOut {
         /// The broker.
         broker: String,
         /// How long the client waited.
         waited: Duration,
     },
-    /// The broker refused the request.
+    /// The broker rejected the request.
     #[error("refused: {0}")]
-    Refused(WireError),
+    Rejected(WireError),
     /// The program at this address does not speak the protocol.
-    #[error("{broker} does not answer as an AKLight broker ({what}): is the port right?")]
+    #[error("{broker} does not respond as an AKLight broker ({detail}): is the port right?")]
     NotABroker {
         /// The address that the client connected to.
         broker: String,
         /// The unexpected reply that came from this address.
-        what: String,
+        detail: String,
     },
 }
 
 // With `#[from]`, a report that lists the causes of an error would show the inner text twice.
 impl From<WireError> for ClientError {
     fn from(error: WireError) -> Self {
-        Self::Refused(error)
+        Self::Rejected(error)
     }
 }
 
 impl ClientError {
     /// Whether the same request may succeed later, or at another broker.
     #[must_use]
-    pub const fn is_passing(&self) -> bool {
+    pub const fn is_retryable(&self) -> bool {
         match self {
-            Self::NoBroker { .. } | Self::Lost { .. } | Self::TimedOut { .. } => true,
-            Self::Refused(error) => error.code.is_passing(),
+            Self::NoBroker { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => true,
+            Self::Rejected(error) => error.code.is_retryable(),
             Self::Login { .. } | Self::NotABroker { .. } => false,
         }
     }
 
-    pub(crate) fn unexpected(broker: &str, what: impl Into<String>) -> Self {
-        Self::NotABroker { broker: broker.to_owned(), what: what.into() }
+    pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {
+        Self::NotABroker { broker: broker.to_owned(), detail: detail.into() }
     }
 
-    pub(crate) fn no_reply(broker: &str, error: &NoReply) -> Self {
+    pub(crate) fn invalid_reply(broker: &str, error: &InvalidReply) -> Self {
         Self::unexpected(broker, error.to_string())
     }
 }
@@ -88,8 +88,8 @@ mod tests {
     use crate::wire::ErrorCode;
 
     #[test]
-    fn a_refusal_is_reported_once() {
-        let error = ClientError::from(ErrorCode::Forbidden.with("ask for the right"));
-        assert!(error.to_string().contains("ask for the right") && error.source().is_none());
+    fn a_rejection_is_reported_once() {
+        let error = ClientError::from(ErrorCode::Forbidden.with_message("permission required"));
+        assert!(error.to_string().contains("permission required") && error.source().is_none());
     }
 }

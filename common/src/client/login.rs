@@ -1,11 +1,11 @@
 //! How a client logs in: the key that it presents, and the certificate authorities that it trusts.
 //!
-//! [`LoginArgs`] are the flags, and a [`Login`] says where the key and the certificates are. The client reads the files
-//! again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a program
-//! runs.
+//! [`LoginArgs`] are the flags, and a [`Login`] specifies where the key and the certificates are. The client reads the
+//! files again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a
+//! program runs.
 //!
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`. Other
-//! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to hand it to a
+//! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
 
 use std::convert::Infallible;
@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::socket::plain;
-use super::tls::Trust;
+use super::socket::error_text;
+use super::tls::TlsConfig;
 use crate::wire::WireError;
 
 /// The maximum length of a key in bytes. A broker reads at most 4 KiB from a client that has not logged in yet.
@@ -31,13 +31,13 @@ const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 const SYSTEM: &str = "system";
 
 /// The beginning of the text of every [`LoginError`].
-const FAILED: &str = "cannot log in: ";
+const ERROR_PREFIX: &str = "cannot log in: ";
 
 /// The flags with which a client logs in. An empty value counts as absent, because Docker Compose passes variables
 /// that are not set as empty strings.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LoginArgs {
-    /// The key for brokers that ask for one; `aklight keys` makes keys
+    /// The key for brokers that require one; `aklight keys` makes keys
     #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
           value_parser = key, help_heading = "Login")]
     key: Option<Key>,
@@ -47,7 +47,7 @@ pub struct LoginArgs {
     /// Use TLS, and trust the certificate authorities in this PEM file, or those of the operating system
     #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
     ca: Option<PathBuf>,
-    /// Send the key without TLS even to another machine; everybody on the network can then read it
+    /// Send the key without TLS even to another host; everybody on the network can then read it
     #[arg(long, env = "AKLIGHT_PLAIN_KEY", value_parser = clap::builder::FalseyValueParser::new(),
           action = clap::ArgAction::SetTrue, help_heading = "Login")]
     plain_key: bool,
@@ -69,14 +69,15 @@ impl LoginArgs {
     /// Returns the login that the flags describe. No file is read yet.
     #[must_use]
     pub fn login(&self) -> Login {
-        let given = |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
+        let non_empty =
+            |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
         let typed = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
-        let authorities = given(&self.ca).map(|path| match path == Path::new(SYSTEM) {
-            true => Authorities::System,
-            false => Authorities::File(path),
+        let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
+            true => CaSource::System,
+            false => CaSource::File(path),
         });
-        let key = given(&self.key_file).map(KeySource::File).or(typed);
-        Login { key, authorities, allows_plain_key: self.plain_key }
+        let key = non_empty(&self.key_file).map(KeySource::File).or(typed);
+        Login { key, ca_source, allows_plaintext_auth: self.plain_key }
     }
 }
 
@@ -91,13 +92,13 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// Returns the key if it is well-formed. `place` says where it came from.
-    fn checked(self, place: impl fmt::Display) -> Result<Self, LoginError> {
+    /// Returns the key if it is well-formed. `source` names its origin.
+    fn validated(self, source: impl fmt::Display) -> Result<Self, LoginError> {
         let is_valid = self.0.len() <= KEY_BYTES_MAX
             && self.0.contains('.')
             && self.0.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
         is_valid.then_some(self).ok_or_else(|| {
-            LoginError(format!("{place} does not hold a key: a key has the form ID.SECRET"))
+            LoginError(format!("{source} does not hold a key: a key has the form ID.SECRET"))
         })
     }
 }
@@ -109,7 +110,7 @@ enum KeySource {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Authorities {
+enum CaSource {
     Pem(String),
     File(PathBuf),
     System,
@@ -119,15 +120,17 @@ enum Authorities {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
     key: Option<KeySource>,
-    authorities: Option<Authorities>,
-    allows_plain_key: bool,
+    #[serde(rename = "authorities")]
+    ca_source: Option<CaSource>,
+    #[serde(rename = "allows_plain_key")]
+    allows_plaintext_auth: bool,
 }
 
 impl Login {
     /// Whether neither a key nor an authority is set.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.key.is_none() && self.authorities.is_none()
+        self.key.is_none() && self.ca_source.is_none()
     }
 
     /// Sets the key, unless one is set already.
@@ -138,8 +141,8 @@ impl Login {
 
     /// Turns TLS on with the certificates in `pem`, unless it is on already.
     #[must_use]
-    pub fn or_authorities(self, pem: String) -> Self {
-        Self { authorities: self.authorities.or(Some(Authorities::Pem(pem))), ..self }
+    pub fn or_ca_pem(self, pem: String) -> Self {
+        Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
     }
 
     /// Reads the key and the certificates for one connection.
@@ -150,22 +153,28 @@ impl Login {
     pub fn read(&self) -> Result<Credentials, LoginError> {
         let key = match &self.key {
             None => None,
-            Some(KeySource::Given(key)) => Some(key.clone().checked("--key (AKLIGHT_KEY)")?),
+            Some(KeySource::Given(key)) => Some(key.clone().validated("--key (AKLIGHT_KEY)")?),
             Some(KeySource::File(path)) => {
                 let text = read("--key-file", path, 2 * KEY_BYTES_MAX)?;
                 Some(
                     Key(String::from_utf8_lossy(&text).trim().to_owned())
-                        .checked(path.display())?,
+                        .validated(path.display())?,
                 )
             }
         };
-        let trust = self.authorities.as_ref().map(|authorities| match authorities {
-            Authorities::Pem(pem) => Trust::of_pem(pem.as_bytes()).map_err(LoginError),
-            Authorities::File(path) => Trust::of_pem(&read("--ca", path, CERTIFICATES_BYTES_MAX)?)
-                .map_err(|why| LoginError(format!("--ca {}: {why}", path.display()))),
-            Authorities::System => Trust::of_system().map_err(LoginError),
+        let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
+            CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()).map_err(LoginError),
+            CaSource::File(path) => {
+                TlsConfig::from_pem(&read("--ca", path, CERTIFICATES_BYTES_MAX)?)
+                    .map_err(|reason| LoginError(format!("--ca {}: {reason}", path.display())))
+            }
+            CaSource::System => TlsConfig::from_system().map_err(LoginError),
         });
-        Ok(Credentials { key, trust: trust.transpose()?, allows_plain_key: self.allows_plain_key })
+        Ok(Credentials {
+            key,
+            tls_config: tls_config.transpose()?,
+            allows_plaintext_auth: self.allows_plaintext_auth,
+        })
     }
 }
 
@@ -174,9 +183,11 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
         Ok(_) => Ok(bytes),
-        Err(error) => {
-            Err(LoginError(format!("{flag} {} cannot be read: {}", path.display(), plain(&error))))
-        }
+        Err(error) => Err(LoginError(format!(
+            "{flag} {} cannot be read: {}",
+            path.display(),
+            error_text(&error)
+        ))),
     }
 }
 
@@ -184,15 +195,15 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError
 #[derive(Debug)]
 pub struct Credentials {
     key: Option<Key>,
-    trust: Option<Trust>,
-    allows_plain_key: bool,
+    tls_config: Option<TlsConfig>,
+    allows_plaintext_auth: bool,
 }
 
 impl Credentials {
     /// Returns the TLS settings. If there are any, the connection must use TLS.
     #[must_use]
-    pub const fn trust(&self) -> Option<&Trust> {
-        self.trust.as_ref()
+    pub const fn tls_config(&self) -> Option<&TlsConfig> {
+        self.tls_config.as_ref()
     }
 
     /// Returns the key to send to the broker at the address `peer`, if there is a key.
@@ -209,7 +220,10 @@ impl Credentials {
     /// # Errors
     /// When the secret would cross a network in clear text, and the user has not allowed that.
     pub fn check_transport(&self, kind: &str, peer: IpAddr) -> Result<(), LoginError> {
-        if self.trust.is_some() || peer.to_canonical().is_loopback() || self.allows_plain_key {
+        if self.tls_config.is_some()
+            || peer.to_canonical().is_loopback()
+            || self.allows_plaintext_auth
+        {
             return Ok(());
         }
         Err(LoginError(format!(
@@ -224,30 +238,30 @@ impl Credentials {
     }
 }
 
-/// The reason why a client cannot log in, or why its account may not do its work. A person must correct this.
+/// The reason why a client cannot log in, or why its account may not do its work. An operator must correct this.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{FAILED}{0}")]
+#[error("{ERROR_PREFIX}{0}")]
 pub struct LoginError(pub String);
 
 impl LoginError {
-    /// Returns the error for a request that a broker has refused with `unauthorized` or `forbidden`.
-    pub(super) fn refused(error: &WireError) -> Self {
-        Self(format!("the broker answers {error}"))
+    /// Returns the error for a request that a broker has rejected with `unauthorized` or `forbidden`.
+    pub(super) fn rejected(error: &WireError) -> Self {
+        Self(format!("the broker responds with {error}"))
     }
 
     /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
     #[must_use]
-    pub fn of_handshake(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+    pub fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         super::tls::explain(error).map(Self)
     }
 
-    /// Whether a connection ended because the login failed. `reason` is the text that says why it ended.
-    pub(super) fn is_reason(reason: &str) -> bool {
-        reason.starts_with(FAILED)
+    /// Whether a connection ended because the login failed. `reason` is the disconnect reason.
+    pub(super) fn is_login_failure(reason: &str) -> bool {
+        reason.starts_with(ERROR_PREFIX)
     }
 }
 
-/// This conversion exists because the clients that reconnect use a `String` to say why a connection ended.
+/// This conversion exists because the clients that reconnect use a `String` as the disconnect reason.
 impl From<LoginError> for String {
     fn from(error: LoginError) -> Self {
         error.to_string()
@@ -264,12 +278,12 @@ mod tests {
     fn a_key_goes_in_clear_text_to_loopback_only() {
         let login = Login::default().or_key("a.b.c".to_owned());
         let credentials = login.read().expect("a key");
-        for near in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
-            assert_eq!(credentials.key_for(near.parse().expect(near)), Ok(Some("a.b.c")));
+        for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(credentials.key_for(loopback.parse().expect(loopback)), Ok(Some("a.b.c")));
         }
-        let error = credentials.key_for(OTHER).expect_err("another machine").to_string();
+        let error = credentials.key_for(OTHER).expect_err("another host").to_string();
         assert!(error.contains("--ca") && error.contains("--plain-key"), "{error}");
-        let allowed = Login { allows_plain_key: true, ..login }.read().expect("a key");
+        let allowed = Login { allows_plaintext_auth: true, ..login }.read().expect("a key");
         assert_eq!((allowed.key_for(OTHER), allowed.key_id()), (Ok(Some("a.b.c")), Some("a.b")));
         assert_eq!(Login::default().read().expect("nothing").key_for(OTHER), Ok(None));
     }
@@ -278,8 +292,8 @@ mod tests {
     fn a_key_is_never_shown() {
         let login = Login::default().or_key("a.canary".to_owned());
         assert!(!format!("{login:?} {:?}", login.read()).contains("canary"));
-        for wrong in ["canary", "a.canary\nQUIT", "a.canary|x"] {
-            let error = Login::default().or_key(wrong.to_owned()).read().expect_err(wrong);
+        for invalid in ["canary", "a.canary\nQUIT", "a.canary|x"] {
+            let error = Login::default().or_key(invalid.to_owned()).read().expect_err(invalid);
             assert!(!error.to_string().contains("canary"), "{error}");
         }
     }

@@ -10,28 +10,28 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Fetched};
-use super::{Message, PartitionInfo, Stored, TopicCount};
+use super::{Backoff, Client, ClientConfig, ClientError, FetchRequest, FetchResponse};
+use super::{Message, PartitionInfo, RecordMetadata, TopicCount};
 use crate::limits::SEQUENCE_WINDOW;
 use crate::wire::{Command, ErrorCode, ProducerMode, Reply};
 use crate::{Offset, Pattern};
 
 /// The pauses between the attempts of a request. They are short, because brokers elect a new leader in about a second.
 const BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(20), max: Duration::from_millis(500) };
+    Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(500) };
 
 /// The maximum number of times that a request is repeated. The pauses in between add up to about 20 s.
-const ATTEMPTS: u32 = 80;
+const ATTEMPTS_MAX: u32 = 80;
 
 /// The maximum number of idle connections.
 const IDLE_MAX: usize = 16;
 
 /// Shared connections to the brokers of a cluster. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Pool(Arc<Shared>);
+pub struct ConnectionPool(Arc<PoolInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct PoolInner {
     config: ClientConfig,
     idle: Mutex<Vec<Client>>,
     /// The number of failed attempts. It selects the broker that a new connection tries first.
@@ -40,43 +40,43 @@ struct Shared {
 }
 
 /// Runs a request on a connection of the pool, and repeats it after each temporary error.
-macro_rules! repeat {
+macro_rules! with_retry {
     ($pool:expr, $client:ident => $request:expr) => {{
         let mut attempt = 0;
         loop {
-            let error = match $pool.take().await {
+            let error = match $pool.acquire().await {
                 Ok(mut $client) => match async { $request }.await {
-                    Ok(answer) => {
-                        $pool.give_back($client);
-                        break Ok(answer);
+                    Ok(response) => {
+                        $pool.release($client);
+                        break Ok(response);
                     }
                     Err(error) => error,
                 },
                 Err(error) => error,
             };
-            $pool.pause(error, attempt).await?;
+            $pool.back_off(error, attempt).await?;
             attempt += 1;
         }
     }};
 }
 
-/// Each method returns an error if a broker refuses the request for good, or if no attempt succeeds.
-impl Pool {
+/// Each method returns an error if a broker rejects the request permanently, or if no attempt succeeds.
+impl ConnectionPool {
     /// Creates a pool. No connection is opened yet.
     #[must_use]
     pub fn new(config: ClientConfig) -> Self {
         let (idle, failures, has_connected) = Default::default();
-        Self(Arc::new(Shared { config, idle, failures, has_connected }))
+        Self(Arc::new(PoolInner { config, idle, failures, has_connected }))
     }
 
     /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
     /// the end offset of its partition.
     pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
-        repeat!(self, client => {
+        with_retry!(self, client => {
             let partitions = client.cluster().await?.partitions;
             match partitions.iter().find(|partition| partition.leader.is_none()) {
                 Some(PartitionInfo { id, .. }) => {
-                    Err(ErrorCode::Unavailable.with(&format!("partition {id} has no leader")).into())
+                    Err(ErrorCode::Unavailable.with_message(&format!("partition {id} has no leader")).into())
                 }
                 None => Ok(partitions),
             }
@@ -85,40 +85,40 @@ impl Pool {
 
     /// Returns the broker's time, in Unix milliseconds.
     pub async fn time_ms(&self) -> Result<u64, ClientError> {
-        repeat!(self, client => client.time_ms().await)
+        with_retry!(self, client => client.time_ms().await)
     }
 
     /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
-    pub async fn since(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
-        repeat!(self, client => {
+    pub async fn offsets_for_time(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
+        with_retry!(self, client => {
             let mut offsets = Vec::new();
             let take = |reply: &Reply<'_>| {
                 let Reply::OkPositions(positions) = reply else { return false };
                 offsets.extend(positions.iter().map(|(_, offset)| *offset));
                 true
             };
-            client.question(&Command::Since { ms }, take).await.map(|()| offsets)
+            client.request(&Command::Since { ms }, take).await.map(|()| offsets)
         })
     }
 
     /// Returns the newest record of each matching topic.
     pub async fn last(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
-        repeat!(self, client => client.last(pattern).await)
+        with_retry!(self, client => client.last(pattern).await)
     }
 
     /// Returns the matching topics.
     pub async fn topics(&self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
-        repeat!(self, client => client.topics(pattern).await)
+        with_retry!(self, client => client.topics(pattern).await)
     }
 
     /// Returns stored records.
-    pub async fn fetch(&self, request: &FetchRequest) -> Result<Fetched, ClientError> {
-        repeat!(self, client => client.fetch(request).await)
+    pub async fn fetch(&self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
+        with_retry!(self, client => client.fetch(request).await)
     }
 
     /// Returns all stored records that match a pattern.
     pub async fn fetch_all(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
-        repeat!(self, client => client.fetch_all(pattern).await)
+        with_retry!(self, client => client.fetch_all(pattern).await)
     }
 
     /// Fetches records of one partition into a buffer, without an allocation per record. `write` is called with the
@@ -130,7 +130,7 @@ impl Pool {
         end: Offset,
         write: impl Fn(&mut Vec<u8>, &str, &[u8]) + Sync,
     ) -> Result<(Vec<u8>, Offset), ClientError> {
-        repeat!(self, client => {
+        with_retry!(self, client => {
             let mut buffer = Vec::new();
             let mut line = |reply: Reply<'_>| {
                 let Reply::Message { topic, offset, payload, .. } = reply else { return false };
@@ -141,7 +141,7 @@ impl Pool {
             };
             match client.fetch_each(request, &mut line).await?.first() {
                 Some((_, next)) if *next > request.offset => Ok((buffer, *next)),
-                _ => Err(ErrorCode::Unavailable.with("the broker's copy lags behind").into()),
+                _ => Err(ErrorCode::Unavailable.with_message("the broker's replica is lagging").into()),
             }
         })
     }
@@ -152,8 +152,8 @@ impl Pool {
         topic: &str,
         key: &[u8],
         payload: &[u8],
-    ) -> Result<Stored, ClientError> {
-        repeat!(self, client => client.produce(topic, key, payload).await)
+    ) -> Result<RecordMetadata, ClientError> {
+        with_retry!(self, client => client.produce(topic, key, payload).await)
     }
 
     /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Each payload is stored only once, even
@@ -165,24 +165,24 @@ impl Pool {
         first: u64,
         (topic, key): (&str, &[u8]),
         payloads: &[&[u8]],
-    ) -> Result<Option<Stored>, ClientError> {
+    ) -> Result<Option<RecordMetadata>, ClientError> {
         // The payloads are sent in parts, each after the previous part is stored. So if the broker has forgotten a
         // sequence number (`BadSequence`), the record with that number is already stored.
         const PART: usize = SEQUENCE_WINDOW as usize / 2;
         let mut last = None;
         for (first, part) in (first..).step_by(PART).zip(payloads.chunks(PART)) {
-            let stored: Result<_, ClientError> = repeat!(self, client => {
-                let register = Command::RegisterProducer { id: producer, mode: ProducerMode::Each };
-                client.question(&register, |reply| matches!(reply, Reply::Ok)).await?;
+            let stored: Result<_, ClientError> = with_retry!(self, client => {
+                let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
+                client.request(&register, |reply| matches!(reply, Reply::Ok)).await?;
                 for (sequence, payload) in (first..).zip(part) {
                     let (key, payload) = (key.into(), (*payload).into());
                     Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut client.out);
                 }
-                let mut answers = client.acknowledgements(part.len()).await?.into_iter();
-                answers.try_fold(None, |_, answer| match answer {
+                let mut results = client.read_acks(part.len()).await?.into_iter();
+                results.try_fold(None, |_, result| match result {
                     Ok(stored) => Ok(Some(stored)),
                     Err(error) if error.code == ErrorCode::BadSequence => Ok(None),
-                    Err(error) => Err(ClientError::Refused(error)),
+                    Err(error) => Err(ClientError::Rejected(error)),
                 })
             });
             last = stored?;
@@ -190,7 +190,7 @@ impl Pool {
         Ok(last)
     }
 
-    async fn take(&self) -> Result<Client, ClientError> {
+    async fn acquire(&self) -> Result<Client, ClientError> {
         if let Some(client) = self.0.idle.lock().pop() {
             return Ok(client);
         }
@@ -202,7 +202,7 @@ impl Pool {
         Ok(client)
     }
 
-    fn give_back(&self, client: Client) {
+    fn release(&self, client: Client) {
         let mut idle = self.0.idle.lock();
         if idle.len() < IDLE_MAX {
             idle.push(client);
@@ -210,9 +210,9 @@ impl Pool {
     }
 
     /// Waits before the next attempt, or returns the error if the request must not be repeated.
-    async fn pause(&self, error: ClientError, attempt: u32) -> Result<(), ClientError> {
+    async fn back_off(&self, error: ClientError, attempt: u32) -> Result<(), ClientError> {
         let has_connected = self.0.has_connected.load(Ordering::Relaxed);
-        if !error.is_passing() || !has_connected || attempt >= ATTEMPTS {
+        if !error.is_retryable() || !has_connected || attempt >= ATTEMPTS_MAX {
             return Err(error);
         }
         tracing::debug!(%error, "repeating a request");

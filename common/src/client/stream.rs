@@ -1,7 +1,7 @@
 //! The connection of an async client to a broker, with or without TLS.
 //!
-//! TLS keeps written bytes in a buffer of its own while the socket is full. [`Stream::step`] therefore always flushes,
-//! even if the caller has nothing more to write. Otherwise the end of a large request would never be sent.
+//! TLS keeps written bytes in a buffer of its own while the socket is full. [`MaybeTlsStream::step`] therefore always
+//! flushes, even if the caller has nothing more to write. Otherwise the end of a large request would never be sent.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use super::socket::closed;
+use super::socket::eof_error;
 
 /// A TCP stream or a TLS stream.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -19,15 +19,15 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
 
 /// An open connection.
-pub(super) struct Stream(Box<dyn Duplex>);
+pub(super) struct MaybeTlsStream(Box<dyn Duplex>);
 
-impl std::fmt::Debug for Stream {
+impl std::fmt::Debug for MaybeTlsStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stream").finish_non_exhaustive()
+        f.debug_struct("MaybeTlsStream").finish_non_exhaustive()
     }
 }
 
-impl Stream {
+impl MaybeTlsStream {
     pub(super) fn new(stream: impl Duplex + 'static) -> Self {
         Self(Box::new(stream))
     }
@@ -42,12 +42,12 @@ impl Stream {
         poll_fn(|context| {
             let written = self.poll_write(context, out);
             let Some(input) = input.as_deref_mut() else { return written };
-            // Received bytes take precedence over a failed write, because they may say why the broker has closed.
+            // Received bytes take precedence over a failed write, because they may explain why the broker has closed.
             match pin!(self.0.read_buf(input)).poll(context) {
                 Poll::Pending => written,
-                Poll::Ready(Ok(0)) => Poll::Ready(Err(closed())),
+                Poll::Ready(Ok(0)) => Poll::Ready(Err(eof_error())),
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    Poll::Ready(Err(closed()))
+                    Poll::Ready(Err(eof_error()))
                 }
                 Poll::Ready(read) => Poll::Ready(read.map(drop)),
             }
@@ -79,14 +79,14 @@ mod tests {
 
     use super::*;
 
-    /// Like TLS, a `BufWriter` accepts more bytes than the connection has room for.
+    /// Like TLS, a `BufWriter` accepts more bytes than the connection can take.
     #[tokio::test]
-    async fn bytes_that_are_held_back_are_sent_while_the_caller_waits_for_a_reply() {
-        let (near, mut far) = duplex(4);
-        let mut stream = Stream::new(BufWriter::new(near));
+    async fn buffered_bytes_are_flushed_while_waiting_for_a_reply() {
+        let (client, mut server) = duplex(4);
+        let mut stream = MaybeTlsStream::new(BufWriter::new(client));
         let broker = tokio::spawn(async move {
-            far.read_exact(&mut [0; 100]).await?;
-            far.write_all(b"OK\n").await
+            server.read_exact(&mut [0; 100]).await?;
+            server.write_all(b"OK\n").await
         });
         let (mut input, mut out) = (BytesMut::new(), &[b'x'; 100][..]);
         while input.is_empty() {
@@ -96,6 +96,6 @@ mod tests {
                 .expect("in time")
                 .expect("open");
         }
-        broker.await.expect("no panic").expect("answered");
+        broker.await.expect("no panic").expect("replied");
     }
 }

@@ -1,8 +1,8 @@
 //! The TLS settings of every client, for the line protocol and for HTTP.
 //!
 //! A cluster's own authority issues certificates to that cluster's brokers only. So a client that trusts such an
-//! authority asks for the fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other
-//! authority, the client asks for the broker's host name and verifies it, as a browser does.
+//! authority expects the fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other
+//! authority, the client expects the broker's host name and verifies it, as a browser does.
 
 use std::error::Error;
 use std::io;
@@ -15,38 +15,38 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 
 use crate::tls::{AUTHORITY_NAME, BROKER_NAME};
 
-/// The authorities that a client trusts.
+/// The TLS settings of a client: the certificate authorities that it trusts.
 #[derive(Debug, Clone)]
-pub struct Trust {
+pub struct TlsConfig {
     config: Arc<ClientConfig>,
-    is_of_cluster: bool,
+    is_cluster_ca: bool,
 }
 
-impl Trust {
+impl TlsConfig {
     /// Trusts the certificates in a PEM text. The error is a message for the user.
-    pub(super) fn of_pem(pem: &[u8]) -> Result<Self, String> {
+    pub(super) fn from_pem(pem: &[u8]) -> Result<Self, String> {
         let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
-        Self::of(certificates, "it holds no certificate in the PEM format")
+        Self::from_certificates(certificates, "it holds no certificate in the PEM format")
     }
 
     /// Trusts the authorities of the operating system. The error is a message for the user.
-    pub(super) fn of_system() -> Result<Self, String> {
-        Self::of(
+    pub(super) fn from_system() -> Result<Self, String> {
+        Self::from_certificates(
             rustls_native_certs::load_native_certs().certs,
             "this system has no certificate authorities: install ca-certificates, or name a file with --ca",
         )
     }
 
-    fn of(
+    fn from_certificates(
         certificates: impl IntoIterator<Item = CertificateDer<'static>>,
-        if_none: &str,
+        empty_error: &str,
     ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
         if roots.is_empty() {
-            return Err(if_none.to_owned());
+            return Err(empty_error.to_owned());
         }
-        let is_of_cluster = (roots.roots.iter())
+        let is_cluster_ca = (roots.roots.iter())
             .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut config = ClientConfig::builder_with_provider(provider)
@@ -56,7 +56,7 @@ impl Trust {
             .with_no_client_auth();
         // Each connection builds a new configuration, so a saved TLS session would never be resumed.
         config.resumption = Resumption::disabled();
-        Ok(Self { config: Arc::new(config), is_of_cluster })
+        Ok(Self { config: Arc::new(config), is_cluster_ca })
     }
 
     /// Returns the settings for rustls.
@@ -67,22 +67,22 @@ impl Trust {
 
     /// Returns the host name that the broker's certificate must contain. `broker` has the form `host:port`.
     #[must_use]
-    pub fn host_of<'a>(&self, broker: &'a str) -> &'a str {
-        match self.is_of_cluster {
+    pub fn expected_host<'a>(&self, broker: &'a str) -> &'a str {
+        match self.is_cluster_ca {
             true => BROKER_NAME,
             false => broker.rsplit_once(':').map_or(broker, |(host, _)| host),
         }
     }
 
-    /// Returns [`Self::host_of`] in the form that rustls takes.
-    pub(super) fn name_of(&self, broker: &str) -> Result<ServerName<'static>, String> {
-        let host = self.host_of(broker).trim_matches(['[', ']']);
+    /// Returns [`Self::expected_host`] in the form that rustls takes.
+    pub(super) fn server_name(&self, broker: &str) -> Result<ServerName<'static>, String> {
+        let host = self.expected_host(broker).trim_matches(['[', ']']);
         ServerName::try_from(host.to_owned())
             .map_err(|_| format!("no certificate can have the name {host}"))
     }
 }
 
-/// If a TLS error caused `error`, returns a message that tells the user what went wrong and what to do.
+/// If a TLS error caused `error`, returns a message with the cause and a remedy.
 pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
     // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
     let mut causes = std::iter::successors(Some(error), |&error| {

@@ -27,7 +27,7 @@ pub struct Job {
     pub every_ms: Option<u64>,
     /// The end offset of each partition when the job was submitted. The first run reads no later record.
     pub ends: Vec<u64>,
-    /// The folder against which the job's relative paths are resolved.
+    /// The directory against which the job's relative paths are resolved.
     pub dir: PathBuf,
 }
 
@@ -77,7 +77,7 @@ pub enum Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Format {
-    /// A table with aligned columns, for people to read.
+    /// A table with aligned columns.
     Table,
     /// CSV. It has a header line, except in a topic.
     Csv,
@@ -111,15 +111,15 @@ impl Target {
     /// Decides whether a location that a user wrote is a file or a topic. It is a file if it is a URL, begins with `/`,
     /// `./` or `../`, or has an extension such as `.csv`. Everything else is a topic, and so is `aklight:///…`.
     #[must_use]
-    pub fn of(location: &str) -> Self {
-        const ENDINGS: [&str; 7] =
+    pub fn from_location(location: &str) -> Self {
+        const EXTENSIONS: [&str; 7] =
             [".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt"];
         if let Some(topic) = location.strip_prefix("aklight:///") {
             return Self::Topic(topic.to_owned());
         }
         let is_file = location.contains("://")
             || ["/", "./", "../"].iter().any(|start| location.starts_with(start))
-            || ENDINGS.iter().any(|ending| location.ends_with(ending));
+            || EXTENSIONS.iter().any(|extension| location.ends_with(extension));
         if is_file { Self::File(location.to_owned()) } else { Self::Topic(location.to_owned()) }
     }
 }
@@ -127,7 +127,7 @@ impl Target {
 impl Format {
     /// Returns the format that a file's extension indicates, or `None` for an unknown extension.
     #[must_use]
-    pub fn of_file(location: &str) -> Option<Self> {
+    pub fn from_extension(location: &str) -> Option<Self> {
         match location.rsplit_once('.')?.1 {
             "csv" => Some(Self::Csv),
             "json" | "jsonl" | "ndjson" => Some(Self::Json),
@@ -156,11 +156,11 @@ mod tests {
     #[test]
     fn a_location_is_a_topic_unless_it_looks_like_a_file() {
         for file in ["./out", "../out", "/out", "out.csv", "a/b.parquet", "s3://bucket/key"] {
-            assert_eq!(Target::of(file), Target::File(file.into()));
+            assert_eq!(Target::from_location(file), Target::File(file.into()));
         }
         for topic in ["shop/answers", "$queue/mails", "v1.2"] {
-            assert_eq!(Target::of(topic), Target::Topic(topic.into()));
+            assert_eq!(Target::from_location(topic), Target::Topic(topic.into()));
         }
-        assert_eq!(Target::of("aklight:///a/b.csv"), Target::Topic("a/b.csv".into()));
+        assert_eq!(Target::from_location("aklight:///a/b.csv"), Target::Topic("a/b.csv".into()));
     }
 }

@@ -9,9 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::job::Job;
-use super::reports::{Action, Commit, Lease, Order, Status};
-use super::{KEY, ORDERS, SERVER, STAGED, STATUS};
-use crate::client::{ClientError, FetchRequest, Message, Pool};
+use super::reports::{Commit, JobAction, JobCommand, Lease, Status};
+use super::{COMMANDS, KEY, SERVER, STAGED, STATUS};
+use crate::client::{ClientError, ConnectionPool, FetchRequest, Message};
 use crate::limits::FETCH_RECORDS_DEFAULT;
 use crate::wire::ErrorCode;
 use crate::{Offset, PartitionId, Pattern, PatternError};
@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// How long a feed waits for a record in one request, in milliseconds.
 const FEED_WAIT_MS: u64 = 1_000;
 
-/// How far back orders and queries are looked for, in milliseconds.
+/// How far back commands and queries are searched, in milliseconds.
 const RECENT_MS: u64 = 24 * 3_600_000;
 
 /// The partition and the offset of a record.
@@ -55,11 +55,11 @@ impl From<serde_json::Error> for JournalError {
 
 type Result<T> = std::result::Result<T, JournalError>;
 
-/// Reads and writes the records about jobs, such as orders and commits, in one cluster.
+/// Reads and writes the records about jobs, such as commands and commits, in one cluster.
 #[derive(Debug, Clone)]
 pub struct Journal {
     /// The connections to the brokers.
-    pub pool: Pool,
+    pub pool: ConnectionPool,
 }
 
 /// Each method returns an error if no broker carries out its request.
@@ -71,7 +71,7 @@ impl Journal {
     }
 
     /// Returns the newest record of each matching topic, with its offset.
-    pub async fn newest<T: DeserializeOwned>(&self, pattern: &str) -> Result<Vec<(u64, T)>> {
+    pub async fn latest<T: DeserializeOwned>(&self, pattern: &str) -> Result<Vec<(u64, T)>> {
         Ok(decoded(self.pool.last(&Pattern::new(pattern)?).await?))
     }
 
@@ -80,41 +80,44 @@ impl Journal {
         Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
     }
 
-    /// Stores an order, which asks the jobs server to run, stop or retry `job`.
-    pub async fn order(&self, action: Action, job: &Job) -> Result<Position> {
+    /// Stores a command for the jobs server to run, stop or retry `job`.
+    pub async fn submit_command(&self, action: JobAction, job: &Job) -> Result<Position> {
         let ts = self.pool.time_ms().await?;
-        self.write(ORDERS, &Order { ts, action, job: job.clone() }).await
+        self.write(COMMANDS, &JobCommand { ts, action, job: job.clone() }).await
     }
 
     /// Returns the lease of the active jobs server, or `None` if no server is active.
     pub async fn server(&self) -> Result<Option<Lease>> {
         let now_ms = self.pool.time_ms().await?;
-        let lease = self.newest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
+        let lease = self.latest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
         Ok(lease.filter(|lease| lease.is_live(now_ms)))
     }
 
     /// Returns the status of each named job.
     pub async fn jobs(&self) -> Result<Vec<Status>> {
-        Ok(self.newest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
+        Ok(self.latest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
     }
 
     /// Returns the position at which the last 24 hours begin in a partition.
     pub async fn recent(&self, partition: u32) -> Result<Position> {
-        let offsets = self.pool.since(self.pool.time_ms().await?.saturating_sub(RECENT_MS)).await?;
+        let offsets = self
+            .pool
+            .offsets_for_time(self.pool.time_ms().await?.saturating_sub(RECENT_MS))
+            .await?;
         Ok((partition, offsets.get(partition as usize).map_or(0, |offset| offset.0)))
     }
 
     /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
     pub async fn queries(&self) -> Result<Vec<Status>> {
-        let Some(newest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
+        let Some(latest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
             return Ok(Vec::new());
         };
-        let mut feed = self.feed(STATUS, self.recent(newest.partition.0).await?);
-        let statuses = feed.until::<Status>(newest.offset.next().0).await?;
+        let mut feed = self.feed(STATUS, self.recent(latest.partition.0).await?);
+        let statuses = feed.until::<Status>(latest.offset.next().0).await?;
         let by_id: BTreeMap<_, _> =
             statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
         let mut queries: Vec<_> = by_id.into_values().collect();
-        queries.sort_by_key(|query| query.order);
+        queries.sort_by_key(|query| query.command_offset);
         Ok(queries)
     }
 
@@ -126,7 +129,7 @@ impl Journal {
 
     /// Returns the last commit of a named job.
     pub async fn last_commit(&self, job: &Job) -> Result<Option<Commit>> {
-        Ok(self.newest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
+        Ok(self.latest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
     }
 
     /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
@@ -176,20 +179,20 @@ impl Journal {
 
     /// Returns a reader for the records of `topic`, starting at the position `next`.
     #[must_use]
-    pub fn feed(&self, topic: &str, next: Position) -> Feed {
-        Feed { pool: self.pool.clone(), topic: topic.to_owned(), next }
+    pub fn feed(&self, topic: &str, next: Position) -> TopicFeed {
+        TopicFeed { pool: self.pool.clone(), topic: topic.to_owned(), next }
     }
 }
 
 /// Reads the records of a topic in one partition as they arrive, and remembers where to continue.
 #[derive(Debug)]
-pub struct Feed {
-    pool: Pool,
+pub struct TopicFeed {
+    pool: ConnectionPool,
     topic: String,
     next: Position,
 }
 
-impl Feed {
+impl TopicFeed {
     /// Returns the next records with their offsets. It returns nothing if no record arrives for a second.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<(u64, T)>> {
         self.read(FEED_WAIT_MS).await
@@ -211,7 +214,7 @@ impl Feed {
                 self.next.1 = fetched.next.first().map_or(self.next.1, |(_, next)| next.0);
                 Ok(decoded(fetched.messages))
             }
-            // The records were deleted or are damaged. The feed continues after them.
+            // The records were deleted or are corrupt. The feed continues after them.
             Err(error) if is_out_of_range(&error) => {
                 let partitions = self.pool.partitions().await?;
                 let start = partitions.get(self.next.0 as usize).map_or(0, |it| it.start.0);
@@ -229,7 +232,7 @@ fn request(topic: &str, at: Position, max: u64, wait_ms: u64) -> Result<FetchReq
 }
 
 fn is_out_of_range(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(error) if error.code == ErrorCode::OffsetOutOfRange)
+    matches!(error, ClientError::Rejected(error) if error.code == ErrorCode::OffsetOutOfRange)
 }
 
 fn decoded<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {

@@ -2,7 +2,7 @@
 //!
 //! | topic | payload | written by |
 //! |---|---|---|
-//! | [`ORDERS`] | [`Order`]: run, stop or retry a job | clients |
+//! | [`COMMANDS`] | [`JobCommand`]: run, stop or retry a job | clients |
 //! | `jobs/status/NAME`; `jobs/status` for queries | [`Status`] | the server |
 //! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the accepted result of each run | the server |
 //! | [`STAGED`] | the output of attempts, in chunks | the server |
@@ -19,22 +19,23 @@ mod journal;
 mod reports;
 
 pub use job::{Format, Job, Target, Work, check_name};
-pub use journal::{Feed, Journal, JournalError, Position};
+pub use journal::{Journal, JournalError, Position, TopicFeed};
 pub use reports::{
-    Action, Commit, DeadLetter, Handover, JobState, Lease, Order, Stage, Status, Worker, unsettled,
+    Commit, DeadLetter, JobAction, JobCommand, JobState, Lease, LocalJobInput, Stage, Status,
+    Worker, unretried,
 };
 
 /// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.
 pub const KEY: &[u8] = b"jobs";
-/// The topic of orders, with which clients ask the jobs server to run, stop or retry a job.
-pub const ORDERS: &str = "jobs/orders";
+/// The topic of commands to run, stop or retry a job, which clients send to the jobs server.
+pub const COMMANDS: &str = "jobs/orders";
 /// The status topic of queries. The status topics of named jobs are below it.
 pub const STATUS: &str = "jobs/status";
 /// The commit topic of queries. The commit topics of named jobs are below it.
 pub const COMMITS: &str = "jobs/commits";
 /// The topic of staged output: the output of runs, stored before it is committed.
 pub const STAGED: &str = "jobs/staged";
-/// The topic of the lease, the record with which a jobs server says that it is the active one.
+/// The topic of the lease, the record with which a jobs server declares that it is the active one.
 pub const SERVER: &str = "jobs/server";
 /// The definition of each table is stored in a topic below this one: `jobs/tables/NAME`.
 pub const TABLES: &str = "jobs/tables";

@@ -1,4 +1,4 @@
-//! The records about jobs: orders, commits, the status of a job, and the lease of the server.
+//! The records about jobs: commands, commits, the status of a job, and the lease of the server.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,19 +7,19 @@ use crate::client::Login;
 
 /// A client's request to the server to run, stop or retry a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
-    /// When the order was given, in Unix milliseconds by the broker's clock.
+pub struct JobCommand {
+    /// When the command was submitted, in Unix milliseconds by the broker's clock.
     pub ts: u64,
     /// What to do.
-    pub action: Action,
+    pub action: JobAction,
     /// The job.
     pub job: Job,
 }
 
-/// The kinds of orders.
+/// The kinds of commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Action {
+pub enum JobAction {
     /// Runs the job, continuing after its last commit if it has one. Any other job of the same name is stopped.
     Run,
     /// Stops the job.
@@ -32,16 +32,17 @@ pub enum Action {
 /// If no jobs server is running, `aklight` starts the process `aklight-jobs beside` to run one job. It writes this
 /// message to the standard input of that process.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Handover {
+pub struct LocalJobInput {
     /// The addresses of the brokers.
     pub brokers: Vec<String>,
     /// The user's login.
     pub login: Login,
     /// The job.
     pub job: Job,
-    /// The order to carry out, given as the offset of its record and its action. `None` for a query whose result goes
+    /// The command to execute, given as the offset of its record and its action. `None` for a query whose result goes
     /// to standard output.
-    pub order: Option<(u64, Action)>,
+    #[serde(rename = "order")]
+    pub command: Option<(u64, JobAction)>,
 }
 
 /// The accepted result of one run of a job. If a run is computed several times, PRODUCE_ONCE keeps the first commit.
@@ -63,7 +64,8 @@ pub struct Commit {
     pub output: Vec<(u32, u64)>,
     /// The positions of data that a later run needs. For SQL, this is the result, which the next run reads as the table
     /// `last`. For programs with dead letters, it is the published lines, which a repeat must not publish again.
-    pub kept: Vec<(u32, u64)>,
+    #[serde(rename = "kept")]
+    pub retained: Vec<(u32, u64)>,
     /// The number of rows in the output.
     pub rows: u64,
     /// The number of rows in the output of all earlier runs.
@@ -76,7 +78,7 @@ pub struct Commit {
 
 /// Returns the commits of the runs that still need a retry: they have dead letters, and no later run has repeated them.
 #[must_use]
-pub fn unsettled(mut commits: Vec<Commit>) -> Vec<Commit> {
+pub fn unretried(mut commits: Vec<Commit>) -> Vec<Commit> {
     let repeated: Vec<_> = commits.iter().filter_map(|commit| commit.repeats).collect();
     commits.retain(|commit| !commit.dead.is_empty() && !repeated.contains(&commit.run));
     commits
@@ -132,9 +134,10 @@ pub struct Status {
     pub ts: u64,
     /// The definition of the job. It is included so that a server that takes over can continue the job.
     pub job: Job,
-    /// Identifies the last order (run, stop or retry) that was carried out for the job, by the offset of its record.
-    pub order: u64,
-    /// Whether the last order is a retry that is not finished.
+    /// Identifies the last command (run, stop or retry) that was carried out for the job, by the offset of its record.
+    #[serde(rename = "order")]
+    pub command_offset: u64,
+    /// Whether the last command is a retry that is not finished.
     pub is_retrying: bool,
     /// The state.
     pub state: JobState,
@@ -143,18 +146,19 @@ pub struct Status {
     /// The number of rows that all runs have published.
     pub rows: u64,
     /// When the last published run chose its input, in Unix milliseconds. It shows how recent the output is.
-    pub answer_ts: Option<u64>,
+    #[serde(rename = "answer_ts")]
+    pub result_ts: Option<u64>,
     /// The positions of the output chunks of the last published run, if the job's target is the client.
     pub output: Vec<(u32, u64)>,
     /// The number of inputs for which a program has failed in every attempt (dead letters).
     pub dead: u64,
     /// How often a run or a program was started again after a failure.
     pub retries: u64,
-    /// The stages of the present run, or of the last one.
+    /// The stages of the current run, or of the last one.
     pub stages: Vec<Stage>,
     /// Why the job has failed, or why its run is being repeated.
     pub error: Option<String>,
-    /// The server processes ([`Lease::instance`]) that have begun the present run and have not ended it. A server
+    /// The server processes ([`Lease::instance`]) that have begun the current run and have not ended it. A server
     /// that takes over learns from this list how many servers have died during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempted_by: Vec<String>,
@@ -166,16 +170,16 @@ impl Status {
 
     /// Returns the status of a job that has not run yet.
     #[must_use]
-    pub const fn new(job: Job, order: u64) -> Self {
+    pub const fn new(job: Job, command_offset: u64) -> Self {
         Self {
             ts: 0,
             job,
-            order,
+            command_offset,
             is_retrying: false,
             state: JobState::Running,
             runs: 0,
             rows: 0,
-            answer_ts: None,
+            result_ts: None,
             output: Vec::new(),
             dead: 0,
             retries: 0,
@@ -192,7 +196,7 @@ impl Status {
     }
 }
 
-/// A step of a run, whose tasks can run side by side.
+/// A step of a run, whose tasks can run in parallel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stage {
     /// The number of tasks.
@@ -201,7 +205,7 @@ pub struct Stage {
     pub done: u64,
 }
 
-/// The record with which a server says that it is the active one.
+/// The record with which a server declares that it is the active one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// When the record was written, in Unix milliseconds by the broker's clock.
@@ -256,15 +260,17 @@ mod tests {
     #[test]
     fn a_repeated_run_passes_its_remaining_dead_letters_on() {
         let text = String::new;
-        let letter = DeadLetter { command: text(), record: text(), exit_code: None, error: text() };
+        let dead_letter =
+            DeadLetter { command: text(), record: text(), exit_code: None, error: text() };
         let commit = |run, dead, repeats| Commit {
             run,
-            dead: vec![letter.clone(); dead],
+            dead: vec![dead_letter.clone(); dead],
             repeats,
             ..Commit::default()
         };
         let all = [(1, 2, None), (2, 0, None), (3, 1, None), (4, 1, Some(1)), (5, 0, Some(3))];
-        let left = unsettled(all.map(|(run, dead, repeats)| commit(run, dead, repeats)).into());
-        assert_eq!(left, [commit(4, 1, Some(1))]);
+        let remaining =
+            unretried(all.map(|(run, dead, repeats)| commit(run, dead, repeats)).into());
+        assert_eq!(remaining, [commit(4, 1, Some(1))]);
     }
 }

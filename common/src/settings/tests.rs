@@ -56,15 +56,15 @@ fn with_file(content: &str, more: &[&str]) -> Result<BrokerFlags, String> {
     }
 }
 
-fn complains(content: &str, of: &[&str]) {
+fn assert_error(content: &str, fragments: &[&str]) {
     let text = with_file(content, &[]).expect_err("an error");
-    for part in of {
+    for part in fragments {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
 }
 
 #[test]
-fn a_file_counts_over_the_default_and_a_flag_over_the_file() {
+fn a_file_overrides_the_default_and_a_flag_the_file() {
     let flags = with_file("data_dir = '/d'\nport = 0x1b59\nquiet = true", &[]).expect("parsed");
     assert_eq!((flags.data_dir, flags.port, flags.quiet), (PathBuf::from("/d"), 7001, true));
     let flags = with_file("data-dir = '/d'\nport = 7001", &["--port", "7002"]).expect("parsed");
@@ -72,10 +72,10 @@ fn a_file_counts_over_the_default_and_a_flag_over_the_file() {
 }
 
 #[test]
-fn a_variable_counts_over_the_file_and_under_a_flag() {
+fn a_variable_overrides_the_file_but_not_a_flag() {
     // All tests of a process share its environment, so the check runs in another process.
-    let me = env::current_exe().expect("this test");
-    let run = std::process::Command::new(me)
+    let test_binary = env::current_exe().expect("this test");
+    let run = std::process::Command::new(test_binary)
         .args(["--exact", "settings::tests::in_an_environment_with_a_port", "--ignored"])
         .env("AKLIGHT_TEST_SETTINGS_PORT", "7003")
         .output()
@@ -85,7 +85,7 @@ fn a_variable_counts_over_the_file_and_under_a_flag() {
 }
 
 #[test]
-#[ignore = "run by a_variable_counts_over_the_file_and_under_a_flag with its own environment"]
+#[ignore = "run by a_variable_overrides_the_file_but_not_a_flag with its own environment"]
 fn in_an_environment_with_a_port() {
     let file = "data-dir = '/d'\nport = 7001";
     assert_eq!(with_file(file, &[]).expect("parsed").port, 7003);
@@ -103,13 +103,13 @@ fn an_array_is_a_list_however_the_flag_takes_it() {
 
 #[test]
 fn an_unknown_key_names_its_line_and_the_right_one() {
-    complains("# settings\n\ndata_dri = '/d'", &["F:3:", "'data_dri'", "'data-dir'"]);
-    complains("zzzzzzzz = 1", &["F:1:", "the settings are data-dir, port"]);
+    assert_error("# settings\n\ndata_dri = '/d'", &["F:3:", "'data_dri'", "'data-dir'"]);
+    assert_error("zzzzzzzz = 1", &["F:1:", "the settings are data-dir, port"]);
 }
 
 #[test]
-fn all_mistakes_of_a_file_come_at_once() {
-    complains(
+fn all_errors_of_a_file_are_reported_at_once() {
+    assert_error(
         "prot = 1\nport = 'many'\nquiet = 3\n[peers]\na = 1",
         &[
             "F:1:",
@@ -119,12 +119,12 @@ fn all_mistakes_of_a_file_come_at_once() {
             "F:4: peers: sections are not supported",
         ],
     );
-    complains("data-dir='/a'\ndata_dir='/b'", &["F:2:", "set twice"]);
+    assert_error("data-dir='/a'\ndata_dir='/b'", &["F:2:", "set twice"]);
 }
 
 #[test]
-fn what_is_no_toml_names_its_line() {
-    complains("port = 1\nport 2", &["F:2:", "not valid TOML"]);
+fn invalid_toml_names_its_line() {
+    assert_error("port = 1\nport 2", &["F:2:", "not valid TOML"]);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_file_that_is_not_there_is_named() {
 }
 
 #[test]
-fn a_value_is_tried_alone_whatever_its_flag_must_go_with() {
+fn a_value_is_validated_without_its_required_flags() {
     let flags = with_file("data-dir='/d'\nhush='x'", &[]).expect("parsed");
     assert_eq!(flags.hush.as_deref(), Some("x"));
 }

@@ -9,12 +9,12 @@ use std::borrow::Cow;
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{exactly, last_takes_rest, number, printable, wrong_fields};
+use super::field::{field_count_error, number, printable, split_exact, split_with_rest};
 use super::headers::{self, NULL};
 use crate::limits::{CLIENT_ID_BYTES_MAX, FETCH_RECORDS_DEFAULT};
 use crate::pattern::check_pattern;
 use crate::queue::Receipt;
-use crate::record::ExtrasBuf;
+use crate::record::RecordAttributesBuf;
 use crate::topic::check_topic;
 use crate::{Offset, PartitionId};
 
@@ -22,18 +22,18 @@ use crate::{Offset, PartitionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProducerMode {
     /// One `ACK` for each record, with its offset.
-    Each,
+    PerRecord,
     /// The broker sends `ACKS|n` to acknowledge the next n records at once, for producers that do not need offsets.
     Cumulative,
 }
 
 /// The parts of a record other than its topic, key and payload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct With {
+pub struct ProduceOptions {
     /// The producer's sequence number for the record, as in PRODUCE_ONCE.
     pub sequence: Option<u64>,
     /// The headers, and whether the key or the payload is null.
-    pub extras: ExtrasBuf,
+    pub attributes: RecordAttributesBuf,
 }
 
 /// A command. [`Command::decode`] checks everything that does not depend on the broker's state, such as the form of
@@ -87,7 +87,7 @@ pub enum Command<'a> {
     /// Appends a record that has headers, a null key or a null payload.
     ProduceWith {
         /// The record's headers, its optional sequence number, and whether its key or its payload is null.
-        with: Box<With>,
+        options: Box<ProduceOptions>,
         /// The topic of the record.
         topic: &'a str,
         /// The key, which decides the partition; empty if the key is null.
@@ -95,10 +95,10 @@ pub enum Command<'a> {
         /// The payload; empty if it is null.
         payload: Cow<'a, [u8]>,
     },
-    /// Asks the broker to include the headers when it sends records, and to indicate whether a key or
+    /// Makes the broker include the headers when it sends records, and to indicate whether a key or
     /// payload is null.
     Headers,
-    /// Asks for matching records as they arrive.
+    /// Requests matching records as they arrive.
     Subscribe {
         /// The pattern of the topics.
         pattern: &'a str,
@@ -108,7 +108,7 @@ pub enum Command<'a> {
         /// The pattern of the subscription.
         pattern: &'a str,
     },
-    /// Asks for stored records.
+    /// Requests stored records.
     Fetch {
         /// The pattern of the topics.
         pattern: &'a str,
@@ -130,17 +130,17 @@ pub enum Command<'a> {
         /// The partition.
         partition: PartitionId,
     },
-    /// Asks for the newest record of each matching topic.
+    /// Requests the newest record of each matching topic.
     Last {
         /// The pattern of the topics.
         pattern: &'a str,
     },
-    /// Asks for the list of topics.
+    /// Requests the list of topics.
     Topics {
         /// The pattern of the topics.
         pattern: &'a str,
     },
-    /// Asks for messages of a queue.
+    /// Requests messages of a queue.
     Receive {
         /// The name of the queue.
         queue: &'a str,
@@ -149,7 +149,7 @@ pub enum Command<'a> {
         /// How long to wait for the first message, in milliseconds.
         wait_ms: u32,
         /// The visibility timeout in milliseconds; `None` for that of the queue.
-        hold_ms: Option<u32>,
+        visibility_timeout_ms: Option<u32>,
     },
     /// Reports that messages were processed, so that they leave their queue.
     Done {
@@ -158,7 +158,7 @@ pub enum Command<'a> {
         /// The receipts, at least one.
         receipts: Vec<Receipt>,
     },
-    /// Ends an attempt as failed, so that the message is handed out again.
+    /// Ends an attempt as failed, so that the message is redelivered.
     Return {
         /// The name of the queue.
         queue: &'a str,
@@ -169,25 +169,25 @@ pub enum Command<'a> {
         /// Why the attempt failed.
         reason: Cow<'a, [u8]>,
     },
-    /// Sets the visibility timeout of a message that the worker holds.
+    /// Sets the visibility timeout of an in-flight message.
     Hold {
         /// The name of the queue.
         queue: &'a str,
         /// The receipt of the attempt.
         receipt: Receipt,
         /// The new timeout, in milliseconds from now.
-        hold_ms: u32,
+        visibility_timeout_ms: u32,
     },
-    /// Asks for brokers, partitions and leaders.
+    /// Requests brokers, partitions and leaders.
     Cluster,
-    /// Asks for a reply after all earlier commands are done.
+    /// Requests a reply after all earlier commands are done.
     Ping {
         /// The text that the reply repeats.
         token: &'a [u8],
     },
-    /// Asks for the broker's time.
+    /// Requests the broker's time.
     Time,
-    /// Asks, for each partition, for the offset of the first record that was written at or after a given time.
+    /// Requests, for each partition, the offset of the first record that was written at or after a given time.
     Since {
         /// The time in Unix milliseconds, by the broker's clock.
         ms: u64,
@@ -205,7 +205,7 @@ impl<'a> Command<'a> {
     pub fn decode(line: &'a [u8]) -> Result<Self, WireError> {
         // Most lines are PRODUCE commands.
         if let Some(rest) = line.strip_prefix(b"PRODUCE|") {
-            let [topic, key, payload] = last_takes_rest(Some(rest), PRODUCE_SHAPE)?;
+            let [topic, key, payload] = split_with_rest(Some(rest), PRODUCE_SYNTAX)?;
             let (topic, key, payload) = record_fields(topic, key, payload)?;
             return Ok(Self::Produce { topic, key, payload });
         }
@@ -217,26 +217,26 @@ impl<'a> Command<'a> {
         let (name, rest) = line.split_at(name_end);
         let rest = rest.get(1..);
         match name {
-            b"PRODUCE" => Err(wrong_fields(PRODUCE_SHAPE)),
+            b"PRODUCE" => Err(field_count_error(PRODUCE_SYNTAX)),
             b"PRODUCE_ONCE" => {
                 let [sequence, topic, key, payload] =
-                    last_takes_rest(rest, "PRODUCE_ONCE|sequence|topic|key|payload")?;
+                    split_with_rest(rest, "PRODUCE_ONCE|sequence|topic|key|payload")?;
                 let sequence = sequence_field(sequence)?;
                 let (topic, key, payload) = record_fields(topic, key, payload)?;
                 Ok(Self::ProduceOnce { sequence, topic, key, payload })
             }
             b"PRODUCE_WITH" => {
-                let fields = last_takes_rest(rest, "PRODUCE_WITH|headers|topic|key|payload")?;
+                let fields = split_with_rest(rest, "PRODUCE_WITH|headers|topic|key|payload")?;
                 produce_with(None, fields)
             }
             b"PRODUCE_ONCE_WITH" => {
-                const SHAPE: &str = "PRODUCE_ONCE_WITH|sequence|headers|topic|key|payload";
-                let [sequence, fields @ ..] = last_takes_rest::<5>(rest, SHAPE)?;
+                const SYNTAX: &str = "PRODUCE_ONCE_WITH|sequence|headers|topic|key|payload";
+                let [sequence, fields @ ..] = split_with_rest::<5>(rest, SYNTAX)?;
                 produce_with(Some(sequence_field(sequence)?), fields)
             }
-            b"HEADERS" => exactly(rest, "HEADERS").map(|[]| Self::Headers),
+            b"HEADERS" => split_exact(rest, "HEADERS").map(|[]| Self::Headers),
             b"ACK" => {
-                let [topic, offset, partition] = exactly(rest, "ACK|topic|offset|partition")?;
+                let [topic, offset, partition] = split_exact(rest, "ACK|topic|offset|partition")?;
                 Ok(Self::Ack {
                     topic: topic_field(topic)?,
                     offset: Offset(number(offset, "an offset")?),
@@ -249,37 +249,37 @@ impl<'a> Command<'a> {
             b"RETURN" => queues::decode_return(rest),
             b"HOLD" => queues::decode_hold(rest),
             b"SUBSCRIBE" => {
-                let [pattern] = exactly(rest, "SUBSCRIBE|pattern")?;
+                let [pattern] = split_exact(rest, "SUBSCRIBE|pattern")?;
                 Ok(Self::Subscribe { pattern: pattern_field(pattern)? })
             }
             b"UNSUBSCRIBE" => {
-                let [pattern] = exactly(rest, "UNSUBSCRIBE|pattern")?;
+                let [pattern] = split_exact(rest, "UNSUBSCRIBE|pattern")?;
                 Ok(Self::Unsubscribe { pattern: pattern_field(pattern)? })
             }
             b"LAST" => {
-                let [pattern] = exactly(rest, "LAST|pattern")?;
+                let [pattern] = split_exact(rest, "LAST|pattern")?;
                 Ok(Self::Last { pattern: pattern_field(pattern)? })
             }
             b"TOPICS" => {
-                let [pattern] = exactly(rest, "TOPICS|pattern")?;
+                let [pattern] = split_exact(rest, "TOPICS|pattern")?;
                 Ok(Self::Topics { pattern: pattern_field(pattern)? })
             }
-            b"CLUSTER" => exactly(rest, "CLUSTER").map(|[]| Self::Cluster),
-            b"PING" => exactly(rest, "PING|token").map(|[token]| Self::Ping { token }),
-            b"TIME" => exactly(rest, "TIME").map(|[]| Self::Time),
+            b"CLUSTER" => split_exact(rest, "CLUSTER").map(|[]| Self::Cluster),
+            b"PING" => split_exact(rest, "PING|token").map(|[token]| Self::Ping { token }),
+            b"TIME" => split_exact(rest, "TIME").map(|[]| Self::Time),
             b"SINCE" => {
-                let [ms] = exactly(rest, "SINCE|ms")?;
+                let [ms] = split_exact(rest, "SINCE|ms")?;
                 Ok(Self::Since { ms: number(ms, "a time in Unix milliseconds")? })
             }
-            b"QUIT" => exactly(rest, "QUIT").map(|[]| Self::Quit),
-            b"AUTH" => exactly(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
+            b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
+            b"AUTH" => split_exact(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
             b"REGISTER_CONSUMER" => decode_register_consumer(rest),
             b"FORGET_CONSUMER" => {
-                let [id] = exactly(rest, "FORGET_CONSUMER|id")?;
+                let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
                 Ok(Self::ForgetConsumer { id: client_id(id)? })
             }
-            _ => Err(ErrorCode::BadCommand.with(&format!(
+            _ => Err(ErrorCode::BadCommand.with_message(&format!(
                 "no command is called '{}': commands are upper case, as in PING|token",
                 printable(name)
             ))),
@@ -289,7 +289,7 @@ impl<'a> Command<'a> {
 
 fn sequence_field(field: &[u8]) -> Result<u64, WireError> {
     match number(field, "a sequence")? {
-        0 => Err(ErrorCode::BadSequence.with("sequences are counted from 1")),
+        0 => Err(ErrorCode::BadSequence.with_message("sequences are counted from 1")),
         sequence => Ok(sequence),
     }
 }
@@ -298,43 +298,48 @@ fn produce_with<'a>(
     sequence: Option<u64>,
     [headers, topic, key, payload]: [&'a [u8]; 4],
 ) -> Result<Command<'a>, WireError> {
-    let mut extras = headers::read(headers)?;
+    let mut attributes = headers::read(headers)?;
     let (null_key, null_payload) = (key == NULL, payload == NULL);
-    extras.set_nulls(null_key, null_payload);
+    attributes.set_nulls(null_key, null_payload);
     let (key, payload) =
         (if null_key { b"" } else { key }, if null_payload { b"" } else { payload });
     let (topic, key, payload) = record_fields(topic, key, payload)?;
-    Ok(Command::ProduceWith { with: Box::new(With { sequence, extras }), topic, key, payload })
+    Ok(Command::ProduceWith {
+        options: Box::new(ProduceOptions { sequence, attributes }),
+        topic,
+        key,
+        payload,
+    })
 }
 
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
-    const SHAPE: &str = "REGISTER_PRODUCER|id or REGISTER_PRODUCER|id|cumulative";
-    if let Ok([id]) = exactly(rest, SHAPE) {
-        return Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::Each });
+    const SYNTAX: &str = "REGISTER_PRODUCER|id or REGISTER_PRODUCER|id|cumulative";
+    if let Ok([id]) = split_exact(rest, SYNTAX) {
+        return Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::PerRecord });
     }
-    let [id, mode] = exactly(rest, SHAPE)?;
+    let [id, mode] = split_exact(rest, SYNTAX)?;
     if mode != b"cumulative" {
-        return Err(ErrorCode::BadCommand.with(&format!("the command is {SHAPE}")));
+        return Err(ErrorCode::BadCommand.with_message(&format!("the command is {SYNTAX}")));
     }
     Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::Cumulative })
 }
 
 fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
-    let [id, persistent] = exactly(rest, "REGISTER_CONSUMER|id|persistent")?;
+    let [id, persistent] = split_exact(rest, "REGISTER_CONSUMER|id|persistent")?;
     let persistent = match persistent {
         b"1" | b"true" | b"persistent" => true,
         b"0" | b"false" => false,
         _ => {
             let text = "persistent must be 1, true or persistent, or else 0 or false";
-            return Err(ErrorCode::BadCommand.with(text));
+            return Err(ErrorCode::BadCommand.with_message(text));
         }
     };
     Ok(Command::RegisterConsumer { id: client_id(id)?, persistent })
 }
 
 fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
-    const SHAPE: &str = "FETCH|pattern|offset or FETCH|pattern|offset|partition|max|wait_ms";
-    if let Ok([pattern, offset]) = exactly(rest, SHAPE) {
+    const SYNTAX: &str = "FETCH|pattern|offset or FETCH|pattern|offset|partition|max|wait_ms";
+    if let Ok([pattern, offset]) = split_exact(rest, SYNTAX) {
         return Ok(Command::Fetch {
             pattern: pattern_field(pattern)?,
             offset: Offset(number(offset, "an offset")?),
@@ -343,7 +348,7 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
             wait_ms: 0,
         });
     }
-    let [pattern, offset, partition, max, wait_ms] = exactly(rest, SHAPE)?;
+    let [pattern, offset, partition, max, wait_ms] = split_exact(rest, SYNTAX)?;
     Ok(Command::Fetch {
         pattern: pattern_field(pattern)?,
         offset: Offset(number(offset, "an offset")?),
@@ -353,7 +358,7 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     })
 }
 
-const PRODUCE_SHAPE: &str = "PRODUCE|topic|key|payload";
+const PRODUCE_SYNTAX: &str = "PRODUCE|topic|key|payload";
 
 type RecordFields<'a> = (&'a str, Cow<'a, [u8]>, Cow<'a, [u8]>);
 
@@ -372,27 +377,27 @@ fn record_fields<'a>(
 
 #[cold]
 fn bad_escape(field: &str) -> WireError {
-    ErrorCode::BadEscape.with(&format!("in the {field}: a backslash must be followed by \\, n, r or p; write \\\\ for a backslash itself"))
+    ErrorCode::BadEscape.with_message(&format!("in the {field}: a backslash must be followed by \\, n, r or p; write \\\\ for a backslash itself"))
 }
 
 #[inline]
 fn topic_field(field: &[u8]) -> Result<&str, WireError> {
-    check_topic(field).map_err(|error| ErrorCode::BadTopic.with(&error.to_string()))
+    check_topic(field).map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))
 }
 
 fn pattern_field(field: &[u8]) -> Result<&str, WireError> {
-    check_pattern(field).map_err(|error| ErrorCode::BadPattern.with(&error.to_string()))
+    check_pattern(field).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
 }
 
 fn partition_number(field: &[u8]) -> Result<PartitionId, WireError> {
     let partition = number(field, "a partition")?;
-    u32::try_from(partition)
-        .map(PartitionId)
-        .map_err(|_| ErrorCode::BadNumber.with(&format!("there is no partition {partition}")))
+    u32::try_from(partition).map(PartitionId).map_err(|_| {
+        ErrorCode::BadNumber.with_message(&format!("there is no partition {partition}"))
+    })
 }
 
 fn client_id(field: &[u8]) -> Result<&str, WireError> {
-    check_client_id(field).map_err(|why| ErrorCode::BadCommand.with(&why))
+    check_client_id(field).map_err(|reason| ErrorCode::BadCommand.with_message(&reason))
 }
 
 /// Checks the id of a producer or consumer: one level of a topic, of at most 128 bytes.
@@ -415,7 +420,7 @@ pub fn check_client_id(id: &[u8]) -> Result<&str, String> {
 mod tests {
     use super::*;
 
-    fn refuse(line: &str, code: ErrorCode) {
+    fn assert_rejected(line: &str, code: ErrorCode) {
         match Command::decode(line.as_bytes()) {
             Err(error) => assert_eq!(error.code, code, "{line}: {error}"),
             Ok(command) => panic!("{line} was read as {command:?}"),
@@ -423,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wrong_shape_is_bad_command() {
+    fn wrong_syntax_is_bad_command() {
         for line in [
             "PRODUCE",
             "PRODUCE|t",
@@ -455,31 +460,31 @@ mod tests {
             "RETURN|q",
             "HOLD|q|1.1",
         ] {
-            refuse(line, ErrorCode::BadCommand);
+            assert_rejected(line, ErrorCode::BadCommand);
         }
     }
 
     #[test]
     fn each_field_has_its_own_error() {
-        refuse("PRODUCE|a//b|k|p", ErrorCode::BadTopic);
-        refuse("PRODUCE|a/+|k|p", ErrorCode::BadTopic);
-        refuse("PRODUCE|t|k\\x|p", ErrorCode::BadEscape);
-        refuse("PRODUCE|t|k|p\\", ErrorCode::BadEscape);
-        refuse("SUBSCRIBE|a/#/b", ErrorCode::BadPattern);
-        refuse("FETCH|#|x", ErrorCode::BadNumber);
-        refuse("FETCH|#|-1", ErrorCode::BadNumber);
-        refuse("FETCH|#|+1", ErrorCode::BadNumber);
-        refuse("FETCH|#|", ErrorCode::BadNumber);
-        refuse("FETCH|#|99999999999999999999", ErrorCode::BadNumber);
-        refuse("FETCH|#|0|99999999999|1|0", ErrorCode::BadNumber);
-        refuse("PRODUCE_ONCE|one|t|k|p", ErrorCode::BadNumber);
-        refuse("PRODUCE_ONCE|0|t|k|p", ErrorCode::BadSequence);
-        refuse("RECEIVE|a/b", ErrorCode::BadTopic);
-        refuse("RECEIVE|q|0", ErrorCode::BadNumber);
-        refuse("RECEIVE|q|1|300001", ErrorCode::BadNumber);
-        refuse("DONE|q|1.1,", ErrorCode::BadNumber);
-        refuse(&format!("DONE|q|{}1.1", "1.1,".repeat(10_000)), ErrorCode::TooLarge);
-        refuse("RETURN|q|1.1|0|\\x", ErrorCode::BadEscape);
+        assert_rejected("PRODUCE|a//b|k|p", ErrorCode::BadTopic);
+        assert_rejected("PRODUCE|a/+|k|p", ErrorCode::BadTopic);
+        assert_rejected("PRODUCE|t|k\\x|p", ErrorCode::BadEscape);
+        assert_rejected("PRODUCE|t|k|p\\", ErrorCode::BadEscape);
+        assert_rejected("SUBSCRIBE|a/#/b", ErrorCode::BadPattern);
+        assert_rejected("FETCH|#|x", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|-1", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|+1", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|99999999999999999999", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|0|99999999999|1|0", ErrorCode::BadNumber);
+        assert_rejected("PRODUCE_ONCE|one|t|k|p", ErrorCode::BadNumber);
+        assert_rejected("PRODUCE_ONCE|0|t|k|p", ErrorCode::BadSequence);
+        assert_rejected("RECEIVE|a/b", ErrorCode::BadTopic);
+        assert_rejected("RECEIVE|q|0", ErrorCode::BadNumber);
+        assert_rejected("RECEIVE|q|1|300001", ErrorCode::BadNumber);
+        assert_rejected("DONE|q|1.1,", ErrorCode::BadNumber);
+        assert_rejected(&format!("DONE|q|{}1.1", "1.1,".repeat(10_000)), ErrorCode::TooLarge);
+        assert_rejected("RETURN|q|1.1|0|\\x", ErrorCode::BadEscape);
     }
 
     #[test]

@@ -1,10 +1,13 @@
-//! The errors that a broker replies with: the codes are for programs, the texts for people.
+//! The errors that a broker replies with: a machine-readable code and a human-readable message.
 
 use std::fmt;
 
 /// The codes of `ERR` lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[allow(missing_docs, reason = "each is named and explained by `as_str` and the protocol's page")]
+#[allow(
+    missing_docs,
+    reason = "each is named and explained by `as_str` and the protocol reference"
+)]
 pub enum ErrorCode {
     BadCommand,
     BadTopic,
@@ -65,21 +68,21 @@ impl ErrorCode {
         }
     }
 
-    /// Returns an error with this code and a text for people.
+    /// Returns an error with this code and a message.
     #[must_use]
-    pub fn with(self, text: &str) -> WireError {
+    pub fn with_message(self, text: &str) -> WireError {
         WireError::new(self, text)
     }
 
     /// Whether the same command may succeed when it is sent again later.
     #[must_use]
-    pub const fn is_passing(self) -> bool {
+    pub const fn is_retryable(self) -> bool {
         matches!(self, Self::Busy | Self::Unavailable)
     }
 
-    /// Whether the command was refused because of the client's key or rights.
+    /// Whether the command was rejected because of the client's key or permissions.
     #[must_use]
-    pub const fn is_denial(self) -> bool {
+    pub const fn is_auth_error(self) -> bool {
         matches!(self, Self::Unauthorized | Self::Forbidden)
     }
 }
@@ -94,9 +97,9 @@ impl fmt::Display for ErrorCode {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {text}")]
 pub struct WireError {
-    /// The code, for programs.
+    /// The machine-readable code.
     pub code: ErrorCode,
-    /// The text, for people: what is wrong and what to do.
+    /// The human-readable message: the cause and a remedy.
     pub text: String,
 }
 

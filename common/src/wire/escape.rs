@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use memchr::{memchr, memchr3};
 
-use crate::together::has_none;
+use crate::byte_scan::has_none;
 
 /// A backslash that is not followed by `\`, `n`, `r` or `p`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

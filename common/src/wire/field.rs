@@ -5,15 +5,15 @@ use super::escape::escape_into;
 use super::headers::NULL;
 
 /// Reads a whole number that is written in digits only, without sign or spaces.
-pub(super) fn number(field: &[u8], what: &str) -> Result<u64, WireError> {
+pub(super) fn number(field: &[u8], expected: &str) -> Result<u64, WireError> {
     let digits = !field.is_empty() && field.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(field)
         .ok()
         .filter(|_| digits)
         .and_then(|text| text.parse().ok())
         .ok_or_else(|| {
-            ErrorCode::BadNumber.with(&format!(
-                "'{}' is not {what}: write a whole number from 0 to {}",
+            ErrorCode::BadNumber.with_message(&format!(
+                "'{}' is not {expected}: write a whole number from 0 to {}",
                 printable(field),
                 u64::MAX
             ))
@@ -39,12 +39,12 @@ pub(super) fn digits(mut value: u64) -> ([u8; DIGITS], usize) {
 }
 
 /// Appends a pipe and a key or payload, which may be null.
-pub(super) fn nullable(out: &mut Vec<u8>, raw: &[u8], is_null: bool) {
+pub(super) fn put_nullable(out: &mut Vec<u8>, raw: &[u8], is_null: bool) {
     if is_null {
         out.push(b'|');
         out.extend_from_slice(NULL);
     } else {
-        escaped(out, raw);
+        put_escaped(out, raw);
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) fn printable(field: &[u8]) -> String {
 }
 
 /// Appends fields, separated by pipes.
-pub(super) fn fields(out: &mut Vec<u8>, fields: &[&[u8]]) {
+pub(super) fn put_fields(out: &mut Vec<u8>, fields: &[&[u8]]) {
     for (n, field) in fields.iter().enumerate() {
         if n > 0 {
             out.push(b'|');
@@ -68,44 +68,44 @@ pub(super) fn fields(out: &mut Vec<u8>, fields: &[&[u8]]) {
 }
 
 /// Appends a pipe and a field, escaped.
-pub(super) fn escaped(out: &mut Vec<u8>, field: &[u8]) {
+pub(super) fn put_escaped(out: &mut Vec<u8>, field: &[u8]) {
     out.push(b'|');
     escape_into(field, out);
 }
 
 /// Splits a line into exactly N fields.
-pub(super) fn exactly<'a, const N: usize>(
+pub(super) fn split_exact<'a, const N: usize>(
     rest: Option<&'a [u8]>,
-    shape: &str,
+    syntax: &str,
 ) -> Result<[&'a [u8]; N], WireError> {
-    let mut cut = [&b""[..]; N];
-    let mut given = rest.into_iter().flat_map(|rest| rest.split(|b| *b == b'|'));
-    for field in &mut cut {
-        *field = given.next().ok_or_else(|| wrong_fields(shape))?;
+    let mut parts = [&b""[..]; N];
+    let mut input = rest.into_iter().flat_map(|rest| rest.split(|b| *b == b'|'));
+    for field in &mut parts {
+        *field = input.next().ok_or_else(|| field_count_error(syntax))?;
     }
-    if given.next().is_some() {
-        return Err(wrong_fields(shape));
+    if input.next().is_some() {
+        return Err(field_count_error(syntax));
     }
-    Ok(cut)
+    Ok(parts)
 }
 
 /// Splits a line into N fields, of which the last may contain the separator `|`.
 #[inline]
-pub(super) fn last_takes_rest<'a, const N: usize>(
+pub(super) fn split_with_rest<'a, const N: usize>(
     rest: Option<&'a [u8]>,
-    shape: &str,
+    syntax: &str,
 ) -> Result<[&'a [u8]; N], WireError> {
-    let mut cut = [&b""[..]; N];
-    let mut rest = rest.ok_or_else(|| wrong_fields(shape))?;
-    for field in &mut cut[..N - 1] {
-        let end = memchr::memchr(b'|', rest).ok_or_else(|| wrong_fields(shape))?;
+    let mut parts = [&b""[..]; N];
+    let mut rest = rest.ok_or_else(|| field_count_error(syntax))?;
+    for field in &mut parts[..N - 1] {
+        let end = memchr::memchr(b'|', rest).ok_or_else(|| field_count_error(syntax))?;
         *field = &rest[..end];
         rest = &rest[end + 1..];
     }
-    cut[N - 1] = rest;
-    Ok(cut)
+    parts[N - 1] = rest;
+    Ok(parts)
 }
 
-pub(super) fn wrong_fields(shape: &str) -> WireError {
-    ErrorCode::BadCommand.with(&format!("wrong number of fields: the command is {shape}"))
+pub(super) fn field_count_error(syntax: &str) -> WireError {
+    ErrorCode::BadCommand.with_message(&format!("wrong number of fields: the command is {syntax}"))
 }

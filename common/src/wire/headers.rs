@@ -4,7 +4,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 
 use super::error::{ErrorCode, WireError};
 use crate::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX};
-use crate::record::{Extras, ExtrasBuf};
+use crate::record::{RecordAttributes, RecordAttributesBuf};
 
 /// The ASCII characters that are percent-encoded. They either are separators (of fields, names or
 /// values) or have another special meaning. Bytes that are not ASCII are always encoded.
@@ -15,8 +15,8 @@ const ENCODED: &AsciiSet =
 pub(super) const NULL: &[u8] = b"\\0";
 
 /// Appends the headers.
-pub(super) fn put(out: &mut Vec<u8>, extras: Extras<'_>) {
-    for (n, (name, value)) in extras.headers().enumerate() {
+pub(super) fn put(out: &mut Vec<u8>, attributes: RecordAttributes<'_>) {
+    for (n, (name, value)) in attributes.headers().enumerate() {
         if n > 0 {
             out.push(b'&');
         }
@@ -26,19 +26,19 @@ pub(super) fn put(out: &mut Vec<u8>, extras: Extras<'_>) {
     }
 }
 
-/// Reads headers that [`put`] wrote or a person typed.
+/// Reads headers that [`put`] wrote or a user typed.
 ///
 /// # Errors
-/// The mistake in the field.
-pub(super) fn read(field: &[u8]) -> Result<ExtrasBuf, WireError> {
-    let mut extras = ExtrasBuf::default();
+/// When the field is malformed.
+pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
+    let mut attributes = RecordAttributesBuf::default();
     if field.is_empty() {
-        return Ok(extras);
+        return Ok(attributes);
     }
     for (n, header) in field.split(|byte| *byte == b'&').enumerate() {
         if n == HEADERS_MAX {
             let text = format!("a record has at most {HEADERS_MAX} headers");
-            return Err(ErrorCode::TooLarge.with(&text));
+            return Err(ErrorCode::TooLarge.with_message(&text));
         }
         let equals = memchr::memchr(b'=', header);
         let (name, value) = header.split_at(equals.unwrap_or(header.len()));
@@ -46,22 +46,22 @@ pub(super) fn read(field: &[u8]) -> Result<ExtrasBuf, WireError> {
         let name = std::str::from_utf8(&name).ok();
         let name = name.filter(|name| !name.is_empty() && name.len() <= HEADER_NAME_BYTES_MAX);
         let name = name.ok_or_else(|| {
-            ErrorCode::BadCommand.with(&format!(
+            ErrorCode::BadCommand.with_message(&format!(
                 "headers must have the form name=value&name=value, and a name must be UTF-8 text of 1 to {HEADER_NAME_BYTES_MAX} bytes"
             ))
         })?;
-        extras.push(name, &value);
+        attributes.push(name, &value);
     }
-    Ok(extras)
+    Ok(attributes)
 }
 
 fn decoded(text: &[u8]) -> Result<Vec<u8>, WireError> {
-    let mut behind = text.split(|byte| *byte == b'%').skip(1);
+    let mut escapes = text.split(|byte| *byte == b'%').skip(1);
     let is_code =
         |rest: &[u8]| rest.get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
-    if !behind.all(is_code) {
+    if !escapes.all(is_code) {
         let text = "in the headers: a percent sign must be followed by two hexadecimal digits; write %25 for a percent sign itself";
-        return Err(ErrorCode::BadEscape.with(text));
+        return Err(ErrorCode::BadEscape.with_message(text));
     }
     Ok(percent_decode(text).collect())
 }

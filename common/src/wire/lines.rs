@@ -8,7 +8,7 @@
 use super::escape::escape_into;
 use super::field::{DIGITS, digits};
 use super::reply::put_content;
-use crate::record::Extras;
+use crate::record::RecordAttributes;
 use crate::{Offset, PartitionId};
 
 const MESSAGE: &[u8] = b"MESSAGE|";
@@ -19,24 +19,25 @@ const ACK: &[u8] = b"ACK|";
 const OFFSET_END: usize = 1 + DIGITS;
 
 /// The maximum length of `|offset|partition` and the byte after it.
-const PLACE_BYTES: usize = OFFSET_END + 1 + 10 + 1;
+const POSITION_BYTES: usize = OFFSET_END + 1 + 10 + 1;
 
 /// Writes the MESSAGE lines of one partition's records.
 #[derive(Debug, Clone)]
-pub struct MessageLines {
-    place: PositionText,
-    shows_headers: bool,
+pub struct MessageLineEncoder {
+    position: PositionText,
+    include_headers: bool,
 }
 
-impl MessageLines {
-    /// Creates a writer for the records of a partition. `shows_headers` says whether the client asked for headers.
+impl MessageLineEncoder {
+    /// Creates an encoder for the records of a partition. `include_headers` is true if the client requested headers.
     #[must_use]
-    pub fn of(partition: PartitionId, shows_headers: bool) -> Self {
-        Self { place: PositionText::of(partition, b'|'), shows_headers }
+    pub fn new(partition: PartitionId, include_headers: bool) -> Self {
+        Self { position: PositionText::new(partition, b'|'), include_headers }
     }
 
     /// Appends a record as a line, newline included.
-    // This function runs for every record that is read. The compiler did not inline it or `PositionText::at` by itself.
+    // This function runs for every record that is read. The compiler did not inline it or `PositionText::format` by
+    // itself.
     #[inline(always)]
     pub fn put(
         &mut self,
@@ -44,16 +45,16 @@ impl MessageLines {
         topic: &[u8],
         offset: Offset,
         (key, payload): (&[u8], &[u8]),
-        extras: Extras<'_>,
+        attributes: RecordAttributes<'_>,
     ) {
-        let place = self.place.at(offset);
+        let position = self.position.format(offset);
         // The reserved space is enough for a line without escapes. Each escape may take one more byte.
-        out.reserve(MESSAGE.len() + topic.len() + PLACE_BYTES + key.len() + payload.len() + 2);
+        out.reserve(MESSAGE.len() + topic.len() + POSITION_BYTES + key.len() + payload.len() + 2);
         out.extend_from_slice(MESSAGE);
         out.extend_from_slice(topic);
-        out.extend_from_slice(place);
-        if self.shows_headers && !extras.is_none() {
-            return end_with_extras(out, key, payload, extras);
+        out.extend_from_slice(position);
+        if self.include_headers && !attributes.is_none() {
+            return finish_with_attributes(out, key, payload, attributes);
         }
         if !key.is_empty() {
             escape_into(key, out);
@@ -66,32 +67,37 @@ impl MessageLines {
 
 /// Ends the line of a record that has headers, or a null key or payload. Most records have none of these.
 #[cold]
-fn end_with_extras(out: &mut Vec<u8>, key: &[u8], payload: &[u8], extras: Extras<'_>) {
+fn finish_with_attributes(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    payload: &[u8],
+    attributes: RecordAttributes<'_>,
+) {
     // The line so far ends with the pipe before the key. That pipe is removed, because `put_content` writes it too.
     out.pop();
-    put_content(out, key, payload, extras);
+    put_content(out, key, payload, attributes);
     out.push(b'\n');
 }
 
 /// Writes the ACK lines of one partition's records.
 #[derive(Debug, Clone)]
-pub struct AckLines(PositionText);
+pub struct AckLineEncoder(PositionText);
 
-impl AckLines {
-    /// Creates a writer for the records of a partition.
+impl AckLineEncoder {
+    /// Creates an encoder for the records of a partition.
     #[must_use]
-    pub fn of(partition: PartitionId) -> Self {
-        Self(PositionText::of(partition, b'\n'))
+    pub fn new(partition: PartitionId) -> Self {
+        Self(PositionText::new(partition, b'\n'))
     }
 
     /// Appends the line for a record, newline included.
     #[inline]
     pub fn put(&mut self, out: &mut Vec<u8>, topic: &[u8], offset: Offset) {
-        let place = self.0.at(offset);
-        out.reserve(ACK.len() + topic.len() + PLACE_BYTES);
+        let position = self.0.format(offset);
+        out.reserve(ACK.len() + topic.len() + POSITION_BYTES);
         out.extend_from_slice(ACK);
         out.extend_from_slice(topic);
-        out.extend_from_slice(place);
+        out.extend_from_slice(position);
     }
 }
 
@@ -101,7 +107,7 @@ impl AckLines {
 struct PositionText {
     /// `text[start..end]` is `|offset|partition`, followed by one separator byte. The digits of the record's offset
     /// always end at the index [`OFFSET_END`], so a longer number grows to the left.
-    text: [u8; PLACE_BYTES],
+    text: [u8; POSITION_BYTES],
     start: usize,
     end: usize,
     /// The offset that `text` holds now.
@@ -109,28 +115,28 @@ struct PositionText {
 }
 
 impl PositionText {
-    fn of(partition: PartitionId, behind: u8) -> Self {
-        let mut text = [b'|'; PLACE_BYTES];
+    fn new(partition: PartitionId, separator: u8) -> Self {
+        let mut text = [b'|'; POSITION_BYTES];
         let (digits, first) = digits(u64::from(partition.0));
         let digits = &digits[first..];
         let end = OFFSET_END + 1 + digits.len();
         text[OFFSET_END + 1..end].copy_from_slice(digits);
-        text[end] = behind;
+        text[end] = separator;
         Self { text, start: OFFSET_END - 1, end: end + 1, offset: None }
     }
 
     #[inline(always)]
-    fn at(&mut self, offset: Offset) -> &[u8] {
+    fn format(&mut self, offset: Offset) -> &[u8] {
         match self.offset.and_then(|before| offset.0.checked_sub(before.0)) {
-            Some(step @ 0..10) => self.count_up(step as u8),
-            _ => self.write_out(offset),
+            Some(step @ 0..10) => self.increment(step as u8),
+            _ => self.reformat(offset),
         }
         self.offset = Some(offset);
         &self.text[self.start..self.end]
     }
 
     /// Adds `step`, which is less than ten, to the record offset, by changing its decimal digits in place.
-    fn count_up(&mut self, step: u8) {
+    fn increment(&mut self, step: u8) {
         let mut at = OFFSET_END - 1;
         self.text[at] += step;
         while self.text[at] > b'9' {
@@ -146,7 +152,7 @@ impl PositionText {
         }
     }
 
-    fn write_out(&mut self, offset: Offset) {
+    fn reformat(&mut self, offset: Offset) {
         let (digits, first) = digits(offset.0);
         self.text[1..OFFSET_END].copy_from_slice(&digits);
         self.start = first;
@@ -160,12 +166,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_what_the_reply_says() {
+    fn a_line_equals_the_encoded_reply() {
         const AROUND: [u64; 9] =
             [0, 9, 10, 99, 999_999, 1_000_000, u64::MAX / 10, u64::MAX - 2, u64::MAX - 1];
         for partition in [0, 7, 10, u32::MAX].map(PartitionId) {
             let (mut lines, mut acks) =
-                (MessageLines::of(partition, false), AckLines::of(partition));
+                (MessageLineEncoder::new(partition, false), AckLineEncoder::new(partition));
             for first in AROUND {
                 let steps = [0, 1, 1, 9, 9, 2, 10, 0, 100].into_iter();
                 let offsets = steps.scan(first, |at, step| {
@@ -175,7 +181,13 @@ mod tests {
                 for offset in offsets.chain([Offset(first.saturating_sub(3))]) {
                     let (topic, key, payload) = ("a/b", &b"k|"[..], &b"pay\nload"[..]);
                     let mut line = Vec::new();
-                    lines.put(&mut line, topic.as_bytes(), offset, (key, payload), Extras::NONE);
+                    lines.put(
+                        &mut line,
+                        topic.as_bytes(),
+                        offset,
+                        (key, payload),
+                        RecordAttributes::NONE,
+                    );
                     let (key, payload) = (key.into(), payload.into());
                     let mut expect = Vec::new();
                     Reply::Message {
@@ -184,7 +196,7 @@ mod tests {
                         partition,
                         key,
                         payload,
-                        extras: Default::default(),
+                        attributes: Default::default(),
                     }
                     .encode(&mut expect);
                     assert_eq!(line, expect, "{}", line.escape_ascii());

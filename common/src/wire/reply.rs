@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use super::error::{ErrorCode, WireError};
 use super::escape::unescape;
-use super::field::{digits, fields, nullable, number};
+use super::field::{digits, number, put_fields, put_nullable};
 use super::headers::{self, NULL};
 use crate::queue::{QueueName, Receipt};
-use crate::record::{Extras, ExtrasBuf};
+use crate::record::{RecordAttributes, RecordAttributesBuf};
 use crate::topic::check_topic;
 use crate::{BrokerId, Offset, PartitionId};
 
@@ -42,8 +42,8 @@ pub enum Reply<'a> {
         key: Cow<'a, [u8]>,
         /// The payload of the record, unescaped.
         payload: Cow<'a, [u8]>,
-        /// The headers, and whether the key or the payload is null. Sent only to clients that asked for them.
-        extras: ExtrasBuf,
+        /// The headers, and whether the key or the payload is null. Sent only to clients that requested them.
+        attributes: RecordAttributesBuf,
     },
     /// A line of the reply to RECEIVE: a message of a queue.
     Task {
@@ -55,8 +55,8 @@ pub enum Reply<'a> {
         group: Cow<'a, [u8]>,
         /// The payload, unescaped.
         payload: Cow<'a, [u8]>,
-        /// The headers, and whether the group or the payload is null. Sent only to clients that asked for them.
-        extras: ExtrasBuf,
+        /// The headers, and whether the group or the payload is null. Sent only to clients that requested them.
+        attributes: RecordAttributesBuf,
     },
     /// The end of a listing.
     End {
@@ -98,7 +98,7 @@ pub enum Reply<'a> {
     Time(u64),
     /// The broker closes the connection.
     Bye,
-    /// A command was refused.
+    /// A command was rejected.
     Err(WireError),
 }
 
@@ -112,7 +112,7 @@ impl<'a> Reply<'a> {
                 put_positions(out, positions);
             }
             Self::Ack { topic, offset, partition } => {
-                fields(out, &[b"ACK", topic.as_bytes()]);
+                put_fields(out, &[b"ACK", topic.as_bytes()]);
                 put_number(out, offset.0);
                 put_number(out, u64::from(partition.0));
             }
@@ -120,14 +120,14 @@ impl<'a> Reply<'a> {
                 out.extend_from_slice(b"ACKS");
                 put_number(out, *count);
             }
-            Self::Message { topic, offset, partition, key, payload, extras } => {
-                fields(out, &[b"MESSAGE", topic.as_bytes()]);
+            Self::Message { topic, offset, partition, key, payload, attributes } => {
+                put_fields(out, &[b"MESSAGE", topic.as_bytes()]);
                 put_number(out, offset.0);
                 put_number(out, u64::from(partition.0));
-                put_content(out, key, payload, extras.get());
+                put_content(out, key, payload, attributes.get());
             }
-            Self::Task { queue, receipt, group, payload, extras } => {
-                return put_task(out, queue, *receipt, (group, payload), extras.get());
+            Self::Task { queue, receipt, group, payload, attributes } => {
+                return put_task(out, queue, *receipt, (group, payload), attributes.get());
             }
             Self::End { count, next } => {
                 out.extend_from_slice(b"END");
@@ -138,7 +138,7 @@ impl<'a> Reply<'a> {
                 }
             }
             Self::Topic { name, records } => {
-                fields(out, &[b"TOPIC", name.as_bytes()]);
+                put_fields(out, &[b"TOPIC", name.as_bytes()]);
                 put_number(out, *records);
             }
             Self::Broker { id, address, state } => {
@@ -148,14 +148,14 @@ impl<'a> Reply<'a> {
                 let leader = leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
                 out.extend_from_slice(format!("PARTITION|{id}|{leader}|{start}|{end}").as_bytes());
             }
-            Self::Pong(token) => fields(out, &[b"PONG", token]),
+            Self::Pong(token) => put_fields(out, &[b"PONG", token]),
             Self::Time(ms) => {
                 out.extend_from_slice(b"TIME");
                 put_number(out, *ms);
             }
             Self::Bye => out.extend_from_slice(b"BYE"),
             Self::Err(WireError { code, text }) => {
-                fields(out, &[b"ERR", code.as_str().as_bytes(), text.as_bytes()]);
+                put_fields(out, &[b"ERR", code.as_str().as_bytes(), text.as_bytes()]);
             }
         }
         out.push(b'\n');
@@ -165,15 +165,16 @@ impl<'a> Reply<'a> {
     ///
     /// # Errors
     /// When the line is not a reply of this version of the protocol.
-    pub fn decode(line: &'a [u8]) -> Result<Self, NoReply> {
-        decode(line).ok_or_else(|| NoReply(line[..line.len().min(80)].escape_ascii().to_string()))
+    pub fn decode(line: &'a [u8]) -> Result<Self, InvalidReply> {
+        decode(line)
+            .ok_or_else(|| InvalidReply(line[..line.len().min(80)].escape_ascii().to_string()))
     }
 }
 
 /// A line that is not a reply of this version of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a line of the AKLight protocol, version 1: '{0}'")]
-pub struct NoReply(String);
+pub struct InvalidReply(String);
 
 fn decode(line: &[u8]) -> Option<Reply<'_>> {
     let mut parts = line.splitn(7, |b| *b == b'|');
@@ -181,22 +182,24 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
     let reply = match name {
         b"ACK" => Reply::Ack {
             topic: check_topic(parts.next()?).ok()?,
-            offset: Offset(whole(parts.next()?)?),
+            offset: Offset(parse_u64(parts.next()?)?),
             partition: partition(parts.next()?)?,
         },
-        b"ACKS" => Reply::Acks(whole(parts.next()?)?),
+        b"ACKS" => Reply::Acks(parse_u64(parts.next()?)?),
         b"MESSAGE" => {
             let topic = check_topic(parts.next()?).ok()?;
-            let (offset, partition) = (Offset(whole(parts.next()?)?), partition(parts.next()?)?);
+            let (offset, partition) =
+                (Offset(parse_u64(parts.next()?)?), partition(parts.next()?)?);
             let (key, payload) = (parts.next()?, parts.next()?);
-            let mut extras = parts
-                .next()
-                .map_or(Some(ExtrasBuf::default()), |headers| headers::read(headers).ok())?;
-            extras.set_nulls(key == NULL, payload == NULL);
+            let mut attributes =
+                parts.next().map_or(Some(RecordAttributesBuf::default()), |headers| {
+                    headers::read(headers).ok()
+                })?;
+            attributes.set_nulls(key == NULL, payload == NULL);
             let value =
                 |field| if field == NULL { Some(Cow::default()) } else { unescape(field).ok() };
             let (key, payload) = (value(key)?, value(payload)?);
-            Reply::Message { topic, offset, partition, key, payload, extras }
+            Reply::Message { topic, offset, partition, key, payload, attributes }
         }
         b"TASK" => decode_task(&mut parts)?,
         b"OK" => match parts.next() {
@@ -204,17 +207,18 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             Some(positions) => Reply::OkPositions(read_positions(positions)?),
         },
         b"END" => Reply::End {
-            count: whole(parts.next()?)?,
+            count: parse_u64(parts.next()?)?,
             next: match parts.next() {
                 None => None,
                 Some(positions) => Some(read_positions(positions)?),
             },
         },
-        b"TOPIC" => {
-            Reply::Topic { name: check_topic(parts.next()?).ok()?, records: whole(parts.next()?)? }
-        }
+        b"TOPIC" => Reply::Topic {
+            name: check_topic(parts.next()?).ok()?,
+            records: parse_u64(parts.next()?)?,
+        },
         b"BROKER" => Reply::Broker {
-            id: BrokerId(whole(parts.next()?)?),
+            id: BrokerId(parse_u64(parts.next()?)?),
             address: std::str::from_utf8(parts.next()?).ok()?,
             state: std::str::from_utf8(parts.next()?).ok()?,
         },
@@ -222,13 +226,13 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             id: partition(parts.next()?)?,
             leader: match parts.next()? {
                 b"-" => None,
-                id => Some(BrokerId(whole(id)?)),
+                id => Some(BrokerId(parse_u64(id)?)),
             },
-            start: Offset(whole(parts.next()?)?),
-            end: Offset(whole(parts.next()?)?),
+            start: Offset(parse_u64(parts.next()?)?),
+            end: Offset(parse_u64(parts.next()?)?),
         },
         b"PONG" => Reply::Pong(parts.next()?),
-        b"TIME" => Reply::Time(whole(parts.next()?)?),
+        b"TIME" => Reply::Time(parse_u64(parts.next()?)?),
         b"BYE" => Reply::Bye,
         b"ERR" => {
             // The text is the last field and may hold pipes.
@@ -246,14 +250,14 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
 fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'a>> {
     let queue = QueueName::check(parts.next()?).ok()?;
     let receipt: Receipt = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
-    if receipt.count != 1 || whole(parts.next()?)? != u64::from(receipt.attempt) {
+    if receipt.count != 1 || parse_u64(parts.next()?)? != u64::from(receipt.attempt) {
         return None;
     }
     let (group, payload) = (parts.next()?, parts.next()?);
-    let mut extras = headers::read(parts.next().unwrap_or_default()).ok()?;
-    extras.set_nulls(group == NULL, payload == NULL);
+    let mut attributes = headers::read(parts.next().unwrap_or_default()).ok()?;
+    attributes.set_nulls(group == NULL, payload == NULL);
     let value = |field| if field == NULL { Some(Cow::default()) } else { unescape(field).ok() };
-    Some(Reply::Task { queue, receipt, group: value(group)?, payload: value(payload)?, extras })
+    Some(Reply::Task { queue, receipt, group: value(group)?, payload: value(payload)?, attributes })
 }
 
 /// Appends the TASK line of one message, newline included. Unlike [`Reply::Task`], it needs no copy of the headers.
@@ -262,7 +266,7 @@ pub fn put_task(
     queue: &str,
     receipt: Receipt,
     (group, payload): (&[u8], &[u8]),
-    extras: Extras<'_>,
+    attributes: RecordAttributes<'_>,
 ) {
     out.extend_from_slice(b"TASK|");
     out.extend_from_slice(queue.as_bytes());
@@ -272,26 +276,31 @@ pub fn put_task(
         out.push(separator);
         out.extend_from_slice(&attempt[first..]);
     }
-    put_content(out, group, payload, extras);
+    put_content(out, group, payload, attributes);
     out.push(b'\n');
 }
 
 /// Appends a record's key, payload and headers.
-pub(super) fn put_content(out: &mut Vec<u8>, key: &[u8], payload: &[u8], extras: Extras<'_>) {
-    nullable(out, key, extras.has_null_key());
-    nullable(out, payload, extras.has_null_payload());
-    if extras.headers().next().is_some() {
+pub(super) fn put_content(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    payload: &[u8],
+    attributes: RecordAttributes<'_>,
+) {
+    put_nullable(out, key, attributes.has_null_key());
+    put_nullable(out, payload, attributes.has_null_payload());
+    if attributes.headers().next().is_some() {
         out.push(b'|');
-        headers::put(out, extras);
+        headers::put(out, attributes);
     }
 }
 
-fn whole(field: &[u8]) -> Option<u64> {
+fn parse_u64(field: &[u8]) -> Option<u64> {
     number(field, "a number").ok()
 }
 
 fn partition(field: &[u8]) -> Option<PartitionId> {
-    u32::try_from(whole(field)?).ok().map(PartitionId)
+    u32::try_from(parse_u64(field)?).ok().map(PartitionId)
 }
 
 fn read_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
@@ -302,7 +311,7 @@ fn read_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
         .split(|b| *b == b',')
         .map(|pair| {
             let colon = memchr::memchr(b':', pair)?;
-            Some((partition(&pair[..colon])?, Offset(whole(&pair[colon + 1..])?)))
+            Some((partition(&pair[..colon])?, Offset(parse_u64(&pair[colon + 1..])?)))
         })
         .collect()
 }
@@ -314,8 +323,8 @@ fn put_positions(out: &mut Vec<u8>, positions: &[(PartitionId, Offset)]) {
     }
 }
 
-/// Appends a pipe and a number. Code that writes thousands of lines uses the faster [`super::AckLines`] and
-/// [`super::MessageLines`] instead.
+/// Appends a pipe and a number. Code that writes thousands of lines uses the faster [`super::AckLineEncoder`] and
+/// [`super::MessageLineEncoder`] instead.
 fn put_number(out: &mut Vec<u8>, value: u64) {
     let (digits, first) = digits(value);
     out.push(b'|');

@@ -1,9 +1,9 @@
 //! A small broker in memory with a real socket, which misbehaves as a test requires.
 //!
 //! It follows the protocol: it stores records, recognizes repeats by their sequence, sends new
-//! records to subscribers, and returns stored records on request. The [`Plan`] of a connection
-//! makes exceptions: it can end the connection at a chosen command, before or after the answer,
-//! refuse chosen sequences, stop answering, or cut lines at any byte.
+//! records to subscribers, and returns stored records on request. The [`FaultPlan`] of a connection
+//! makes exceptions: it can end the connection at a chosen command, before or after the reply,
+//! reject chosen sequences, stop responding, or cut lines at any byte.
 
 #![allow(dead_code, reason = "each test file uses the part that it needs")]
 
@@ -22,24 +22,24 @@ pub const PARTITIONS: u32 = 2;
 
 /// How one connection misbehaves.
 #[derive(Debug, Clone, Default)]
-pub struct Plan {
+pub struct FaultPlan {
     /// Close the connection after the fake broker has stored this many records from it.
     pub drop_after: Option<usize>,
-    /// When `drop_after` closes the connection, leave the last record unanswered although it was stored. This simulates
-    /// a lost acknowledgement.
-    pub swallow_last_answer: bool,
-    /// Send only half of the last answer before `drop_after` closes the connection.
-    pub halve_last_answer: bool,
-    /// Pairs of a sequence number and an error. The record with that number is refused once, with
+    /// When `drop_after` closes the connection, leave the last record unacknowledged although it was stored. This
+    /// simulates a lost acknowledgement.
+    pub drop_last_reply: bool,
+    /// Send only half of the last reply before `drop_after` closes the connection.
+    pub truncate_last_reply: bool,
+    /// Pairs of a sequence number and an error. The record with that number is rejected once, with
     /// that error.
-    pub refuse: Vec<(u64, ErrorCode)>,
+    pub rejections: Vec<(u64, ErrorCode)>,
     /// Close the connection when the first ACK arrives, without processing that ACK.
     pub lose_ack: bool,
-    /// Never answer anything.
+    /// Never respond.
     pub silent: bool,
-    /// Never answer a PRODUCE_ONCE.
+    /// Never respond to a PRODUCE_ONCE.
     pub silent_for_records: bool,
-    /// Act as if there were no leader. Commands that need a leader are answered with `unavailable`,
+    /// Act as if there were no leader. Commands that need a leader fail with `unavailable`,
     /// but producers can still register.
     pub leaderless: bool,
     /// The maximum number of bytes in one write to the socket.
@@ -47,7 +47,7 @@ pub struct Plan {
 }
 
 #[derive(Debug, Clone)]
-pub struct Kept {
+pub struct StoredRecord {
     pub topic: String,
     pub key: Vec<u8>,
     pub payload: Vec<u8>,
@@ -56,20 +56,20 @@ pub struct Kept {
 }
 
 #[derive(Default)]
-pub struct Inner {
-    pub partitions: Vec<Vec<Kept>>,
-    once: HashMap<(String, u64), (u32, u64)>,
+pub struct BrokerState {
+    pub partitions: Vec<Vec<StoredRecord>>,
+    dedup: HashMap<(String, u64), (u32, u64)>,
     /// The next unacknowledged offset of each persistent consumer, by partition.
     pub positions: HashMap<String, BTreeMap<u32, u64>>,
     /// The received sequences as (connection, sequence), in the order of arrival.
     pub seen: Vec<(usize, u64)>,
     /// The received lines, except PRODUCE_ONCE.
     pub lines: Vec<String>,
-    pub plans: VecDeque<Plan>,
+    pub plans: VecDeque<FaultPlan>,
     pub connections: usize,
     /// Close each new connection at once.
     pub closed: bool,
-    /// From now on, act on every connection as if there were no leader (see `Plan::leaderless`).
+    /// From now on, act on every connection as if there were no leader (see `FaultPlan::leaderless`).
     pub cut_off: bool,
     sessions: Vec<Session>,
 }
@@ -83,18 +83,18 @@ struct Session {
 
 pub struct FakeBroker {
     pub address: SocketAddr,
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<BrokerState>>,
     stopped: Arc<AtomicBool>,
 }
 
 impl FakeBroker {
-    pub fn start(plans: Vec<Plan>) -> Self {
+    pub fn start(plans: Vec<FaultPlan>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
-        let inner = Inner {
+        let inner = BrokerState {
             partitions: vec![Vec::new(); PARTITIONS as usize],
             plans: plans.into(),
-            ..Inner::default()
+            ..BrokerState::default()
         };
         let inner = Arc::new(Mutex::new(inner));
         let stopped = Arc::new(AtomicBool::new(false));
@@ -116,23 +116,23 @@ impl FakeBroker {
         self.address.to_string()
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub fn lock(&self) -> MutexGuard<'_, BrokerState> {
         self.inner.lock().expect("no test thread panicked")
     }
 
     /// Stores a record in a partition, and pushes it to the subscribers.
     pub fn append(&self, topic: &str, payload: &str, partition: u32) -> u64 {
-        let kept = Kept {
+        let record = StoredRecord {
             topic: topic.to_owned(),
             key: Vec::new(),
             payload: payload.as_bytes().to_vec(),
             sequence: 0,
         };
-        self.lock().append(kept, partition)
+        self.lock().append(record, partition)
     }
 
     /// Closes all connections. If `closed` is true, new connections are closed at once too.
-    pub fn hang_up(&self, closed: bool) {
+    pub fn disconnect_all(&self, closed: bool) {
         let mut inner = self.lock();
         inner.closed = closed;
         for session in inner.sessions.drain(..) {
@@ -140,17 +140,17 @@ impl FakeBroker {
         }
     }
 
-    /// Stops the broker. Its port refuses connections from then on.
+    /// Stops the broker. Its port rejects connections from then on.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         let _ = TcpStream::connect(self.address);
-        self.hang_up(true);
+        self.disconnect_all(true);
         eventually("the port is closed", || TcpStream::connect(self.address).is_err());
     }
 
     /// Returns the payloads of all stored records, by partition.
     pub fn payloads(&self) -> Vec<Vec<String>> {
-        let text = |kept: &Kept| String::from_utf8(kept.payload.clone()).expect("text");
+        let text = |record: &StoredRecord| String::from_utf8(record.payload.clone()).expect("text");
         self.lock().partitions.iter().map(|p| p.iter().map(text).collect()).collect()
     }
 }
@@ -167,34 +167,35 @@ impl Drop for FakeBroker {
     }
 }
 
-impl Inner {
-    fn append(&mut self, kept: Kept, partition: u32) -> u64 {
+impl BrokerState {
+    fn append(&mut self, record: StoredRecord, partition: u32) -> u64 {
         let offset = self.partitions[partition as usize].len() as u64;
-        let line = message(&kept, offset, partition);
+        let line = message(&record, offset, partition);
         for session in &self.sessions {
-            if session.patterns.iter().any(|p| p.matches(&kept.topic)) {
+            if session.patterns.iter().any(|p| p.matches(&record.topic)) {
                 write(&session.writer, &line, session.chunk);
             }
         }
-        self.partitions[partition as usize].push(kept);
+        self.partitions[partition as usize].push(record);
         offset
     }
 
-    fn produce(&mut self, id: &str, sequence: u64, kept: Kept) -> (u32, u64) {
-        let turn = if sequence == 0 { 0 } else { (sequence % u64::from(PARTITIONS)) as u32 };
+    fn produce(&mut self, id: &str, sequence: u64, record: StoredRecord) -> (u32, u64) {
+        let partition = if sequence == 0 { 0 } else { (sequence % u64::from(PARTITIONS)) as u32 };
         if sequence == 0 {
-            return (turn, self.append(kept, turn));
+            return (partition, self.append(record, partition));
         }
-        if let Some(place) = self.once.get(&(id.to_owned(), sequence)) {
-            return *place;
+        if let Some(position) = self.dedup.get(&(id.to_owned(), sequence)) {
+            return *position;
         }
-        let offset = self.append(kept, turn);
-        self.once.insert((id.to_owned(), sequence), (turn, offset));
-        (turn, offset)
+        let offset = self.append(record, partition);
+        self.dedup.insert((id.to_owned(), sequence), (partition, offset));
+        (partition, offset)
     }
 
     fn ends(&self) -> Vec<(PartitionId, Offset)> {
-        let end = |(n, p): (usize, &Vec<Kept>)| (PartitionId(n as u32), Offset(p.len() as u64));
+        let end =
+            |(n, p): (usize, &Vec<StoredRecord>)| (PartitionId(n as u32), Offset(p.len() as u64));
         self.partitions.iter().enumerate().map(end).collect()
     }
 
@@ -203,17 +204,17 @@ impl Inner {
         let (mut out, mut count, mut next) = (Vec::new(), 0, Vec::new());
         for (number, records) in self.partitions.iter().enumerate() {
             let number = number as u32;
-            if partition.is_some_and(|asked| asked != number) {
+            if partition.is_some_and(|requested| requested != number) {
                 continue;
             }
             let mut at = from;
-            for (offset, kept) in records.iter().enumerate().skip(from as usize) {
+            for (offset, record) in records.iter().enumerate().skip(from as usize) {
                 if count == max {
                     break;
                 }
                 at = offset as u64 + 1;
-                if pattern.matches(&kept.topic) {
-                    out.extend(message(kept, offset as u64, number));
+                if pattern.matches(&record.topic) {
+                    out.extend(message(record, offset as u64, number));
                     count += 1;
                 }
             }
@@ -224,14 +225,14 @@ impl Inner {
     }
 }
 
-fn message(kept: &Kept, offset: u64, partition: u32) -> Vec<u8> {
+fn message(record: &StoredRecord, offset: u64, partition: u32) -> Vec<u8> {
     encode(&Reply::Message {
-        topic: &kept.topic,
+        topic: &record.topic,
         offset: Offset(offset),
         partition: PartitionId(partition),
-        key: kept.key.as_slice().into(),
-        payload: kept.payload.as_slice().into(),
-        extras: Default::default(),
+        key: record.key.as_slice().into(),
+        payload: record.payload.as_slice().into(),
+        attributes: Default::default(),
     })
 }
 
@@ -244,20 +245,20 @@ fn encode(reply: &Reply<'_>) -> Vec<u8> {
 fn write(mut stream: &TcpStream, bytes: &[u8], chunk: Option<usize>) {
     for part in bytes.chunks(chunk.unwrap_or(usize::MAX)) {
         // The write fails if the client has closed the connection. The error is ignored, because
-        // such a client needs no answer.
+        // such a client needs no reply.
         let _ = stream.write_all(part);
     }
 }
 
-struct Peer {
+struct ConnectionState {
     connection: usize,
-    plan: Plan,
-    taken: usize,
+    plan: FaultPlan,
+    stored: usize,
     producer: String,
     consumer: Option<(String, bool)>,
 }
 
-fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
+fn serve(stream: &TcpStream, shared: &Mutex<BrokerState>) {
     stream.set_nodelay(true).expect("nodelay");
     let mut peer = {
         let mut inner = shared.lock().expect("lock");
@@ -270,7 +271,7 @@ fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
         let writer = stream.try_clone().expect("a writer");
         let chunk = plan.chunk;
         inner.sessions.push(Session { connection, patterns: Vec::new(), writer, chunk });
-        Peer { connection, plan, taken: 0, producer: String::new(), consumer: None }
+        ConnectionState { connection, plan, stored: 0, producer: String::new(), consumer: None }
     };
     let mut reader = BufReader::new(stream);
     let mut line = Vec::new();
@@ -283,15 +284,15 @@ fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
         if peer.plan.silent {
             continue;
         }
-        // The lock is held until the answer is written. This keeps the answers in order, and
-        // prevents a pushed record from being written between the lines of an answer.
+        // The lock is held until the reply is written. This keeps the replies in order, and prevents a pushed record
+        // from being written between the lines of a reply.
         let mut inner = shared.lock().expect("lock");
         if !inner.sessions.iter().any(|s| s.connection == peer.connection) {
             return;
         }
-        let (answer, goes_on) = answer(&line, &mut peer, &mut inner);
-        write(stream, &answer, peer.plan.chunk);
-        if !goes_on {
+        let (reply, keep_open) = handle_line(&line, &mut peer, &mut inner);
+        write(stream, &reply, peer.plan.chunk);
+        if !keep_open {
             break;
         }
     }
@@ -300,8 +301,12 @@ fn serve(stream: &TcpStream, shared: &Mutex<Inner>) {
     inner.sessions.retain(|s| s.connection != peer.connection);
 }
 
-/// Returns the answer, and whether the connection stays open.
-fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
+/// Returns the reply, and whether the connection stays open.
+fn handle_line(
+    line: &[u8],
+    peer: &mut ConnectionState,
+    inner: &mut BrokerState,
+) -> (Vec<u8>, bool) {
     let command = match Command::decode(line) {
         Ok(command) => command,
         Err(error) => return (encode(&Reply::Err(error)), true),
@@ -319,7 +324,7 @@ fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
         if let Command::ProduceOnce { sequence, .. } = command {
             inner.seen.push((peer.connection, sequence));
         }
-        return (encode(&Reply::Err(ErrorCode::Unavailable.with("no leader"))), true);
+        return (encode(&Reply::Err(ErrorCode::Unavailable.with_message("no leader"))), true);
     }
     let reply = match command {
         Command::RegisterProducer { id, .. } => {
@@ -327,18 +332,18 @@ fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
             Reply::Ok
         }
         Command::ProduceOnce { sequence, topic, key, payload } => {
-            let kept = Kept {
+            let record = StoredRecord {
                 topic: topic.to_owned(),
                 key: key.into_owned(),
                 payload: payload.into_owned(),
                 sequence,
             };
-            return produce(sequence, kept, peer, inner);
+            return produce(sequence, record, peer, inner);
         }
         Command::Produce { topic, key, payload } => {
             let (key, payload) = (key.into_owned(), payload.into_owned());
-            let kept = Kept { topic: topic.to_owned(), key, payload, sequence: 0 };
-            let (partition, offset) = inner.produce("", 0, kept);
+            let record = StoredRecord { topic: topic.to_owned(), key, payload, sequence: 0 };
+            let (partition, offset) = inner.produce("", 0, record);
             Reply::Ack { topic, offset: Offset(offset), partition: PartitionId(partition) }
         }
         Command::RegisterConsumer { id, persistent } => {
@@ -356,7 +361,7 @@ fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
         Command::Ack { .. } if peer.plan.lose_ack => return (Vec::new(), false),
         Command::Ack { offset, partition, .. } => {
             if partition.0 >= PARTITIONS {
-                Reply::Err(ErrorCode::BadNumber.with("there is no such partition"))
+                Reply::Err(ErrorCode::BadNumber.with_message("there is no such partition"))
             } else {
                 if let Some((id, true)) = &peer.consumer {
                     let positions = inner.positions.get_mut(id).expect("registered");
@@ -369,15 +374,15 @@ fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
         Command::Fetch { pattern, offset, partition, max, .. } => {
             return (inner.listing(pattern, offset.0, partition.map(|p| p.0), max), true);
         }
-        Command::Cluster => unreachable!("answered above"),
+        Command::Cluster => unreachable!("handled above"),
         Command::Topics { .. } => {
             let mut out = encode(&Reply::Topic { name: "metrics/a", records: 3 });
             Reply::End { count: 1, next: None }.encode(&mut out);
             return (out, true);
         }
         Command::Last { .. } => {
-            let kept = inner.partitions[0].last().expect("a record");
-            let mut out = message(kept, inner.partitions[0].len() as u64 - 1, 0);
+            let record = inner.partitions[0].last().expect("a record");
+            let mut out = message(record, inner.partitions[0].len() as u64 - 1, 0);
             Reply::End { count: 1, next: None }.encode(&mut out);
             return (out, true);
         }
@@ -388,41 +393,46 @@ fn answer(line: &[u8], peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
     (encode(&reply), true)
 }
 
-fn produce(sequence: u64, kept: Kept, peer: &mut Peer, inner: &mut Inner) -> (Vec<u8>, bool) {
+fn produce(
+    sequence: u64,
+    record: StoredRecord,
+    peer: &mut ConnectionState,
+    inner: &mut BrokerState,
+) -> (Vec<u8>, bool) {
     inner.seen.push((peer.connection, sequence));
     if peer.plan.silent_for_records {
         return (Vec::new(), true);
     }
-    if let Some(at) = peer.plan.refuse.iter().position(|(s, _)| *s == sequence) {
-        let (_, code) = peer.plan.refuse.remove(at);
-        return (encode(&Reply::Err(code.with("as the plan says"))), true);
+    if let Some(at) = peer.plan.rejections.iter().position(|(s, _)| *s == sequence) {
+        let (_, code) = peer.plan.rejections.remove(at);
+        return (encode(&Reply::Err(code.with_message("injected by the fault plan"))), true);
     }
-    let topic = kept.topic.clone();
+    let topic = record.topic.clone();
     let producer = peer.producer.clone();
     assert!(!producer.is_empty(), "a producer registers before it sends");
-    let (partition, offset) = inner.produce(&producer, sequence, kept);
-    peer.taken += 1;
-    let last = peer.plan.drop_after.is_some_and(|after| peer.taken >= after);
-    if last && peer.plan.swallow_last_answer {
+    let (partition, offset) = inner.produce(&producer, sequence, record);
+    peer.stored += 1;
+    let last = peer.plan.drop_after.is_some_and(|after| peer.stored >= after);
+    if last && peer.plan.drop_last_reply {
         return (Vec::new(), false);
     }
     let (offset, partition) = (Offset(offset), PartitionId(partition));
-    let mut answer = encode(&Reply::Ack { topic: &topic, offset, partition });
-    if last && peer.plan.halve_last_answer {
-        answer.truncate(answer.len() / 2);
+    let mut reply = encode(&Reply::Ack { topic: &topic, offset, partition });
+    if last && peer.plan.truncate_last_reply {
+        reply.truncate(reply.len() / 2);
     }
-    (answer, !last)
+    (reply, !last)
 }
 
-fn subscribe(pattern: &str, peer: &Peer, inner: &mut Inner) -> Vec<u8> {
+fn subscribe(pattern: &str, peer: &ConnectionState, inner: &mut BrokerState) -> Vec<u8> {
     let pattern = Pattern::new(pattern).expect("a pattern");
     let mut out = encode(&Reply::Ok);
     if let Some((id, true)) = &peer.consumer {
         for (partition, from) in &inner.positions[id] {
             let records = inner.partitions[*partition as usize].iter().enumerate();
-            for (offset, kept) in records.skip(*from as usize) {
-                if pattern.matches(&kept.topic) {
-                    out.extend(message(kept, offset as u64, *partition));
+            for (offset, record) in records.skip(*from as usize) {
+                if pattern.matches(&record.topic) {
+                    out.extend(message(record, offset as u64, *partition));
                 }
             }
         }
@@ -432,9 +442,8 @@ fn subscribe(pattern: &str, peer: &Peer, inner: &mut Inner) -> Vec<u8> {
     out
 }
 
-/// Returns the answer to CLUSTER. A broker that is cut off from the others answers too, but names
-/// no leader.
-fn cluster(inner: &Inner, leader: Option<BrokerId>) -> Vec<u8> {
+/// Returns the reply to CLUSTER. A broker that is cut off from the others replies too, but names no leader.
+fn cluster(inner: &BrokerState, leader: Option<BrokerId>) -> Vec<u8> {
     let (id, address, state) = (BrokerId(1), "127.0.0.1:7000", "alive");
     let mut out = encode(&Reply::Broker { id, address, state });
     for (partition, end) in inner.ends() {
@@ -447,9 +456,9 @@ fn cluster(inner: &Inner, leader: Option<BrokerId>) -> Vec<u8> {
 
 /// Waits for a condition, for at most ten seconds.
 #[track_caller]
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "not within ten seconds: {what}");
         thread::sleep(Duration::from_millis(2));
     }

@@ -1,10 +1,9 @@
-//! The actions of people on alerts: acknowledge, mute, unmute, test, add and remove rules. Each action is a record in
+//! The actions of users on alerts: acknowledge, mute, unmute, test, add and remove rules. Each action is a record in
 //! the topic `actions/alerts`.
 //!
-//! No more messages are sent about an acknowledged alert until it is over. No messages are sent about a
-//! muted alert until the mute ends. Changes that happened during a mute are reported when the mute ends,
-//! if they still apply. Every consumer reads the acknowledgements and mutes and keeps them in its
-//! memory.
+//! No more notifications are sent about an acknowledged alert until it resolves. None are sent about a muted alert
+//! until the mute ends. Changes that happened during a mute are reported when the mute ends, if they still apply. Every
+//! consumer reads the acknowledgements and mutes and keeps them in its state.
 //!
 //! This module does no I/O. An action that cannot be understood is refused with an error that says what to write.
 
@@ -12,19 +11,18 @@ use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
-use crate::rules::added::Added;
+use crate::rules::runtime_rules::RuntimeRule;
 
-/// The topic of the records that hold the actions of people on alerts.
+/// The topic of the records that hold the actions of users on alerts.
 pub const TOPIC: &str = "actions/alerts";
 
 /// The record key of all actions. They share one key so that they keep their order.
 pub const KEY: &[u8] = b"alerts";
 
 /// The name that stands for every rule.
-pub const EVERY_RULE: &str = "+";
+pub const ALL_RULES: &str = "+";
 
-/// The maximum number of mutes that are active at once. People who set mutes by hand will not reach this
-/// limit.
+/// The maximum number of mutes that are active at once. Users who set mutes by hand will not reach this limit.
 pub const MUTES_MAX: usize = 1_000;
 
 /// A mute: no messages are sent about some alerts until a given time.
@@ -35,7 +33,7 @@ pub struct Mute {
     /// The pattern of the topics whose alerts are muted.
     #[serde(with = "as_text")]
     pub pattern: Pattern,
-    /// The person who muted the alerts.
+    /// The user who muted the alerts.
     pub by: String,
     /// The end of the mute, in Unix milliseconds.
     pub until_ms: u64,
@@ -47,23 +45,23 @@ impl Mute {
     /// Whether the mute applies to an alert.
     #[must_use]
     pub fn covers(&self, rule: &str, topic: &str) -> bool {
-        (self.rule == EVERY_RULE || self.rule == rule) && self.pattern.matches(topic)
+        (self.rule == ALL_RULES || self.rule == rule) && self.pattern.matches(topic)
     }
 }
 
 /// An alert that somebody has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Acknowledged {
+pub struct Acknowledgement {
     /// The rule's name.
     pub rule: String,
     /// The topic of the samples that caused the alert.
     #[serde(with = "as_text")]
     pub topic: Topic,
-    /// The person who acknowledged the alert.
+    /// The user who acknowledged the alert.
     pub by: String,
 }
 
-/// An action of a person on alerts or rules.
+/// An action of a user on alerts or rules.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Acknowledges the alerts that are firing.
@@ -72,7 +70,7 @@ pub enum Action {
         rule: String,
         /// The pattern of the topics whose alerts are acknowledged.
         pattern: Pattern,
-        /// The person who acknowledges the alerts.
+        /// The user who acknowledges the alerts.
         by: String,
     },
     /// Stops messages about alerts until a given time.
@@ -86,7 +84,7 @@ pub enum Action {
         pattern: Pattern,
     },
     /// Adds a rule.
-    AddRule(Added),
+    AddRule(RuntimeRule),
     /// Removes a rule.
     RemoveRule {
         /// The rule's name.
@@ -94,7 +92,7 @@ pub enum Action {
     },
     /// Sends a test message through every channel that is set up.
     Test {
-        /// The person who asked for the test.
+        /// The user who requested the test.
         by: String,
     },
 }
@@ -106,7 +104,7 @@ pub enum ActionError {
     #[error(
         "it is not a valid action ({0}): write {{\"action\":\"acknowledge\",\"rule\":\"+\",\"match\":\"#\",\"by\":\"me\"}}"
     )]
-    Form(String),
+    Malformed(String),
     /// A record above [`ACTION_BYTES_MAX`].
     #[error("an action has at most {ACTION_BYTES_MAX} bytes")]
     TooLong,
@@ -115,10 +113,10 @@ pub enum ActionError {
     Pattern(String),
     /// A mute that has no end time (`until`).
     #[error("a mute needs 'until', Unix time in milliseconds")]
-    Until,
+    MissingUntil,
     /// A rule without a condition.
     #[error("a rule needs 'fire', as in \"> 80\"")]
-    Fire,
+    MissingFire,
     /// An unknown action.
     #[error(
         "there is no action '{0}': write acknowledge, mute, unmute, test, add_rule or remove_rule"
@@ -127,7 +125,7 @@ pub enum ActionError {
 }
 
 #[derive(Deserialize)]
-struct Record {
+struct ActionRecord {
     action: String,
     rule: String,
     #[serde(rename = "match")]
@@ -157,15 +155,16 @@ impl Action {
         if payload.len() > ACTION_BYTES_MAX {
             return Err(ActionError::TooLong);
         }
-        let record: Record = serde_json::from_slice(payload)
-            .map_err(|error| ActionError::Form(error.to_string()))?;
-        let Record { action, rule, pattern, by, ts, until, reason, fire, r#for, severity } = record;
+        let record: ActionRecord = serde_json::from_slice(payload)
+            .map_err(|error| ActionError::Malformed(error.to_string()))?;
+        let ActionRecord { action, rule, pattern, by, ts, until, reason, fire, r#for, severity } =
+            record;
         let pattern =
             Pattern::new(&pattern).map_err(|error| ActionError::Pattern(error.to_string()))?;
         match action.as_str() {
             "acknowledge" => Ok(Self::Acknowledge { rule, pattern, by }),
             "mute" => {
-                let until_ms = until.ok_or(ActionError::Until)?;
+                let until_ms = until.ok_or(ActionError::MissingUntil)?;
                 let until_ms = match (now_ms, ts) {
                     (Some(now_ms), Some(ts)) => now_ms.saturating_add(until_ms.saturating_sub(ts)),
                     _ => until_ms,
@@ -175,9 +174,9 @@ impl Action {
             "unmute" => Ok(Self::Unmute { rule, pattern }),
             "test" => Ok(Self::Test { by }),
             "add_rule" => {
-                let fire = fire.ok_or(ActionError::Fire)?;
+                let fire = fire.ok_or(ActionError::MissingFire)?;
                 let r#match = pattern.to_string();
-                Ok(Self::AddRule(Added { rule, r#match, fire, r#for, severity, by }))
+                Ok(Self::AddRule(RuntimeRule { rule, r#match, fire, r#for, severity, by }))
             }
             "remove_rule" => Ok(Self::RemoveRule { rule }),
             other => Err(ActionError::Unknown(other.to_owned())),
@@ -214,15 +213,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_actions_are_read_and_others_refused() {
+    fn valid_actions_are_parsed_and_others_rejected() {
         let read = |text: &str| Action::parse(text.as_bytes(), None);
         let mute =
             read(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
         let Ok(Action::Mute(mute)) = mute else { panic!("{mute:?}") };
         assert!(mute.covers("cpu-high", "metrics/docker/web/cpu") && !mute.covers("x", "a/b"));
         let text = br#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
-        let Ok(Action::Mute(heard)) = Action::parse(text, Some(1_000)) else { panic!("a mute") };
-        assert_eq!((mute.until_ms, heard.until_ms), (5, 1_004), "the duration stays the same");
+        let Ok(Action::Mute(received)) = Action::parse(text, Some(1_000)) else { panic!("a mute") };
+        assert_eq!((mute.until_ms, received.until_ms), (5, 1_004), "the duration stays the same");
         let named = Mute { rule: "cpu-high".to_owned(), ..mute };
         assert!(named.covers("cpu-high", "metrics/a") && !named.covers("other", "metrics/a"));
         assert!(matches!(
@@ -239,8 +238,11 @@ mod tests {
         let Ok(Action::AddRule(rule)) = rule else { panic!("{rule:?}") };
         assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
         let rule = read(r#"{"action":"add_rule","rule":"r","match":"a/b"}"#);
-        assert_eq!(rule, Err(ActionError::Fire));
-        assert_eq!(read(r#"{"action":"mute","rule":"r","match":"a"}"#), Err(ActionError::Until));
+        assert_eq!(rule, Err(ActionError::MissingFire));
+        assert_eq!(
+            read(r#"{"action":"mute","rule":"r","match":"a"}"#),
+            Err(ActionError::MissingUntil)
+        );
         assert!(matches!(
             read(r#"{"action":"mute","rule":"r","match":"a#"}"#),
             Err(ActionError::Pattern(_))
@@ -249,6 +251,6 @@ mod tests {
             read(r#"{"action":"kill","rule":"r","match":"a"}"#),
             Err(ActionError::Unknown(_))
         ));
-        assert!(matches!(read("12"), Err(ActionError::Form(_))));
+        assert!(matches!(read("12"), Err(ActionError::Malformed(_))));
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! AKLIGHT-CONSUMER|2
-//! # …what the lines mean, for people…
+//! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number of a record|next id of a message
 //! partition|number|next offset
@@ -13,18 +13,17 @@
 //! labels|{JSON}         the labels of a container that define rules
 //! name|{JSON}           the last known name of a container
 //! state|{JSON}          the state of a topic under a rule
-//! rule|{JSON}           a rule that a person added
-//! mute|{JSON}           a mute that a person set
-//! acknowledged|{JSON}   an alert that a person acknowledged
+//! rule|{JSON}           a rule that a user added
+//! mute|{JSON}           a mute that a user set
+//! acknowledged|{JSON}   an alert that a user acknowledged
 //! stand-in|{JSON}       a channel that sent the message about an alert because another channel had failed
-//! notice|{JSON}         a message to a person that is not delivered yet
+//! notice|{JSON}         a notification that is not delivered yet
 //! announcement|{JSON}   a record about an alert that the broker has not stored yet
 //! end|CRC-32C of all bytes before this line, in hexadecimal digits
 //! ```
 //!
-//! A person can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum,
-//! because a changed digit in an offset would otherwise make the consumer silently skip or repeat
-//! records.
+//! A user can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum, because a changed
+//! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
 //! Files of version 1 have no `labels`, `name`, `rule`, `mute`, `acknowledged` and `stand-in` lines. They are read in
 //! the same way.
@@ -33,17 +32,17 @@ use std::fmt::Write as _;
 
 use aklight_common::{Offset, PartitionId, Topic};
 
-use super::Memory;
+use super::ConsumerState;
 
 const HEADER: &str = "AKLIGHT-CONSUMER|2";
-const HEADER_OF_1: &str = "AKLIGHT-CONSUMER|1";
+const HEADER_V1: &str = "AKLIGHT-CONSUMER|1";
 const COMMENT: &str = "\
 # State of aklight-consumer: the records that it has processed, and the messages that it must send.
 # partition|number|next offset to process
 # topic|name|partition|last offset processed
 # To edit this file, stop the consumer first, and replace the last line with 'end|edited'.
 ";
-/// The word that a person writes in place of the checksum after editing the file.
+/// The word that a user writes in place of the checksum after editing the file.
 const EDITED: &str = "edited";
 
 /// Why a text is not a valid state file.
@@ -64,30 +63,30 @@ pub enum DecodeError {
 }
 
 /// Returns the state of a consumer as the content of its state file.
-pub(super) fn encode(memory: &Memory) -> Vec<u8> {
+pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     let mut text = format!("{HEADER}\n{COMMENT}");
     // Writing to a string cannot fail.
-    let _ = writeln!(text, "consumer|{}", memory.consumer);
+    let _ = writeln!(text, "consumer|{}", state.consumer);
     let _ = writeln!(
         text,
         "producer|{}|{}|{}",
-        memory.producer, memory.next_sequence, memory.next_notice
+        state.producer, state.next_sequence, state.next_notification_id
     );
-    for (partition, next) in &memory.next {
+    for (partition, next) in &state.next_offsets {
         let _ = writeln!(text, "partition|{partition}|{next}");
     }
-    for ((topic, partition), offset) in &memory.processed {
+    for ((topic, partition), offset) in &state.processed {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
-    json_lines(&mut text, "labels", &memory.labels);
-    json_lines(&mut text, "name", &memory.names);
-    json_lines(&mut text, "state", &memory.standings);
-    json_lines(&mut text, "rule", &memory.rules);
-    json_lines(&mut text, "mute", &memory.mutes);
-    json_lines(&mut text, "acknowledged", &memory.acknowledged);
-    json_lines(&mut text, "stand-in", &memory.stand_ins);
-    json_lines(&mut text, "notice", &memory.notices);
-    json_lines(&mut text, "announcement", &memory.announcements);
+    json_lines(&mut text, "labels", &state.labels);
+    json_lines(&mut text, "name", &state.names);
+    json_lines(&mut text, "state", &state.alert_states);
+    json_lines(&mut text, "rule", &state.runtime_rules);
+    json_lines(&mut text, "mute", &state.mutes);
+    json_lines(&mut text, "acknowledged", &state.acknowledged);
+    json_lines(&mut text, "stand-in", &state.fallbacks);
+    json_lines(&mut text, "notice", &state.notifications);
+    json_lines(&mut text, "announcement", &state.alert_events);
     let checksum = crc32c::crc32c(text.as_bytes());
     let _ = writeln!(text, "end|{checksum:08x}");
     text.into_bytes()
@@ -106,9 +105,9 @@ fn json_lines<'a, T: serde::Serialize + 'a>(
 }
 
 /// Reads the state of a consumer from the content of its state file.
-pub(super) fn decode(content: &[u8]) -> Result<Memory, DecodeError> {
+pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     let text = std::str::from_utf8(content).map_err(|_| DecodeError::NotText)?;
-    if !matches!(text.lines().next(), Some(HEADER | HEADER_OF_1)) {
+    if !matches!(text.lines().next(), Some(HEADER | HEADER_V1)) {
         return Err(DecodeError::Header);
     }
     let body_end = text.trim_end().rfind('\n').ok_or(DecodeError::Checksum)? + 1;
@@ -116,47 +115,47 @@ pub(super) fn decode(content: &[u8]) -> Result<Memory, DecodeError> {
     let checksum = format!("{:08x}", crc32c::crc32c(body.as_bytes()));
     match end.trim_end().strip_prefix("end|") {
         Some(EDITED) => {}
-        Some(given) if given == checksum => {}
+        Some(stored) if stored == checksum => {}
         _ => return Err(DecodeError::Checksum),
     }
-    let mut memory = Memory::new("", 0);
+    let mut state = ConsumerState::new("", 0);
     for (n, line) in body.lines().enumerate().skip(1) {
         if !line.is_empty() && !line.starts_with('#') {
-            read_line(&mut memory, line).ok_or(DecodeError::Line(n + 1))?;
+            read_line(&mut state, line).ok_or(DecodeError::Line(n + 1))?;
         }
     }
-    Ok(memory)
+    Ok(state)
 }
 
-fn read_line(memory: &mut Memory, line: &str) -> Option<()> {
+fn read_line(state: &mut ConsumerState, line: &str) -> Option<()> {
     let (kind, rest) = line.split_once('|')?;
     let mut fields = rest.split('|');
     match kind {
-        "consumer" => memory.consumer = rest.to_owned(),
+        "consumer" => state.consumer = rest.to_owned(),
         "producer" => {
-            memory.producer = fields.next()?.to_owned();
-            memory.next_sequence = fields.next()?.parse().ok()?;
-            memory.next_notice = fields.next()?.parse().ok()?;
+            state.producer = fields.next()?.to_owned();
+            state.next_sequence = fields.next()?.parse().ok()?;
+            state.next_notification_id = fields.next()?.parse().ok()?;
         }
         "partition" => {
             let partition = PartitionId(fields.next()?.parse().ok()?);
-            memory.next.insert(partition, Offset(fields.next()?.parse().ok()?));
+            state.next_offsets.insert(partition, Offset(fields.next()?.parse().ok()?));
         }
         "topic" => {
             let topic = Topic::new(fields.next()?).ok()?;
             let partition = PartitionId(fields.next()?.parse().ok()?);
             let offset = Offset(fields.next()?.parse().ok()?);
-            memory.processed.insert((topic, partition), offset);
+            state.processed.insert((topic, partition), offset);
         }
-        "labels" => memory.labels.push(serde_json::from_str(rest).ok()?),
-        "name" => memory.names.push(serde_json::from_str(rest).ok()?),
-        "rule" => memory.rules.push(serde_json::from_str(rest).ok()?),
-        "mute" => memory.mutes.push(serde_json::from_str(rest).ok()?),
-        "acknowledged" => memory.acknowledged.push(serde_json::from_str(rest).ok()?),
-        "stand-in" => memory.stand_ins.push_back(serde_json::from_str(rest).ok()?),
-        "state" => memory.standings.push(serde_json::from_str(rest).ok()?),
-        "notice" => memory.notices.push(serde_json::from_str(rest).ok()?),
-        "announcement" => memory.announcements.push_back(serde_json::from_str(rest).ok()?),
+        "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
+        "name" => state.names.push(serde_json::from_str(rest).ok()?),
+        "rule" => state.runtime_rules.push(serde_json::from_str(rest).ok()?),
+        "mute" => state.mutes.push(serde_json::from_str(rest).ok()?),
+        "acknowledged" => state.acknowledged.push(serde_json::from_str(rest).ok()?),
+        "stand-in" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
+        "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
+        "notice" => state.notifications.push(serde_json::from_str(rest).ok()?),
+        "announcement" => state.alert_events.push_back(serde_json::from_str(rest).ok()?),
         _ => return None,
     }
     Some(())
@@ -167,37 +166,39 @@ pub(super) mod tests {
     use aklight_common::Pattern;
 
     use super::*;
-    use crate::alerts::actions::{Acknowledged, Mute};
-    use crate::alerts::memory::{Announcement, Destination, Notice, StandIn, Standing};
-    use crate::alerts::{Alert, Sense};
-    use crate::rules::added::Added;
-    use crate::rules::book::Labels;
-    use crate::rules::condition::{Growth, Mean};
-    use crate::rules::machine::{Phase, TopicState};
-    use crate::rules::names::Names;
-    use crate::rules::{Channel, Container, Kind, Severity};
+    use crate::alerts::actions::{Acknowledgement, Mute};
+    use crate::alerts::state::{
+        AlertEvent, AlertState, Destination, FallbackDelivery, PendingNotification,
+    };
+    use crate::alerts::{Alert, ValueKind};
+    use crate::rules::condition::{CounterIncrease, WindowMean};
+    use crate::rules::container_names::ContainerNames;
+    use crate::rules::evaluator::ContainerLabels;
+    use crate::rules::runtime_rules::RuntimeRule;
+    use crate::rules::state_machine::{AlertPhase, TopicState};
+    use crate::rules::{ChangeKind, Channel, Container, Severity};
     use crate::sample::Sample;
 
-    fn grown() -> Growth {
-        let mut growth = Growth::default();
-        growth.take(1, 1.0, 1000);
-        growth.take(2, 3.5, 1000);
-        growth
+    fn example_increase() -> CounterIncrease {
+        let mut increase = CounterIncrease::default();
+        increase.push(1, 1.0, 1000);
+        increase.push(2, 3.5, 1000);
+        increase
     }
 
-    pub(in crate::alerts) fn full() -> Memory {
-        let mut memory = Memory::new("consumer1", 1_795_229_527_000);
+    pub(in crate::alerts) fn example_state() -> ConsumerState {
+        let mut state = ConsumerState::new("consumer1", 1_795_229_527_000);
         let topic = Topic::new("metrics/docker/producer 1/cpu").expect("a topic");
-        memory.process(&topic, PartitionId(1), Offset(41));
-        memory.standings.push(Standing {
+        state.mark_processed(&topic, PartitionId(1), Offset(41));
+        state.alert_states.push(AlertState {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             state: TopicState {
-                phase: Phase::Firing { since_ms: 7, said_ms: 9 },
-                told: true,
+                phase: AlertPhase::Firing { since_ms: 7, notified_ms: 9 },
+                firing_notified: true,
                 sample_ms: 8,
-                heard_ms: 9,
-                unheard_ms: 10,
+                last_seen_ms: 9,
+                absent_ms: 10,
                 checked_ms: 0,
                 interval_ms: 60_000,
                 irregular: true,
@@ -206,15 +207,15 @@ pub(super) mod tests {
                 value: 0.1 + 0.2,
                 clear_since_ms: 11,
                 ended_ms: 12,
-                relapse_ms: 13,
+                recurrence_clear_ms: 13,
                 removed_ms: 14,
-                reminder_owed: true,
-                growth: grown(),
-                mean: Mean::default(),
+                reminder_pending: true,
+                increase: example_increase(),
+                mean: WindowMean::default(),
             },
         });
         let alert = Alert {
-            kind: Kind::Fired,
+            kind: ChangeKind::Fired,
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             severity: Severity::Critical,
@@ -226,30 +227,30 @@ pub(super) mod tests {
             since_ms: Some(7),
             at_ms: 8,
             late: false,
-            sense: Sense::Growth,
+            value_kind: ValueKind::Increase,
             reason: String::new(),
             context: "exit code 137".to_owned(),
-            said: String::new(),
+            custom_text: String::new(),
         };
-        memory.notify(Notice::new(0, Destination::Console, alert.clone()));
+        state.add_notification(PendingNotification::new(0, Destination::Console, alert.clone()));
         let anna = Destination::WhatsApp { to: "whatsapp:+34600000089".to_owned() };
-        memory.notify(Notice {
+        state.add_notification(PendingNotification {
             more: vec![alert.clone()],
             due_ms: 12,
             fallback: vec![Channel::Email],
             reference: "[consumer1-2 x]".to_owned(),
             sid: Some("SM1".to_owned()),
-            ..Notice::new(0, anna, alert)
+            ..PendingNotification::new(0, anna, alert)
         });
-        memory.labels.push(Labels {
+        state.labels.push(ContainerLabels {
             container: Container { producer: "p".to_owned(), name: "web".to_owned() },
             labels: [("aklight.alert.memory".to_owned(), "> 90 | \n".to_owned())].into(),
         });
-        let mut names = Names::default();
+        let mut names = ContainerNames::default();
         let web = Container { producer: "p".to_owned(), name: "web".to_owned() };
-        names.hear(&web, &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"));
-        memory.names = names.iter().collect();
-        memory.rules.push(Added {
+        names.on_info(&web, &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"));
+        state.names = names.iter().collect();
+        state.runtime_rules.push(RuntimeRule {
             rule: "shop-orders".to_owned(),
             r#match: "metrics/shop/orders".to_owned(),
             fire: "> 100".to_owned(),
@@ -257,62 +258,68 @@ pub(super) mod tests {
             severity: None,
             by: "anna | \n".to_owned(),
         });
-        memory.mutes.push(Mute {
+        state.mutes.push(Mute {
             rule: "+".to_owned(),
             pattern: Pattern::new("metrics/#").expect("a pattern"),
             by: "anna".to_owned(),
             until_ms: 13,
             reason: String::new(),
         });
-        memory.acknowledged.push(Acknowledged {
+        state.acknowledged.push(Acknowledgement {
             rule: "cpu-high".to_owned(),
             topic: topic.clone(),
             by: "anna".to_owned(),
         });
-        memory.stand_in(StandIn {
+        state.add_fallback(FallbackDelivery {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             channel: Channel::Email,
             ended: true,
         });
-        memory.announcements.push_back(Announcement {
+        state.alert_events.push_back(AlertEvent {
             sequence: 1,
             topic: "alerts/cpu-high/x".to_owned(),
             payload: "{\"a\":\"|\\n\"}".to_owned(),
         });
-        memory.next_sequence = 2;
-        memory
+        state.next_sequence = 2;
+        state
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
-        let memory = full();
-        assert_eq!(decode(&encode(&memory)), Ok(memory));
+    fn the_state_round_trips() {
+        let state = example_state();
+        assert_eq!(decode(&encode(&state)), Ok(state));
     }
 
     /// The fixture is a state file that an earlier build wrote in version 1 of the format.
     #[test]
     fn a_file_of_version_1_is_read() {
-        let memory = decode(include_bytes!("../../tests/fixtures/version1.offsets")).expect("read");
-        assert_eq!((memory.next_sequence, memory.next_notice), (2, 3));
-        assert_eq!(memory.next[&PartitionId(1)], Offset(42));
-        assert_eq!(memory.standings[0].state.phase, Phase::Firing { since_ms: 7, said_ms: 9 });
-        assert_eq!(memory.notices[0].destination, Destination::Console);
-        assert_eq!(memory.notices[1].sid.as_deref(), Some("SM1"));
-        assert_eq!((memory.notices[1].due_ms, memory.notices[1].alert.sense), (0, Sense::Value));
-        assert_eq!(memory.announcements.len(), 1);
+        let state = decode(include_bytes!("../../tests/fixtures/version1.offsets")).expect("read");
+        assert_eq!((state.next_sequence, state.next_notification_id), (2, 3));
+        assert_eq!(state.next_offsets[&PartitionId(1)], Offset(42));
+        assert_eq!(
+            state.alert_states[0].state.phase,
+            AlertPhase::Firing { since_ms: 7, notified_ms: 9 }
+        );
+        assert_eq!(state.notifications[0].destination, Destination::Console);
+        assert_eq!(state.notifications[1].sid.as_deref(), Some("SM1"));
+        assert_eq!(
+            (state.notifications[1].due_ms, state.notifications[1].alert.value_kind),
+            (0, ValueKind::Value)
+        );
+        assert_eq!(state.alert_events.len(), 1);
     }
 
     #[test]
-    fn a_person_finds_topic_partition_and_offset() {
-        let text = String::from_utf8(encode(&full())).expect("text");
+    fn topic_partition_and_offset_are_human_readable() {
+        let text = String::from_utf8(encode(&example_state())).expect("text");
         assert!(text.contains("\ntopic|metrics/docker/producer 1/cpu|1|41\n"), "{text}");
         assert!(text.contains("\npartition|1|42\n"), "{text}");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
-        let good = encode(&full());
+    fn every_bit_flip_and_truncation_is_detected() {
+        let good = encode(&example_state());
         for at in 0..good.len() {
             // The test skips the last byte on purpose: it is only the final newline, and the file stays valid if that
             // is changed.
@@ -326,12 +333,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_edited_file_is_taken_where_it_says_so() {
-        let text = String::from_utf8(encode(&full())).expect("text");
+    fn an_edited_file_is_accepted_only_if_marked() {
+        let text = String::from_utf8(encode(&example_state())).expect("text");
         let (body, _) = text.rsplit_once("end|").expect("an end");
         let edited = body.replace("partition|1|42", "partition|1|50") + "end|edited\n";
-        let memory = decode(edited.as_bytes()).expect("read");
-        assert_eq!(memory.next[&PartitionId(1)], Offset(50));
+        let state = decode(edited.as_bytes()).expect("read");
+        assert_eq!(state.next_offsets[&PartitionId(1)], Offset(50));
         let unmarked = text.replace("partition|1|42", "partition|1|50");
         assert_eq!(decode(unmarked.as_bytes()), Err(DecodeError::Checksum));
     }

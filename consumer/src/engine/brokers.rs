@@ -15,7 +15,7 @@ use crate::sample::Sample;
 
 /// How often the states of the brokers are sampled. This is also the progress of a consumer without a lease, so it is
 /// as frequent as a renewal.
-pub(crate) const POLL_EVERY: Duration = Duration::from_secs(4);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 impl Engine {
     /// Evaluates the rules for all brokers of the cluster, and ends the alerts of brokers that were removed from it.
@@ -25,15 +25,15 @@ impl Engine {
             let payload = json!({
                 "value": u8::from(state == "alive"),
                 "state": state,
-                "interval_ms": POLL_EVERY.as_secs() * 1000,
+                "interval_ms": POLL_INTERVAL.as_secs() * 1000,
             });
             let sample = Sample::parse(payload.to_string().as_bytes());
             if let (Ok(topic), Ok(sample)) = (Topic::new(&format!("{BROKERS}{id}")), sample) {
-                self.judge(&topic, &sample, now_ms);
+                self.evaluate(&topic, &sample, now_ms);
                 members.push(topic);
             }
         }
-        let verdicts = self.parts.book.retain_brokers(&members, now_ms);
-        self.follow_all(&verdicts, now_ms);
+        let transitions = self.parts.evaluator.retain_brokers(&members, now_ms);
+        self.on_transitions(&transitions, now_ms);
     }
 }

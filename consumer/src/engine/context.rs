@@ -1,10 +1,10 @@
-//! Collects facts about containers that are added to an alert: how the container ended, and its CPU and memory use in
+//! Collects details about containers that are added to an alert: how the container ended, and its CPU and memory use in
 //! the last minute.
 //!
-//! Every sample and event is noted, and the facts are read when people are notified of an alert. In a partition, the
-//! event of a container comes before the `state` sample of the same moment, so the event is known when the rule fires.
-//! The facts are kept in memory only: after a restart, an alert contains only the facts that arrived since. If no event
-//! is known, the `state` sample itself says how the container ended.
+//! Every sample and event is noted, and the details are read when users are notified of an alert. In a partition, the
+//! event of a container comes before the `state` sample of the same time, so the event is known when the rule fires.
+//! The details are kept in memory only: after a restart, an alert contains only the details that arrived since. If no
+//! event is known, the `state` sample itself says how the container ended.
 //!
 //! Limits: [`CONTAINERS_MAX`] containers, with a minute of samples each.
 
@@ -16,23 +16,23 @@ use aklight_common::text::shorten;
 use crate::alerts::Alert;
 use crate::notify::fields::FAILED;
 use crate::notify::sparkline::sparkline;
-use crate::rules::{About, Container, Kind};
+use crate::rules::{ChangeKind, Container, Subject};
 use crate::sample::Sample;
 
-/// The maximum number of containers about which facts are kept. Each takes a kilobyte of memory.
+/// The maximum number of containers about which details are kept. Each takes a kilobyte of memory.
 const CONTAINERS_MAX: usize = 10_000;
 
 /// The maximum number of samples that are kept of a container's CPU or memory use: a minute, at one sample a second.
 const SAMPLES_MAX: usize = 60;
 
-/// The maximum number of lines and of characters of a container's output that are included in a message.
-/// The web page shows the whole output.
+/// The maximum number of lines and of characters of a container's output that are included in a message. The web UI
+/// shows the whole output.
 const OUTPUT_LINES_MAX: usize = 3;
 const OUTPUT_CHARS_MAX: usize = 240;
 
 /// The percentage that a container's CPU or memory use must reach before an alert shows a small graph of that use.
 /// Lower values do not help to explain the alert.
-const DRAWN_FROM: f64 = 10.0;
+const SPARKLINE_MIN_PERCENT: f64 = 10.0;
 
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
 const EVENT_AGE_MS_MAX: u64 = 600_000;
@@ -43,30 +43,30 @@ const ERROR_CHARS_MAX: usize = 300;
 /// The health status of a container whose health check fails.
 const UNHEALTHY: &str = "unhealthy";
 
-/// The facts that are known about containers, and the errors that other sources report.
+/// The details that are known about containers, and the errors that other sources report.
 #[derive(Debug, Default)]
-pub struct Context {
-    containers: HashMap<Container, Recent>,
+pub struct AlertContext {
+    containers: HashMap<Container, ContainerHistory>,
     /// The field `error` of each topic's newest sample, such as the reason why a scrape has failed.
     errors: HashMap<Topic, String>,
 }
 
 #[derive(Debug, Default)]
-struct Recent {
+struct ContainerHistory {
     cpu: VecDeque<f64>,
     memory: VecDeque<f64>,
-    event: Option<Event>,
+    event: Option<ExitEvent>,
     /// The failure that the last `state` sample reported, if any.
-    failed: Option<Event>,
+    failed: Option<ExitEvent>,
     /// The last exit, if it was a failure. It explains the failure alert however long ago it was.
-    failed_exit: Option<Event>,
+    failed_exit: Option<ExitEvent>,
     /// The output of the health check when the container was last unhealthy.
     health_output: String,
 }
 
-/// The parts of a container's event that are shown to people.
+/// The parts of a container's event that are shown to users.
 #[derive(Debug, Default, Clone)]
-struct Event {
+struct ExitEvent {
     at_ms: u64,
     exit_code: Option<f64>,
     oom_killed: bool,
@@ -79,25 +79,26 @@ struct Event {
 
 /// What is known about a container, as text to add to an alert.
 #[derive(Debug, Default, PartialEq)]
-struct Known {
+struct ContainerDetails {
     /// How the container ended.
-    end: Option<String>,
+    exit: Option<String>,
     /// The restarts of the container, and its CPU and memory use in the last minute.
-    further: Vec<String>,
+    extra: Vec<String>,
 }
 
-impl Context {
+impl AlertContext {
     /// Keeps a sample of a container, to be added to later alerts.
-    pub fn sample(&mut self, container: Container, metric: &str, sample: &Sample) {
+    pub fn record_sample(&mut self, container: Container, metric: &str, record_sample: &Sample) {
         if metric == "state" {
-            if let Some(recent) = self.recent(container) {
-                recent.failed = (sample.flag("failed") == Some(true)).then(|| Event {
-                    exit_code: sample.number("exit_code"),
-                    oom_killed: sample.flag("oom_killed") == Some(true),
-                    ..Event::default()
+            if let Some(history) = self.history_mut(container) {
+                history.failed = (record_sample.flag("failed") == Some(true)).then(|| ExitEvent {
+                    exit_code: record_sample.number("exit_code"),
+                    oom_killed: record_sample.flag("oom_killed") == Some(true),
+                    ..ExitEvent::default()
                 });
-                if sample.word("health") == Some(UNHEALTHY) {
-                    recent.health_output = last_words(sample.word("health_output").unwrap_or(""));
+                if record_sample.text("health") == Some(UNHEALTHY) {
+                    history.health_output =
+                        last_lines(record_sample.text("health_output").unwrap_or(""));
                 }
             }
             return;
@@ -105,22 +106,22 @@ impl Context {
         if !matches!(metric, "cpu" | "memory") {
             return;
         }
-        let Some(recent) = self.recent(container) else { return };
-        let series = if metric == "cpu" { &mut recent.cpu } else { &mut recent.memory };
+        let Some(history) = self.history_mut(container) else { return };
+        let series = if metric == "cpu" { &mut history.cpu } else { &mut history.memory };
         if series.len() == SAMPLES_MAX {
             series.pop_front();
         }
-        series.push_back(sample.value);
+        series.push_back(record_sample.value);
     }
 
     /// Keeps the field `error` of a topic's newest record, to be added to later alerts. `sample` is `None` if the
     /// record is not a sample.
-    pub fn keep_error(&mut self, topic: &Topic, sample: Option<&Sample>) {
+    pub fn record_error(&mut self, topic: &Topic, sample: Option<&Sample>) {
         if !self.errors.is_empty() {
             self.errors.remove(topic);
         }
         if let Some(error) =
-            sample.and_then(|sample| sample.word("error").or(sample.word("engine_error")))
+            sample.and_then(|sample| sample.text("error").or(sample.text("engine_error")))
             && self.errors.len() < CONTAINERS_MAX
         {
             self.errors.insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());
@@ -129,88 +130,91 @@ impl Context {
 
     /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container ended
     /// (`start`, for example) does not change what is known about its end.
-    pub fn event(&mut self, container: Container, event: &Sample, now_ms: u64) {
-        let kind = event.word("event").unwrap_or_default();
+    pub fn record_event(&mut self, container: Container, event: &Sample, now_ms: u64) {
+        let kind = event.text("event").unwrap_or_default();
         if !matches!(kind, "die" | "oom" | "restart" | "health") {
             return;
         }
-        let Some(recent) = self.recent(container) else { return };
-        // The event's own timestamp is used only if the event reached this consumer with a delay (`waited`). Otherwise
+        let Some(history) = self.history_mut(container) else { return };
+        // The event's own timestamp is used only if the event reached this consumer with a delay (`delayed`). Otherwise
         // the current time is used, because the sender's clock may be wrong.
-        let at_ms = event.at_ms.filter(|_| event.waited).map_or(now_ms, |ms| ms.min(now_ms));
-        let mut known = recent.event.take().unwrap_or_default();
-        if at_ms.saturating_sub(known.at_ms) > EVENT_AGE_MS_MAX {
-            known = Event::default();
+        let at_ms = event.at_ms.filter(|_| event.delayed).map_or(now_ms, |ms| ms.min(now_ms));
+        let mut merged = history.event.take().unwrap_or_default();
+        if at_ms.saturating_sub(merged.at_ms) > EVENT_AGE_MS_MAX {
+            merged = ExitEvent::default();
         }
-        known.at_ms = at_ms;
+        merged.at_ms = at_ms;
         if kind == "die" {
-            known.exit_code = event.number("exit_code");
-            known.oom_killed = false;
-            known.output = last_words(event.word("last_output").unwrap_or_default());
+            merged.exit_code = event.number("exit_code");
+            merged.oom_killed = false;
+            merged.output = last_lines(event.text("last_output").unwrap_or_default());
         }
-        known.oom_killed |= kind == "oom" || event.flag("oom_killed") == Some(true);
-        known.restarts = event.number("restarts").or(known.restarts);
-        for (field, series) in [("last_cpu", &mut known.cpu), ("last_memory", &mut known.memory)] {
+        merged.oom_killed |= kind == "oom" || event.flag("oom_killed") == Some(true);
+        merged.restarts = event.number("restarts").or(merged.restarts);
+        for (field, series) in [("last_cpu", &mut merged.cpu), ("last_memory", &mut merged.memory)]
+        {
             let last: Vec<f64> = event.numbers(field).take(SAMPLES_MAX).collect();
             if !last.is_empty() {
                 *series = last;
             }
         }
         if kind == "die" {
-            recent.failed_exit = (event.flag("failed") == Some(true)).then(|| known.clone());
+            history.failed_exit = (event.flag("failed") == Some(true)).then(|| merged.clone());
         }
-        recent.event = Some(known);
+        history.event = Some(merged);
     }
 
     /// Keeps the recent samples and events of a renamed container under its new name.
     pub fn rename(&mut self, from: &Container, to: &Container) {
-        if let Some(recent) = self.containers.remove(from) {
-            self.containers.insert(to.clone(), recent);
+        if let Some(history) = self.containers.remove(from) {
+            self.containers.insert(to.clone(), history);
         }
     }
 
-    /// Removes the facts about the containers for which `is_gone` returns true.
-    pub fn forget(&mut self, is_gone: impl Fn(&Container) -> bool) {
-        self.containers.retain(|container, _| !is_gone(container));
+    /// Removes the details about the containers for which `is_removed` returns true.
+    pub fn remove(&mut self, is_removed: impl Fn(&Container) -> bool) {
+        self.containers.retain(|container, _| !is_removed(container));
     }
 
-    /// Adds to an alert the facts about its container: how it ended, and its CPU and memory use in the last minute (`3
-    /// restarts; cpu ▁▂ 12.0 %, memory ▅█ 98.0 %`).
-    pub fn tell(&self, alert: &mut Alert, now_ms: u64) {
+    /// Adds to an alert the details about its container: how it ended, and its CPU and memory use in the last minute
+    /// (`3 restarts; cpu ▁▂ 12.0 %, memory ▅█ 98.0 %`).
+    pub fn enrich(&self, alert: &mut Alert, now_ms: u64) {
         let Ok(topic) = Topic::new(&alert.topic) else { return };
-        if alert.kind == Kind::Resolved {
+        if alert.kind == ChangeKind::Resolved {
             return;
         }
         if let Some(error) = self.errors.get(&topic) {
             alert.context.clone_from(error);
         }
-        let Some(About::Sample(container, _)) = About::of(&topic) else { return };
-        let Known { mut end, further } = self.of(&container, alert, now_ms);
+        let Some(Subject::Sample(container, _)) = Subject::from_topic(&topic) else { return };
+        let ContainerDetails { mut exit, extra } = self.details(&container, alert, now_ms);
         if alert.measure == FAILED
-            && let Some(end) = end.take()
+            && let Some(exit) = exit.take()
         {
-            alert.measure = end;
+            alert.measure = exit;
         }
-        alert.context = end.into_iter().chain(further).collect::<Vec<_>>().join("; ");
+        alert.context = exit.into_iter().chain(extra).collect::<Vec<_>>().join("; ");
     }
 
-    fn of(&self, container: &Container, alert: &Alert, now_ms: u64) -> Known {
-        let Some(recent) = self.containers.get(container) else { return Known::default() };
-        let fresh = |event: &&Event| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
+    fn details(&self, container: &Container, alert: &Alert, now_ms: u64) -> ContainerDetails {
+        let Some(history) = self.containers.get(container) else {
+            return ContainerDetails::default();
+        };
+        let fresh = |event: &&ExitEvent| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
         // There is no event if the container exited before this consumer began to watch it. In that case, its last
-        // `state` sample (`recent.failed`) says how it exited.
-        let event = recent.event.as_ref().filter(fresh).or(recent.failed.as_ref());
-        let event = recent.failed_exit.as_ref().filter(|_| alert.measure == FAILED).or(event);
-        let (mut end, mut restarts, mut output) = (None, None, None);
+        // `state` sample (`history.failed`) says how it exited.
+        let event = history.event.as_ref().filter(fresh).or(history.failed.as_ref());
+        let event = history.failed_exit.as_ref().filter(|_| alert.measure == FAILED).or(event);
+        let (mut exit, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
             // An `oom` event has no exit code. The `die` event has one, but may not have arrived yet. In that case the
             // exit code is taken from the failure that the container's last `state` sample reported (`failed`).
-            let failed = recent.failed.as_ref();
+            let failed = history.failed.as_ref();
             let exit_code = event.exit_code.or(failed.and_then(|failed| failed.exit_code));
             let oom_killed = event.oom_killed || failed.is_some_and(|failed| failed.oom_killed);
-            end = match (exit_code, oom_killed) {
-                (_, true) => Some("was killed because its memory was used up".to_owned()),
+            exit = match (exit_code, oom_killed) {
+                (_, true) => Some("was OOM-killed".to_owned()),
                 (Some(code), false) => Some(format!("stopped with exit code {code}")),
                 (None, false) => None,
             };
@@ -224,22 +228,25 @@ impl Context {
             memory.clone_from(&event.memory);
         }
         if cpu.is_empty() {
-            cpu = recent.cpu.iter().copied().collect();
+            cpu = history.cpu.iter().copied().collect();
         }
         if memory.is_empty() {
-            memory = recent.memory.iter().copied().collect();
+            memory = history.memory.iter().copied().collect();
         }
         // The last measurement may have been taken after the exit had freed the memory.
-        let minute = [graph("cpu", &cpu, false), graph("memory", &memory, end.is_some())];
+        let minute = [graph("cpu", &cpu, false), graph("memory", &memory, exit.is_some())];
         let minute: Vec<_> = minute.into_iter().flatten().collect();
         let minute = (!minute.is_empty()).then(|| minute.join(", "));
-        let output = output.map(|output| format!("it wrote: {output}"));
-        let health = (alert.limit == UNHEALTHY && !recent.health_output.is_empty())
-            .then(|| format!("health check: {}", recent.health_output));
-        Known { end, further: [health, restarts, output, minute].into_iter().flatten().collect() }
+        let output = output.map(|output| format!("last log lines: {output}"));
+        let health = (alert.limit == UNHEALTHY && !history.health_output.is_empty())
+            .then(|| format!("health check: {}", history.health_output));
+        ContainerDetails {
+            exit,
+            extra: [health, restarts, output, minute].into_iter().flatten().collect(),
+        }
     }
 
-    fn recent(&mut self, container: Container) -> Option<&mut Recent> {
+    fn history_mut(&mut self, container: Container) -> Option<&mut ContainerHistory> {
         if self.containers.len() >= CONTAINERS_MAX && !self.containers.contains_key(&container) {
             return None;
         }
@@ -250,25 +257,26 @@ impl Context {
 /// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
 /// if they stay near zero, because that does not help to explain an alert.
 fn graph(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
-    let peak = series.iter().copied().reduce(f64::max).filter(|peak| *peak >= DRAWN_FROM)?;
+    let peak =
+        series.iter().copied().reduce(f64::max).filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
     let (value, remark) = if with_peak { (peak, " (peak)") } else { (*series.last()?, "") };
     Some(format!("{name} {} {value:.1} %{remark}", sparkline(series, 100.0)))
 }
 
 /// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a
 /// message.
-fn last_words(lines: &str) -> String {
-    let mut kept = Vec::new();
+fn last_lines(lines: &str) -> String {
+    let mut tail = Vec::new();
     let mut chars = 0;
     for line in lines.lines().rev().take(OUTPUT_LINES_MAX) {
         chars += line.chars().count();
-        if chars > OUTPUT_CHARS_MAX && !kept.is_empty() {
+        if chars > OUTPUT_CHARS_MAX && !tail.is_empty() {
             break;
         }
-        kept.push(shorten(line, OUTPUT_CHARS_MAX, |_| 1));
+        tail.push(shorten(line, OUTPUT_CHARS_MAX, |_| 1));
     }
-    kept.reverse();
-    kept.join(" / ")
+    tail.reverse();
+    tail.join(" / ")
 }
 
 #[cfg(test)]
@@ -283,42 +291,53 @@ mod tests {
         Container { producer: "p".to_owned(), name: "web".to_owned() }
     }
 
-    /// Creates an alert about the container `web`, and lets `Context::tell` add what is known about that container.
-    /// Returns the alert's fields `measure` and `context`.
-    fn told(context: &Context, measure: &str, now_ms: u64) -> (String, String) {
+    /// Creates an alert about the container `web`, and lets `AlertContext::enrich` add what is known about that
+    /// container. Returns the alert's fields `measure` and `context`.
+    fn enriched(context: &AlertContext, measure: &str, now_ms: u64) -> (String, String) {
         let topic = web().topic_of("state");
         let mut alert = Alert { topic, measure: measure.to_owned(), ..Alert::example() };
-        context.tell(&mut alert, now_ms);
+        context.enrich(&mut alert, now_ms);
         (alert.measure, alert.context)
     }
 
     #[test]
-    fn an_end_is_told_with_its_code_its_reason_and_the_last_minute() {
-        let mut context = Context::default();
-        let said = |measure: &str, context: &str| (measure.to_owned(), context.to_owned());
-        assert_eq!(told(&context, FAILED, 0), said(FAILED, ""));
-        context.sample(web(), "cpu", &sample(r#"{"value":50}"#));
-        assert_eq!(told(&context, FAILED, 0), said(FAILED, "cpu ▅ 50.0 %"));
+    fn an_exit_is_described_with_code_reason_and_recent_usage() {
+        let mut context = AlertContext::default();
+        let pair = |measure: &str, context: &str| (measure.to_owned(), context.to_owned());
+        assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, ""));
+        context.record_sample(web(), "cpu", &sample(r#"{"value":50}"#));
+        assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, "cpu ▅ 50.0 %"));
         let die = r#"{"ts":2,"value":1,"event":"die","exit_code":7,"restarts":3,
             "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
-        context.event(web(), &sample(die), 9);
-        context.event(web(), &sample(r#"{"ts":3,"value":1,"event":"start","restarts":3}"#), 9);
-        let known = "3 restarts; it wrote: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
-        let end = "stopped with exit code 7";
-        assert_eq!(told(&context, FAILED, 9), said(end, known));
-        assert_eq!(told(&context, "CPU use", 9), said("CPU use", &format!("{end}; {known}")));
-        assert_eq!(told(&context, FAILED, 700_000), said(FAILED, "cpu ▅ 50.0 %"), "too long ago");
-        context.forget(|known| *known == web());
-        assert_eq!(told(&context, FAILED, 9), said(FAILED, ""));
+        context.record_event(web(), &sample(die), 9);
+        context.record_event(
+            web(),
+            &sample(r#"{"ts":3,"value":1,"event":"start","restarts":3}"#),
+            9,
+        );
+        let details = "3 restarts; last log lines: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
+        let exit = "stopped with exit code 7";
+        assert_eq!(enriched(&context, FAILED, 9), pair(exit, details));
+        assert_eq!(
+            enriched(&context, "CPU use", 9),
+            pair("CPU use", &format!("{exit}; {details}"))
+        );
+        assert_eq!(
+            enriched(&context, FAILED, 700_000),
+            pair(FAILED, "cpu ▅ 50.0 %"),
+            "too long ago"
+        );
+        context.remove(|details| *details == web());
+        assert_eq!(enriched(&context, FAILED, 9), pair(FAILED, ""));
     }
 
     #[test]
-    fn a_state_that_comes_before_the_word_of_an_end_gives_its_code() {
-        let mut context = Context::default();
+    fn a_state_sample_gives_the_exit_code_before_the_event_arrives() {
+        let mut context = AlertContext::default();
         let state = r#"{"ts":2,"value":0,"state":"exited","failed":1,"exit_code":137}"#;
-        context.sample(web(), "state", &sample(state));
-        assert_eq!(told(&context, FAILED, 9).0, "stopped with exit code 137");
-        context.event(web(), &sample(r#"{"ts":1,"value":1,"event":"oom","restarts":0}"#), 9);
-        assert_eq!(told(&context, FAILED, 9).0, "was killed because its memory was used up");
+        context.record_sample(web(), "state", &sample(state));
+        assert_eq!(enriched(&context, FAILED, 9).0, "stopped with exit code 137");
+        context.record_event(web(), &sample(r#"{"ts":1,"value":1,"event":"oom","restarts":0}"#), 9);
+        assert_eq!(enriched(&context, FAILED, 9).0, "was OOM-killed");
     }
 }

@@ -1,14 +1,14 @@
-//! Sets up the notification channels. The settings of all channels are checked, and all mistakes are reported at once.
+//! Sets up the notification channels. The settings of all channels are checked, and all errors are reported at once.
 
 use std::sync::Arc;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 
-use super::carrier::Carrier;
 use super::email::EmailArgs;
-use super::secret::given;
-use super::sender::Patience;
+use super::notifier::Notifier;
+use super::secret::non_empty;
+use super::sender::RetryPolicy;
 use super::webhook::WebhookArgs;
 use super::whatsapp::{Twilio, TwilioArgs};
 
@@ -32,15 +32,15 @@ pub struct ChannelArgs {
     pub page_url: Option<String>,
 }
 
-fn list<T>(of: impl IntoIterator<Item = T>, carrier: fn(T) -> Carrier) -> Vec<Carrier> {
-    of.into_iter().map(carrier).collect()
+fn list<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
+    clients.into_iter().map(wrap).collect()
 }
 
 impl ChannelArgs {
-    /// Returns the address of AKLight's web page (`--public-url`), if it is set.
+    /// Returns the address of AKLight's web UI (`--public-url`), if it is set.
     #[must_use]
-    pub fn page(&self) -> Option<String> {
-        given(&self.page_url).or_else(|| given(&self.public_url))
+    pub fn ui_url(&self) -> Option<String> {
+        non_empty(&self.page_url).or_else(|| non_empty(&self.public_url))
     }
 
     /// Whether any channel has a setting. The settings are not checked.
@@ -49,43 +49,43 @@ impl ChannelArgs {
         let Self { twilio, webhook, email, .. } = self;
         let texts = [&twilio.twilio_account_sid, &webhook.webhook_url_file, &email.smtp_url_file];
         let mut urls = webhook.webhook_url.iter().chain(&email.smtp_url);
-        texts.into_iter().any(|text| given(text).is_some())
-            || urls.any(|url| !url.reveal().trim().is_empty())
+        texts.into_iter().any(|text| non_empty(text).is_some())
+            || urls.any(|url| !url.expose().trim().is_empty())
     }
 
     /// Returns the delivery services that are set up.
     ///
     /// # Errors
-    /// When the settings are invalid. The error holds one sentence for each mistake.
+    /// When the settings are invalid. The error holds one message for each invalid setting.
     pub fn resolve(
         &self,
-        patience: &Patience,
+        policy: &RetryPolicy,
         clock: &SharedClock,
-    ) -> Result<Vec<Carrier>, Vec<String>> {
-        let (carriers, mistakes) = self.resolve_each(patience, clock);
-        if mistakes.is_empty() { Ok(carriers) } else { Err(mistakes) }
+    ) -> Result<Vec<Notifier>, Vec<String>> {
+        let (notifiers, errors) = self.resolve_each(policy, clock);
+        if errors.is_empty() { Ok(notifiers) } else { Err(errors) }
     }
 
-    /// Returns the delivery services whose settings are valid, and one sentence for each mistake in the others.
+    /// Returns the delivery services whose settings are valid, and one message for each error in the others.
     #[must_use]
     pub fn resolve_each(
         &self,
-        patience: &Patience,
+        policy: &RetryPolicy,
         clock: &SharedClock,
-    ) -> (Vec<Carrier>, Vec<String>) {
+    ) -> (Vec<Notifier>, Vec<String>) {
         let twilio = self.twilio.resolve().and_then(|settings| {
-            settings.map(|s| Twilio::new(s, patience, Arc::clone(clock))).transpose()
+            settings.map(|s| Twilio::new(s, policy, Arc::clone(clock))).transpose()
         });
-        let webhooks = self.webhook.resolve(patience, clock);
-        let email = self.email.resolve(patience);
-        let carriers = [
-            twilio.map(|it| list(it, Carrier::Twilio)).map_err(|error| with_causes(&error)),
-            webhooks.map(|it| list(it, Carrier::Webhook)).map_err(|error| with_causes(&error)),
-            email.map(|it| list(it, Carrier::Email)).map_err(|error| with_causes(&error)),
+        let webhooks = self.webhook.resolve(policy, clock);
+        let email = self.email.resolve(policy);
+        let notifiers = [
+            twilio.map(|it| list(it, Notifier::Twilio)).map_err(|error| with_causes(&error)),
+            webhooks.map(|it| list(it, Notifier::Webhook)).map_err(|error| with_causes(&error)),
+            email.map(|it| list(it, Notifier::Email)).map_err(|error| with_causes(&error)),
         ];
-        let mistakes: Vec<String> =
-            carriers.iter().filter_map(|carrier| carrier.as_ref().err().cloned()).collect();
-        (carriers.into_iter().flatten().flatten().collect(), mistakes)
+        let errors: Vec<String> =
+            notifiers.iter().filter_map(|notifier| notifier.as_ref().err().cloned()).collect();
+        (notifiers.into_iter().flatten().flatten().collect(), errors)
     }
 }
 
@@ -94,10 +94,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_former_setting_for_links_still_applies_unless_it_is_empty() {
+    fn the_deprecated_link_setting_applies_unless_it_is_empty() {
         let link = |page_url: &str| {
             let (public_url, page_url) = (Some("http://new".to_owned()), Some(page_url.to_owned()));
-            ChannelArgs { public_url, page_url, ..ChannelArgs::default() }.page()
+            ChannelArgs { public_url, page_url, ..ChannelArgs::default() }.ui_url()
         };
         assert_eq!(link("http://old").as_deref(), Some("http://old"));
         assert_eq!(link("").as_deref(), Some("http://new"));

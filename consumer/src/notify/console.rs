@@ -1,6 +1,6 @@
 //! The consumer's console output: one line for each sample, and highlighted lines for alerts.
 //!
-//! The output is text for people, with colour on a terminal (`NO_COLOR` is respected), or one JSON object a line for
+//! The output is text for humans, with colour on a terminal (`NO_COLOR` is respected), or one JSON object a line for
 //! programs. Text from outside is printed without its control characters, so that no payload can control a terminal.
 
 use std::io::{self, Write};
@@ -10,17 +10,17 @@ use aklight_common::text::{one_line, shorten};
 use anstyle::{AnsiColor, Style};
 use serde_json::json;
 
-use super::figures::{moment, number};
-use super::message::mark;
+use super::format::{format_time, format_value};
+use super::message::banner;
 use crate::alerts::Alert;
-use crate::alerts::what;
-use crate::rules::{About, Kind, Severity};
+use crate::alerts::describe;
+use crate::rules::{ChangeKind, Severity, Subject};
 use crate::sample::{Sample, VALUE};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Output {
-    /// Lines for people.
+pub enum OutputFormat {
+    /// Lines for humans.
     // Other commands call this format `table`. It is accepted here too, so that one AKLIGHT_OUTPUT serves all commands.
     #[value(alias = "table")]
     Text,
@@ -33,22 +33,22 @@ pub enum Output {
 const SHOWN_CHARS_MAX: usize = 80;
 
 const DIM: Style = Style::new().dimmed();
-const ALARM: Style = AnsiColor::Red.on_default().bold();
-const WARNING: Style = AnsiColor::Yellow.on_default().bold();
-const GOOD: Style = AnsiColor::Green.on_default().bold();
+const CRITICAL_STYLE: Style = AnsiColor::Red.on_default().bold();
+const WARNING_STYLE: Style = AnsiColor::Yellow.on_default().bold();
+const RESOLVED_STYLE: Style = AnsiColor::Green.on_default().bold();
 
 /// Writes the lines for samples and alerts. The lines contain colour codes, which the output stream may remove (see the
 /// crate `anstream`).
 pub struct Console {
     out: Box<dyn Write + Send>,
-    output: Output,
+    output: OutputFormat,
     samples: bool,
 }
 
 impl Console {
     /// Creates a console that writes to `out`. If `samples` is set, it prints a line for each sample too.
     #[must_use]
-    pub fn new(out: Box<dyn Write + Send>, output: Output, samples: bool) -> Self {
+    pub fn new(out: Box<dyn Write + Send>, output: OutputFormat, samples: bool) -> Self {
         Self { out, output, samples }
     }
 
@@ -59,13 +59,13 @@ impl Console {
     /// If the stream cannot be written.
     pub fn record(&mut self, message: &Message, sample: Option<&Sample>) -> io::Result<()> {
         let Message { topic, offset, partition, payload, .. } = message;
-        let about = About::of(topic);
-        if !self.samples || matches!(about, Some(About::Info(_) | About::Consumer(_))) {
+        let subject = Subject::from_topic(topic);
+        if !self.samples || matches!(subject, Some(Subject::Info(_) | Subject::Consumer(_))) {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(payload);
+        let text = String::from_utf8_lossy(payload);
         let sample = sample.filter(|sample| sample.number(VALUE).is_some());
-        if self.output == Output::Json {
+        if self.output == OutputFormat::Json {
             let line = json!({
                 "type": if sample.is_some() { "sample" } else { "record" },
                 "topic": topic.as_str(),
@@ -74,27 +74,30 @@ impl Console {
                 "ts": sample.and_then(|s| s.at_ms),
                 "value": sample.map(|s| s.value),
                 "unit": sample.map(|s| s.unit.as_str()),
-                "payload": if sample.is_some() { None } else { Some(said) },
+                "payload": if sample.is_some() { None } else { Some(text) },
             });
             return writeln!(self.out, "{line}");
         }
-        let said = match sample {
-            Some(sample) if matches!(about, Some(About::Event(_))) => harmless(&happened(sample)),
-            Some(sample) => number(sample.value, &sample.unit),
-            None => harmless(&said),
+        let text = match sample {
+            Some(sample) if matches!(subject, Some(Subject::Event(_))) => {
+                sanitize(&describe_event(sample))
+            }
+            Some(sample) => format_value(sample.value, &sample.unit),
+            None => sanitize(&text),
         };
         let topic = one_line(topic.as_str());
-        writeln!(self.out, "{topic} {said} {DIM}(p{partition}@{offset}){DIM:#}")
+        writeln!(self.out, "{topic} {text} {DIM}(p{partition}@{offset}){DIM:#}")
     }
 
-    /// Prints the line of an alert. Prints nothing for changes that people are not notified of.
+    /// Prints the line of an alert. Prints nothing for changes that users are not notified of.
     ///
     /// # Errors
     /// If the stream cannot be written.
     pub fn alert(&mut self, alert: &Alert) -> io::Result<()> {
-        let Some(mark) = mark(alert.kind) else { return Ok(()) };
-        if self.output == Output::Json {
-            let mut line = json!({ "type": "alert", "text": format!("{mark} {}", what(alert)) });
+        let Some(mark) = banner(alert.kind) else { return Ok(()) };
+        if self.output == OutputFormat::Json {
+            let mut line =
+                json!({ "type": "alert", "text": format!("{mark} {}", describe(alert)) });
             if let (Some(line), Ok(serde_json::Value::Object(alert))) =
                 (line.as_object_mut(), serde_json::to_value(alert))
             {
@@ -103,15 +106,16 @@ impl Console {
             writeln!(self.out, "{line}")?;
         } else {
             let style = match (alert.kind, alert.severity) {
-                (Kind::Resolved, _) => GOOD,
-                (_, Severity::Critical) => ALARM,
-                _ => WARNING,
+                (ChangeKind::Resolved, _) => RESOLVED_STYLE,
+                (_, Severity::Critical) => CRITICAL_STYLE,
+                _ => WARNING_STYLE,
             };
             let severity = alert.severity.as_str();
-            let (rule, what, at) = (one_line(&alert.rule), what(alert), moment(alert.at_ms));
+            let (rule, description, at) =
+                (one_line(&alert.rule), describe(alert), format_time(alert.at_ms));
             writeln!(
                 self.out,
-                "{style}{mark}{style:#} [{severity}] {rule}: {what} {DIM}at {at}{DIM:#}"
+                "{style}{mark}{style:#} [{severity}] {rule}: {description} {DIM}at {at}{DIM:#}"
             )?;
         }
         self.out.flush()
@@ -121,33 +125,37 @@ impl Console {
     ///
     /// # Errors
     /// If the stream cannot be written.
-    pub fn explain(&mut self, text: &str) -> io::Result<()> {
+    pub fn note(&mut self, text: &str) -> io::Result<()> {
         match self.output {
-            // The text may contain the answer of a delivery service, so it is reduced to one line.
-            Output::Text => writeln!(self.out, "{WARNING}note{WARNING:#} {}", one_line(text))?,
-            Output::Json => writeln!(self.out, "{}", json!({ "type": "note", "text": text }))?,
+            // The text may contain the response of a delivery service, so it is reduced to one line.
+            OutputFormat::Text => {
+                writeln!(self.out, "{WARNING_STYLE}note{WARNING_STYLE:#} {}", one_line(text))?
+            }
+            OutputFormat::Json => {
+                writeln!(self.out, "{}", json!({ "type": "note", "text": text }))?
+            }
         }
         self.out.flush()
     }
 }
 
-/// Describes a container's event in words: `die, exit code 137, killed for memory`.
-fn happened(event: &Sample) -> String {
-    let mut said = event.word("event").unwrap_or("event").to_owned();
-    if let Some(health) = event.word("health") {
-        said = format!("{said} {health}");
+/// Describes a container's event in words: `die, exit code 137, OOM-killed`.
+fn describe_event(event: &Sample) -> String {
+    let mut text = event.text("event").unwrap_or("event").to_owned();
+    if let Some(health) = event.text("health") {
+        text = format!("{text} {health}");
     }
     if let Some(code) = event.number("exit_code") {
-        said = format!("{said}, exit code {code}");
+        text = format!("{text}, exit code {code}");
     }
     if event.flag("oom_killed") == Some(true) {
-        said.push_str(", killed for memory");
+        text.push_str(", OOM-killed");
     }
-    said
+    text
 }
 
 /// Makes an untrusted text safe to print as a part of a line, and shortens it.
-fn harmless(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     shorten(&one_line(text), SHOWN_CHARS_MAX, |_| 1).into_owned()
 }
 
@@ -161,9 +169,9 @@ mod tests {
     use crate::notify::message::tests::alert;
 
     #[derive(Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Kept {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().expect("a lock").write(bytes)
         }
@@ -172,17 +180,17 @@ mod tests {
         }
     }
 
-    fn printed(output: Output, print: impl FnOnce(&mut Console)) -> String {
-        let kept = Kept::default();
+    fn printed(output: OutputFormat, print: impl FnOnce(&mut Console)) -> String {
+        let buffer = SharedBuffer::default();
         // Removes escape sequences, as anstream does if the output is not a terminal.
-        let plain = anstream::StripStream::new(Box::new(kept.clone()) as Box<dyn Write + Send>);
+        let plain = anstream::StripStream::new(Box::new(buffer.clone()) as Box<dyn Write + Send>);
         print(&mut Console::new(Box::new(plain), output, true));
-        String::from_utf8(kept.0.lock().expect("a lock").clone()).expect("text")
+        String::from_utf8(buffer.0.lock().expect("a lock").clone()).expect("text")
     }
 
     fn message(payload: &'static [u8]) -> Message {
         Message {
-            extras: Default::default(),
+            attributes: Default::default(),
             topic: Topic::new("metrics/docker/producer1/cpu").expect("a topic"),
             offset: Offset(1234),
             partition: PartitionId(0),
@@ -195,25 +203,27 @@ mod tests {
     fn a_sample_is_one_short_line() {
         let message = message(br#"{"ts":1,"value":12.34,"unit":"percent"}"#);
         let sample = Sample::parse(&message.payload).expect("a sample");
-        let line = printed(Output::Text, |c| c.record(&message, Some(&sample)).expect("printed"));
+        let line =
+            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)).expect("printed"));
         assert_eq!(line, "metrics/docker/producer1/cpu 12.3 % (p0@1234)\n");
-        let line = printed(Output::Json, |c| c.record(&message, Some(&sample)).expect("printed"));
+        let line =
+            printed(OutputFormat::Json, |c| c.record(&message, Some(&sample)).expect("printed"));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((json["offset"].as_u64(), json["value"].as_f64()), (Some(1234), Some(12.34)));
     }
 
     #[test]
-    fn an_event_is_a_short_line_and_what_a_container_is_none() {
+    fn an_event_is_one_line_and_container_info_is_not_printed() {
         let print = |topic: &str, payload: &'static [u8]| {
             let message =
                 Message { topic: Topic::new(topic).expect("a topic"), ..message(payload) };
             let sample = Sample::parse(payload).expect("a sample");
-            printed(Output::Text, |c| c.record(&message, Some(&sample)).expect("printed"))
+            printed(OutputFormat::Text, |c| c.record(&message, Some(&sample)).expect("printed"))
         };
         let die = br#"{"ts":1,"value":1,"unit":"event","event":"die","exit_code":137,"oom_killed":1,"last_cpu":[1,2]}"#;
         assert_eq!(
             print("events/docker/p/web", die),
-            "events/docker/p/web die, exit code 137, killed for memory (p0@1234)\n"
+            "events/docker/p/web die, exit code 137, OOM-killed (p0@1234)\n"
         );
         let health = br#"{"ts":1,"value":1,"event":"health","health":"unhealthy"}"#;
         assert_eq!(
@@ -224,9 +234,9 @@ mod tests {
     }
 
     #[test]
-    fn no_payload_steers_the_terminal() {
+    fn a_payload_cannot_inject_control_characters() {
         let message = message(b"\x1b[2Jgone\r\n\xff");
-        let line = printed(Output::Text, |c| c.record(&message, None).expect("printed"));
+        let line = printed(OutputFormat::Text, |c| c.record(&message, None).expect("printed"));
         assert_eq!(
             line,
             "metrics/docker/producer1/cpu \u{fffd}[2Jgone\u{fffd}\u{fffd}\u{fffd} (p0@1234)\n"
@@ -235,16 +245,23 @@ mod tests {
 
     #[test]
     fn an_alert_names_rule_topic_value_and_limit() {
-        let line = printed(Output::Text, |c| c.alert(&alert(Kind::Fired)).expect("printed"));
+        let line =
+            printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Fired)).expect("printed"));
         assert_eq!(
             line,
             "*** THRESHOLD EXCEEDED *** [critical] cpu-high: web: CPU use is 93.1 %, \
              limit > 80, for 5s at 2026-11-21T02:52:12Z\n"
         );
-        let line = printed(Output::Text, |c| c.alert(&alert(Kind::Resolved)).expect("printed"));
+        let line = printed(OutputFormat::Text, |c| {
+            c.alert(&alert(ChangeKind::Resolved)).expect("printed")
+        });
         assert!(line.starts_with("--- RESOLVED --- [critical] cpu-high: "), "{line}");
-        assert_eq!(printed(Output::Text, |c| c.alert(&alert(Kind::Pending)).expect("ok")), "");
-        let line = printed(Output::Json, |c| c.alert(&alert(Kind::Fired)).expect("printed"));
+        assert_eq!(
+            printed(OutputFormat::Text, |c| c.alert(&alert(ChangeKind::Pending)).expect("ok")),
+            ""
+        );
+        let line =
+            printed(OutputFormat::Json, |c| c.alert(&alert(ChangeKind::Fired)).expect("printed"));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!(
             (json["type"].as_str(), json["rule"].as_str()),

@@ -6,8 +6,8 @@
 //! its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in percent.
 
 /// The known fields, each with its description and its unit. The units are written in the form that
-/// [`super::figures::number`] expects.
-const KNOWN: [(&str, &str, &str); 31] = [
+/// [`super::format::number`] expects.
+const KNOWN_FIELDS: [(&str, &str, &str); 31] = [
     ("bytes", "used memory", "bytes"),
     ("containers", "number of containers", ""),
     ("cpu", "CPU pressure", "percent"),
@@ -42,7 +42,7 @@ const KNOWN: [(&str, &str, &str); 31] = [
 ];
 
 /// The suffixes from which a field's unit is derived, each with that unit.
-const ENDINGS: [(&str, &str); 7] = [
+const UNIT_SUFFIXES: [(&str, &str); 7] = [
     ("_percent", "percent"),
     ("_bytes_s", "bytes/s"),
     ("_bytes", "bytes"),
@@ -54,19 +54,20 @@ const ENDINGS: [(&str, &str); 7] = [
 
 /// Returns a description of a field, and its unit.
 #[must_use]
-pub fn meaning(field: &str) -> (String, &'static str) {
-    if let Some((_, words, unit)) = KNOWN.iter().find(|(name, ..)| *name == field) {
-        return ((*words).to_owned(), unit);
+pub fn describe_field(field: &str) -> (String, &'static str) {
+    if let Some((_, description, unit)) = KNOWN_FIELDS.iter().find(|(name, ..)| *name == field) {
+        return ((*description).to_owned(), unit);
     }
-    let ending = ENDINGS.iter().find_map(|(end, unit)| Some((field.strip_suffix(end)?, *unit)));
-    let (name, unit) = ending.filter(|(name, _)| !name.is_empty()).unwrap_or((field, ""));
+    let suffix =
+        UNIT_SUFFIXES.iter().find_map(|(end, unit)| Some((field.strip_suffix(end)?, *unit)));
+    let (name, unit) = suffix.filter(|(name, _)| !name.is_empty()).unwrap_or((field, ""));
     (name.replace('_', " "), unit)
 }
 
-/// Returns a phrase which says that a field equals `expected` or, if `same` is false, that it does not. Examples are
-/// `failed`, `not healthy` and `exit code 137`.
+/// Returns a phrase which indicates that a field equals `expected` or, if `same` is false, that it does not. Examples
+/// are `failed`, `not healthy` and `exit code 137`.
 #[must_use]
-pub fn equality(field: &str, same: bool, expected: &str) -> String {
+pub fn describe_equality(field: &str, same: bool, expected: &str) -> String {
     let not = |is: bool| if is { "" } else { "not " };
     let flag = match expected {
         "1" | "true" => Some(same),
@@ -75,26 +76,27 @@ pub fn equality(field: &str, same: bool, expected: &str) -> String {
     };
     match (field, flag) {
         ("failed", Some(is)) => format!("{}failed", not(is)),
-        ("oom_killed", Some(is)) => format!("{}killed for memory", not(is)),
+        ("oom_killed", Some(is)) => format!("{}OOM-killed", not(is)),
         ("health" | "state", _) => format!("{}{expected}", not(same)),
-        _ => format!("{} {}{expected}", meaning(field).0, not(same)),
+        _ => format!("{} {}{expected}", describe_field(field).0, not(same)),
     }
 }
 
 /// The word that describes a failed container if no details are known.
 pub const FAILED: &str = "failed";
 
-/// Describes the condition of a container or machine as part of a sentence, such as `failed` or `is unhealthy`. If
-/// `over` is true, the text says that the condition has ended: `runs again` or `is no longer unhealthy`. Returns `None`
-/// for fields that do not describe such a condition.
+/// Describes the condition of a container or host as part of a sentence, such as `failed` or `is unhealthy`. If
+/// `is_resolved` is true, the text indicates that the condition has ended: `is running again` or `is no longer
+/// unhealthy`. Returns `None` for fields that do not describe such a condition.
 #[must_use]
-pub fn condition(field: &str, words: &str, over: bool) -> Option<String> {
-    let is_over = |text: &str| if over { "runs again".to_owned() } else { text.to_owned() };
-    match (field, words) {
-        ("failed", FAILED) => Some(is_over(FAILED)),
-        ("oom_killed", "killed for memory") => Some(is_over("was killed for memory")),
-        ("health" | "state", words) => {
-            Some(format!("is {}{words}", if over { "no longer " } else { "" }))
+pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> Option<String> {
+    let or_resolved =
+        |text: &str| if is_resolved { "is running again".to_owned() } else { text.to_owned() };
+    match (field, description) {
+        ("failed", FAILED) => Some(or_resolved(FAILED)),
+        ("oom_killed", "OOM-killed") => Some(or_resolved("was OOM-killed")),
+        ("health" | "state", description) => {
+            Some(format!("is {}{description}", if is_resolved { "no longer " } else { "" }))
         }
         _ => None,
     }
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_of_somebody_elses_is_read_by_its_name() {
+    fn an_unknown_field_is_described_by_its_name() {
         let cases = [
             ("queue_length", "queue length", ""),
             ("cache_used_percent", "cache used", "percent"),
@@ -113,24 +115,24 @@ mod tests {
             ("wait_ms", "wait", "ms"),
             ("_s", " s", ""),
         ];
-        for (field, words, unit) in cases {
-            assert_eq!(meaning(field), (words.to_owned(), unit), "{field}");
+        for (field, description, unit) in cases {
+            assert_eq!(describe_field(field), (description.to_owned(), unit), "{field}");
         }
     }
 
     #[test]
-    fn an_equality_is_said_in_words() {
+    fn an_equality_is_described_in_words() {
         let cases = [
             ("failed", true, "1", "failed"),
             ("failed", false, "true", "not failed"),
-            ("oom_killed", false, "0", "killed for memory"),
+            ("oom_killed", false, "0", "OOM-killed"),
             ("health", true, "unhealthy", "unhealthy"),
             ("state", false, "running", "not running"),
             ("exit_code", true, "137", "exit code 137"),
             ("value", false, "0", "value not 0"),
         ];
-        for (field, same, expected, words) in cases {
-            assert_eq!(equality(field, same, expected), words);
+        for (field, same, expected, description) in cases {
+            assert_eq!(describe_equality(field, same, expected), description);
         }
     }
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use reqwest::Url;
 
-use super::http::{NO_ROOTS, client, source_text};
-use super::secret::{Secret, given, secret};
-use super::sender::Patience;
+use super::http::{ROOT_CERTS_HINT, client, root_cause};
+use super::secret::{Secret, non_empty, secret};
+use super::sender::RetryPolicy;
 
 /// The settings of the heartbeat, as given on the command line or in the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -40,7 +40,7 @@ pub enum HeartbeatError {
     #[error("AKLIGHT_HEARTBEAT_URL is not an http:// or https:// URL: write https://host/path")]
     Url,
     /// The HTTP client cannot be created.
-    #[error("cannot set up HTTPS: {NO_ROOTS}")]
+    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
     Http(#[source] reqwest::Error),
 }
 
@@ -49,15 +49,15 @@ impl HeartbeatArgs {
     ///
     /// # Errors
     /// [`HeartbeatError`].
-    pub fn resolve(&self, patience: &Patience) -> Result<Option<Heartbeat>, HeartbeatError> {
-        let file = given(&self.heartbeat_url_file);
+    pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<Heartbeat>, HeartbeatError> {
+        let file = non_empty(&self.heartbeat_url_file);
         let url = secret(self.heartbeat_url.as_ref(), file.as_deref())
             .map_err(|(path, source)| HeartbeatError::UrlFile { path, source })?;
         let Some(url) = url else { return Ok(None) };
-        let url = Url::parse(url.reveal()).ok();
+        let url = Url::parse(url.expose()).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
         let url = url.ok_or(HeartbeatError::Url)?;
-        Ok(Some(Heartbeat { http: client(patience).map_err(HeartbeatError::Http)?, url }))
+        Ok(Some(Heartbeat { http: client(policy).map_err(HeartbeatError::Http)?, url }))
     }
 }
 
@@ -77,7 +77,7 @@ impl Heartbeat {
     /// If there is no response, or its status is not 2xx. The text does not contain the URL.
     pub async fn send(&self) -> Result<(), String> {
         let response = self.http.get(self.url.clone()).send().await;
-        let status = response.map_err(|error| source_text(&error))?.status();
+        let status = response.map_err(|error| root_cause(&error))?.status();
         if status.is_success() { Ok(()) } else { Err(format!("the response is {status}")) }
     }
 }

@@ -6,53 +6,55 @@ use std::time::Duration;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use serde::de::DeserializeOwned;
 
-use super::sender::Patience;
+use super::sender::RetryPolicy;
 
-/// The maximum pause that a `Retry-After` header can cause. If a service asks for a longer pause, the sender waits only
+/// The maximum pause that a `Retry-After` header can cause. If a service requests a longer pause, the sender waits only
 /// for this maximum, because an alert that arrives much later is of no use.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum length of an HTTP response, in bytes. This is four times the size of Twilio's response
 /// when it lists 200 messages of 1,600 characters each.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// The hint that is added to an error message if the machine's root certificates may be missing.
-pub(super) const NO_ROOTS: &str = "are the system's root certificates installed (ca-certificates)? If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?";
+/// The hint that is added to an error message if the host's root certificates may be missing.
+pub(super) const ROOT_CERTS_HINT: &str = "are the system's root certificates installed (ca-certificates)? If SSL_CERT_FILE or SSL_CERT_DIR is set, can it be read?";
 
 /// Creates an HTTP client that has timeouts and does not follow redirects.
-pub(super) fn client(patience: &Patience) -> Result<reqwest::Client, reqwest::Error> {
+pub(super) fn client(policy: &RetryPolicy) -> Result<reqwest::Client, reqwest::Error> {
     reqwest::Client::builder()
-        .connect_timeout(patience.connect_timeout)
-        .timeout(patience.request_timeout)
+        .connect_timeout(policy.connect_timeout)
+        .timeout(policy.request_timeout)
         .redirect(reqwest::redirect::Policy::none())
         .build()
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
 /// Callers treat an untrusted certificate as a permanent failure.
-pub(super) fn distrusted(who: &str, cause: &str) -> Option<String> {
+pub(super) fn untrusted_certificate(service: &str, cause: &str) -> Option<String> {
     // The error is recognized by the message text that rustls produces, because neither lettre nor reqwest
     // exposes the error types of rustls.
-    let (_, why) = cause.split_once("invalid peer certificate: ")?;
+    let (_, reason) = cause.split_once("invalid peer certificate: ")?;
     Some(format!(
-        "{who} shows a certificate that is not trusted ({why}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as MONITORING.md describes"
+        "{service} shows a certificate that is not trusted ({reason}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as MONITORING.md describes"
     ))
 }
 
-/// Reads the JSON of an answer, unless it is too long.
-pub(super) async fn json<T: DeserializeOwned>(mut answer: reqwest::Response) -> Result<T, String> {
+/// Reads the JSON of a response, unless it is too long.
+pub(super) async fn json<T: DeserializeOwned>(
+    mut response: reqwest::Response,
+) -> Result<T, String> {
     let mut body = Vec::new();
-    while let Some(piece) = answer.chunk().await.map_err(|error| source_text(&error))? {
-        if body.len() + piece.len() > ANSWER_BYTES_MAX {
-            return Err(format!("it is longer than {ANSWER_BYTES_MAX} bytes"));
+    while let Some(chunk) = response.chunk().await.map_err(|error| root_cause(&error))? {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("it is longer than {RESPONSE_BYTES_MAX} bytes"));
         }
-        body.extend_from_slice(&piece);
+        body.extend_from_slice(&chunk);
     }
     serde_json::from_slice(&body).map_err(|error| error.to_string())
 }
 
 /// Returns the innermost cause, because "connection refused" says more than "error sending request".
-pub(super) fn source_text(error: &reqwest::Error) -> String {
+pub(super) fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
         cause = source;
@@ -60,17 +62,17 @@ pub(super) fn source_text(error: &reqwest::Error) -> String {
     if std::ptr::addr_eq(cause, error) { "no cause given".to_owned() } else { cause.to_string() }
 }
 
-/// Returns how long `Retry-After` asks to wait. The header holds seconds or a date. A date is compared with the `Date`
-/// header of the same answer, or with this machine's clock if the answer has no such header.
+/// Returns the delay from `Retry-After`. The header holds seconds or a date. A date is compared with the `Date` header
+/// of the same response, or with the local clock if there is no such header.
 pub(super) fn retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
-            let moment =
+            let parse_date =
                 |text: &str| jiff::fmt::rfc2822::parse(text).ok().map(|zoned| zoned.timestamp());
-            let until = moment(text)?.as_millisecond();
-            let sent = headers.get(DATE).and_then(|date| moment(date.to_str().ok()?));
+            let until = parse_date(text)?.as_millisecond();
+            let sent = headers.get(DATE).and_then(|date| parse_date(date.to_str().ok()?));
             let now = sent.map_or(i64::try_from(now_ms).ok()?, jiff::Timestamp::as_millisecond);
             Duration::from_millis(u64::try_from(until - now).unwrap_or(0))
         }

@@ -18,7 +18,7 @@ impl Secret {
 
     /// Returns the text itself. The caller may only send it, and must never show it.
     #[must_use]
-    pub fn reveal(&self) -> &str {
+    pub fn expose(&self) -> &str {
         &self.0
     }
 }
@@ -39,14 +39,14 @@ impl fmt::Debug for Secret {
 
 /// Returns a setting, if the user has given it a value. An empty value counts as absent, because Docker Compose
 /// passes variables that are not set as empty strings.
-pub(super) fn given(value: &Option<String>) -> Option<String> {
+pub(super) fn non_empty(value: &Option<String>) -> Option<String> {
     value.clone().filter(|text| !text.trim().is_empty())
 }
 
 /// Returns a secret that was given directly or in a file. The file takes precedence. The error names the file that
 /// cannot be read.
 pub(super) fn secret(
-    typed: Option<&Secret>,
+    inline: Option<&Secret>,
     file: Option<&str>,
 ) -> Result<Option<Secret>, (PathBuf, io::Error)> {
     let secret = match file {
@@ -54,7 +54,7 @@ pub(super) fn secret(
             let read = crate::load::load_secret(path.as_ref());
             Some(Secret(read.map_err(|error| (PathBuf::from(path), error))?))
         }
-        None => typed.cloned(),
+        None => inline.cloned(),
     };
     Ok(secret.filter(|secret| !secret.0.trim().is_empty()))
 }

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_is_drawn_from_nothing_to_the_top() {
+    fn a_series_is_scaled_from_zero_to_the_top() {
         assert_eq!(sparkline(&[0.0, 50.0, 100.0], 100.0), "▁▅█");
         assert_eq!(sparkline(&[0.0, 100.0, 200.0], 100.0), "▁▅█", "scaled to the highest value");
         assert_eq!(sparkline(&[], 100.0), "");

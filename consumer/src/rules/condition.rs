@@ -2,9 +2,9 @@
 //! word, when a counter grows too fast, or when samples are missing.
 //!
 //! Numbers are compared by a [`Threshold`]. Words are the texts and booleans of a payload (`health`, `oom_killed`),
-//! which only `==` and `!=` can compare. Two numbers are computed from many samples: the growth of a counter within a
-//! window ([`Growth`]), and the mean of a window ([`Mean`]). With the mean, a rule detects a high load even if the
-//! load drops for a second.
+//! which only `==` and `!=` can compare. Two numbers are computed from many samples: the increase of a counter within a
+//! window ([`CounterIncrease`]), and the mean of a window ([`WindowMean`]). With the mean, a rule detects a high load
+//! even if the load drops for a second.
 //!
 //! Invariant: `fire` and `clear` of a condition compare the same kind of value, and never hold at the same time.
 //! Conditions over several topics are not supported.
@@ -19,13 +19,13 @@ use crate::sample::Sample;
 
 /// The number of parts into which the window of a counter is divided. The increases within one part are stored as one,
 /// so an increase leaves the window up to one part late.
-const GROWTH_PARTS: u64 = 64;
+const INCREASE_BUCKETS: u64 = 64;
 
 /// The condition under which a rule fires.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Condition {
     /// A field of the sample meets a test.
-    Measured(Measured),
+    Value(ValueCondition),
     /// No sample arrived.
     Absent {
         /// The time without a sample after which the rule fires, in milliseconds.
@@ -35,19 +35,18 @@ pub enum Condition {
 
 /// A condition on the values of samples.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Measured {
+pub struct ValueCondition {
     /// The name of the field in the payload.
     pub field: String,
     /// The test that makes the rule fire.
-    pub fire: Test,
+    pub fire: Predicate,
     /// The test that ends the alert. It never holds together with `fire`.
-    pub clear: Test,
+    pub clear: Predicate,
     /// How long `fire` must hold before the rule fires, in milliseconds.
     pub for_ms: u64,
     /// How long `clear` must hold before the alert ends, in milliseconds.
     pub clear_for_ms: u64,
-    /// If set, the rule compares the growth or the mean within this time window, instead of the value of
-    /// each sample.
+    /// If set, the rule compares the increase or the mean within this time window, instead of the value of each sample.
     pub window: Option<Window>,
 }
 
@@ -55,7 +54,7 @@ pub struct Measured {
 /// window in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Window {
-    /// The growth of a counter within this duration.
+    /// The increase of a counter within this duration.
     Increase(u64),
     /// The mean over this duration.
     Average(u64),
@@ -63,11 +62,11 @@ pub enum Window {
 
 /// A comparison with a number or a word.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Test {
+pub enum Predicate {
     /// A comparison with a number, such as `> 80`.
     Number(Threshold),
     /// A comparison with a word, such as `== unhealthy` or `!= true`.
-    Word {
+    Text {
         /// Whether the value must equal the word (`==`) or differ from it (`!=`).
         same: bool,
         /// The text that the value is compared with.
@@ -77,45 +76,47 @@ pub enum Test {
 
 /// The value of a sample's field, as a rule compares it.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Seen<'a> {
+pub enum FieldValue<'a> {
     /// A number.
     Number(f64),
     /// A text, or a boolean as `true` or `false`.
-    Word(&'a str),
+    Text(&'a str),
 }
 
-impl Test {
+impl Predicate {
     /// Whether the test holds for a value. A test of numbers never holds for a word, and a test of words never for a
     /// number.
     #[must_use]
-    pub fn holds(&self, seen: Seen<'_>) -> bool {
-        match (self, seen) {
-            (Self::Number(threshold), Seen::Number(value)) => threshold.holds(value),
-            (Self::Word { same, word }, Seen::Word(given)) => (word == given) == *same,
+    pub fn matches(&self, field_value: FieldValue<'_>) -> bool {
+        match (self, field_value) {
+            (Self::Number(threshold), FieldValue::Number(value)) => threshold.matches(value),
+            (Self::Text { same, word }, FieldValue::Text(actual)) => (word == actual) == *same,
             _ => false,
         }
     }
 
     /// Returns the negation of this test.
     #[must_use]
-    pub fn opposite(&self) -> Self {
+    pub fn negate(&self) -> Self {
         match self {
-            Self::Number(threshold) => Self::Number(threshold.opposite()),
-            Self::Word { same, word } => Self::Word { same: !same, word: word.clone() },
+            Self::Number(threshold) => Self::Number(threshold.negate()),
+            Self::Text { same, word } => Self::Text { same: !same, word: word.clone() },
         }
     }
 
     /// Finds a value for which both `self` and `other` hold. Returns the value as text for a message, or
     /// `None` if there is no such value.
     #[must_use]
-    pub fn meets(&self, other: &Self) -> Option<String> {
+    pub fn overlap(&self, other: &Self) -> Option<String> {
         match (self, other) {
-            (Self::Number(one), Self::Number(two)) => one.meets(two).map(|value| value.to_string()),
-            (Self::Word { same: true, word }, Self::Word { .. }) => {
-                other.holds(Seen::Word(word)).then(|| word.clone())
+            (Self::Number(one), Self::Number(two)) => {
+                one.overlap(two).map(|value| value.to_string())
             }
-            (Self::Word { same: false, .. }, Self::Word { same: true, .. }) => other.meets(self),
-            (Self::Word { word, .. }, Self::Word { word: another, .. }) => {
+            (Self::Text { same: true, word }, Self::Text { .. }) => {
+                other.matches(FieldValue::Text(word)).then(|| word.clone())
+            }
+            (Self::Text { same: false, .. }, Self::Text { same: true, .. }) => other.overlap(self),
+            (Self::Text { word, .. }, Self::Text { word: another, .. }) => {
                 Some(format!("neither {word} nor {another}"))
             }
             _ => None,
@@ -124,10 +125,10 @@ impl Test {
 
     /// Whether both tests compare numbers, or both compare words.
     #[must_use]
-    pub const fn is_kin(&self, other: &Self) -> bool {
+    pub const fn has_same_type(&self, other: &Self) -> bool {
         matches!(
             (self, other),
-            (Self::Number(_), Self::Number(_)) | (Self::Word { .. }, Self::Word { .. })
+            (Self::Number(_), Self::Number(_)) | (Self::Text { .. }, Self::Text { .. })
         )
     }
 
@@ -138,7 +139,7 @@ impl Test {
             Self::Number(threshold) => {
                 matches!(threshold.comparison, Comparison::Equal | Comparison::NotEqual)
             }
-            Self::Word { .. } => true,
+            Self::Text { .. } => true,
         }
     }
 }
@@ -148,10 +149,10 @@ impl Test {
 #[error(
     "'{0}' is not a threshold: write a comparison (> >= < <= == !=) and a number, as in \"> 80\", or == or != and a word, as in \"== unhealthy\""
 )]
-pub struct TestError(String);
+pub struct PredicateError(String);
 
-impl FromStr for Test {
-    type Err = TestError;
+impl FromStr for Predicate {
+    type Err = PredicateError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Ok(threshold) = text.parse() {
@@ -162,8 +163,8 @@ impl FromStr for Test {
             .into_iter()
             .find_map(|(sign, same)| Some((trimmed.strip_prefix(sign)?.trim(), same)))
             .filter(|(word, _)| is_word(word))
-            .map(|(word, same)| Self::Word { same, word: word.to_owned() })
-            .ok_or_else(|| TestError(text.to_owned()))
+            .map(|(word, same)| Self::Text { same, word: word.to_owned() })
+            .ok_or_else(|| PredicateError(text.to_owned()))
     }
 }
 
@@ -174,53 +175,54 @@ fn is_word(text: &str) -> bool {
         && text.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.'))
 }
 
-impl fmt::Display for Test {
+impl fmt::Display for Predicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number(threshold) => threshold.fmt(f),
-            Self::Word { same, word } => write!(f, "{} {word}", if *same { "==" } else { "!=" }),
+            Self::Text { same, word } => write!(f, "{} {word}", if *same { "==" } else { "!=" }),
         }
     }
 }
 
-impl Measured {
+impl ValueCondition {
     /// Returns the sample's value for the field that this condition tests. Returns `None` if the field is missing, or
     /// if its type does not suit the test.
     #[must_use]
-    pub fn see<'a>(&self, sample: &'a Sample) -> Option<Seen<'a>> {
+    pub fn field_value<'a>(&self, sample: &'a Sample) -> Option<FieldValue<'a>> {
         match &self.fire {
-            Test::Number(_) => sample.coerced_number(&self.field).map(Seen::Number),
+            Predicate::Number(_) => sample.coerced_number(&self.field).map(FieldValue::Number),
             // A boolean may also be sent as 1 or 0.
-            Test::Word { word, .. } if matches!(word.as_str(), "true" | "false") => {
+            Predicate::Text { word, .. } if matches!(word.as_str(), "true" | "false") => {
                 let flag = sample.flag(&self.field)?;
-                Some(Seen::Word(if flag { "true" } else { "false" }))
+                Some(FieldValue::Text(if flag { "true" } else { "false" }))
             }
-            Test::Word { .. } => sample.word(&self.field).map(Seen::Word),
+            Predicate::Text { .. } => sample.text(&self.field).map(FieldValue::Text),
         }
     }
 }
 
-/// The growth of a counter. If a value is lower than the one before, the counter was reset: the value becomes the new
-/// baseline and does not count as growth.
+/// The increase of a counter. If a value is lower than the one before, the counter was reset: the value becomes the new
+/// baseline and does not count as increase.
 ///
-/// Invariant: the stored increases (`steps`) are in the order of time, and there are at most `GROWTH_PARTS` + 1.
+/// Invariant: the stored increases (`steps`) are in the order of time, and there are at most `INCREASE_BUCKETS` + 1.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Growth {
+pub struct CounterIncrease {
     last: Option<f64>,
     steps: Vec<(u64, f64)>,
     /// The time of the first value.
     #[serde(default)]
-    began_ms: u64,
+    #[serde(rename = "began_ms")]
+    started_ms: u64,
 }
 
-impl Growth {
-    /// Adds a value of the counter and returns its growth within the last `window_ms`.
-    pub fn take(&mut self, at_ms: u64, value: f64, window_ms: u64) -> f64 {
+impl CounterIncrease {
+    /// Adds a value of the counter and returns its increase within the last `window_ms`.
+    pub fn push(&mut self, at_ms: u64, value: f64, window_ms: u64) -> f64 {
         match self.last {
-            None => self.began_ms = at_ms,
+            None => self.started_ms = at_ms,
             Some(last) if value > last => {
-                let part_ms = window_ms.div_ceil(GROWTH_PARTS).max(1);
-                let merged = self.steps.pop_if(|(ms, _)| *ms / part_ms == at_ms / part_ms);
+                let bucket_ms = window_ms.div_ceil(INCREASE_BUCKETS).max(1);
+                let merged = self.steps.pop_if(|(ms, _)| *ms / bucket_ms == at_ms / bucket_ms);
                 let before = merged.map_or(0.0, |(_, by)| by);
                 self.steps.push((at_ms, saturating_add(before, saturating_add(value, -last))));
             }
@@ -231,7 +233,7 @@ impl Growth {
         self.within(at_ms, window_ms)
     }
 
-    /// Returns the growth within the `window_ms` before `at_ms`.
+    /// Returns the increase within the `window_ms` before `at_ms`.
     #[must_use]
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
         let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
@@ -241,18 +243,18 @@ impl Growth {
     /// Whether the counter has been observed for the whole window before `at_ms`.
     #[must_use]
     pub fn covers(&self, at_ms: u64, window_ms: u64) -> bool {
-        at_ms.saturating_sub(self.began_ms) >= window_ms
+        at_ms.saturating_sub(self.started_ms) >= window_ms
     }
 
-    /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::take`] for a series of the type counter,
+    /// Moves the baseline to 0 if `value` is below it. Call it before [`Self::push`] for a series of the type counter,
     /// which falls only when it starts again at 0.
     pub fn detect_reset(&mut self, value: f64) {
         self.last = self.last.map(|last| if value < last { 0.0 } else { last });
     }
 
-    /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.
-    pub fn clock_set(&mut self, by_ms: i64) {
-        self.began_ms = self.began_ms.saturating_add_signed(by_ms);
+    /// Adjusts the stored times after the source host's clock was changed by `by_ms`.
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
+        self.started_ms = self.started_ms.saturating_add_signed(by_ms);
         for (step_ms, _) in &mut self.steps {
             *step_ms = step_ms.saturating_add_signed(by_ms);
         }
@@ -266,52 +268,52 @@ impl Growth {
 }
 
 /// The number of parts into which the time window of a mean is divided. The window moves by one part at a time.
-const PARTS: u64 = 30;
+const MEAN_BUCKETS: u64 = 30;
 
 /// The mean of the samples in a time window. The mean is unknown until samples cover the whole window,
 /// so that a short peak after a start is not mistaken for the average.
 ///
-/// Invariant: the window is divided into parts, which are stored in time order. At most `PARTS` + 1
+/// Invariant: the window is divided into parts, which are stored in time order. At most `MEAN_BUCKETS` + 1
 /// parts are stored.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Mean {
-    began_ms: u64,
-    parts: Vec<Part>,
+pub struct WindowMean {
+    started_ms: u64,
+    buckets: Vec<Bucket>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Part {
+struct Bucket {
     at_ms: u64,
     sum: f64,
     count: u32,
 }
 
-impl Mean {
+impl WindowMean {
     /// Adds a value and returns the mean of the last `window_ms` milliseconds. Returns `None` until the samples cover
     /// that much time.
-    pub fn take(&mut self, at_ms: u64, value: f64, window_ms: u64) -> Option<f64> {
-        if self.parts.is_empty() {
-            self.began_ms = at_ms;
+    pub fn push(&mut self, at_ms: u64, value: f64, window_ms: u64) -> Option<f64> {
+        if self.buckets.is_empty() {
+            self.started_ms = at_ms;
         }
-        self.parts.retain(|part| part.at_ms.saturating_add(window_ms) > at_ms);
-        match self.parts.last_mut() {
-            Some(part) if at_ms < part.at_ms.saturating_add(window_ms / PARTS) => {
-                part.sum = saturating_add(part.sum, value);
-                part.count += 1;
+        self.buckets.retain(|bucket| bucket.at_ms.saturating_add(window_ms) > at_ms);
+        match self.buckets.last_mut() {
+            Some(bucket) if at_ms < bucket.at_ms.saturating_add(window_ms / MEAN_BUCKETS) => {
+                bucket.sum = saturating_add(bucket.sum, value);
+                bucket.count += 1;
             }
-            _ => self.parts.push(Part { at_ms, sum: value, count: 1 }),
+            _ => self.buckets.push(Bucket { at_ms, sum: value, count: 1 }),
         }
-        let (sum, count) = self.parts.iter().fold((0.0, 0.0), |(sum, count), part| {
-            (saturating_add(sum, part.sum), count + f64::from(part.count))
+        let (sum, count) = self.buckets.iter().fold((0.0, 0.0), |(sum, count), bucket| {
+            (saturating_add(sum, bucket.sum), count + f64::from(bucket.count))
         });
-        (at_ms.saturating_sub(self.began_ms) >= window_ms).then(|| sum / count)
+        (at_ms.saturating_sub(self.started_ms) >= window_ms).then(|| sum / count)
     }
 
-    /// Adjusts the stored times after the measuring machine's clock was changed by `by_ms`.
-    pub fn clock_set(&mut self, by_ms: i64) {
-        self.began_ms = self.began_ms.saturating_add_signed(by_ms);
-        for part in &mut self.parts {
-            part.at_ms = part.at_ms.saturating_add_signed(by_ms);
+    /// Adjusts the stored times after the source host's clock was changed by `by_ms`.
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
+        self.started_ms = self.started_ms.saturating_add_signed(by_ms);
+        for bucket in &mut self.buckets {
+            bucket.at_ms = bucket.at_ms.saturating_add_signed(by_ms);
         }
     }
 }
@@ -325,75 +327,79 @@ fn saturating_add(one: f64, other: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn test(text: &str) -> Test {
+    fn predicate(text: &str) -> Predicate {
         text.parse().expect(text)
     }
 
     #[test]
     fn the_state_stays_readable_after_huge_values() {
-        let (mut growth, mut mean) = (Growth::default(), Mean::default());
+        let (mut increase, mut mean) = (CounterIncrease::default(), WindowMean::default());
         for (at_ms, value) in [(1, -1e308), (2, 1.7e308), (3, 1.7e308), (4, 1.7e308)] {
-            assert!(growth.take(at_ms, value, 60_000).is_finite());
-            assert!(mean.take(at_ms, value, 1000).is_none());
+            assert!(increase.push(at_ms, value, 60_000).is_finite());
+            assert!(mean.push(at_ms, value, 1000).is_none());
         }
-        assert!(mean.take(1001, 1.7e308, 1000).is_some_and(f64::is_finite));
-        let state = serde_json::to_string(&growth).expect("JSON");
-        serde_json::from_str::<Growth>(&state).expect("readable");
+        assert!(mean.push(1001, 1.7e308, 1000).is_some_and(f64::is_finite));
+        let state = serde_json::to_string(&increase).expect("JSON");
+        serde_json::from_str::<CounterIncrease>(&state).expect("readable");
     }
 
     #[test]
-    fn words_are_compared_for_being_the_same() {
-        assert_eq!(test("== unhealthy").to_string(), "== unhealthy");
-        assert!(test("==true").holds(Seen::Word("true")));
-        assert!(test("!= running").holds(Seen::Word("exited")));
-        assert!(!test("!= running").holds(Seen::Number(1.0)), "a number is not a word");
-        assert_eq!(test("> 80"), Test::Number("> 80".parse().expect("one")));
+    fn texts_are_compared_for_equality() {
+        assert_eq!(predicate("== unhealthy").to_string(), "== unhealthy");
+        assert!(predicate("==true").matches(FieldValue::Text("true")));
+        assert!(predicate("!= running").matches(FieldValue::Text("exited")));
+        assert!(
+            !predicate("!= running").matches(FieldValue::Number(1.0)),
+            "a number is not a word"
+        );
+        assert_eq!(predicate("> 80"), Predicate::Number("> 80".parse().expect("one")));
         for bad in ["> unhealthy", "== ", "unhealthy", "== 80%", "== un healthy", "=! x"] {
-            assert!(bad.parse::<Test>().is_err(), "{bad}");
+            assert!(bad.parse::<Predicate>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn words_meet_where_one_word_fits_both() {
-        assert_eq!(test("== a").meets(&test("== b")), None);
-        assert_eq!(test("== a").meets(&test("!= a")), None);
-        assert_eq!(test("== a").meets(&test("!= b")), Some("a".to_owned()));
-        assert_eq!(test("!= b").meets(&test("== a")), Some("a".to_owned()));
-        assert!(test("!= a").meets(&test("!= b")).is_some());
-        assert_eq!(test("== a").meets(&test("== a")), Some("a".to_owned()));
+    fn text_predicates_overlap_if_one_text_matches_both() {
+        assert_eq!(predicate("== a").overlap(&predicate("== b")), None);
+        assert_eq!(predicate("== a").overlap(&predicate("!= a")), None);
+        assert_eq!(predicate("== a").overlap(&predicate("!= b")), Some("a".to_owned()));
+        assert_eq!(predicate("!= b").overlap(&predicate("== a")), Some("a".to_owned()));
+        assert!(predicate("!= a").overlap(&predicate("!= b")).is_some());
+        assert_eq!(predicate("== a").overlap(&predicate("== a")), Some("a".to_owned()));
     }
 
     #[test]
-    fn growth_is_that_of_the_window_and_a_counter_that_began_anew_is_none() {
-        let mut growth = Growth::default();
-        let taken: Vec<f64> = [(0, 7.0), (10, 8.0), (20, 10.0), (30, 0.0), (40, 1.0), (111, 1.0)]
-            .into_iter()
-            .map(|(at_ms, value)| growth.take(at_ms, value, 100))
-            .collect();
-        assert_eq!(taken, [0.0, 1.0, 3.0, 3.0, 4.0, 3.0]);
+    fn the_increase_covers_the_window_and_ignores_counter_resets() {
+        let mut increase = CounterIncrease::default();
+        let increases: Vec<f64> =
+            [(0, 7.0), (10, 8.0), (20, 10.0), (30, 0.0), (40, 1.0), (111, 1.0)]
+                .into_iter()
+                .map(|(at_ms, value)| increase.push(at_ms, value, 100))
+                .collect();
+        assert_eq!(increases, [0.0, 1.0, 3.0, 3.0, 4.0, 3.0]);
     }
 
     #[test]
-    fn a_mean_is_that_of_its_window_and_there_is_none_before_the_window_is_full() {
-        let mut mean = Mean::default();
+    fn the_mean_is_unknown_until_its_window_is_full() {
+        let mut mean = WindowMean::default();
         let mut take = |seconds: std::ops::RangeInclusive<u64>, value: f64| {
-            seconds.map(|second| mean.take(second * 1000, value, 60_000)).last().flatten()
+            seconds.map(|second| mean.push(second * 1000, value, 60_000)).last().flatten()
         };
         assert_eq!(take(1..=60, 100.0), None);
         assert_eq!(take(61..=61, 100.0), Some(100.0));
         assert_eq!(take(62..=91, 0.0).map(f64::round), Some(49.0), "precise to two seconds");
         assert_eq!(take(92..=121, 0.0), Some(0.0));
-        assert!(mean.parts.len() <= 31);
+        assert!(mean.buckets.len() <= 31);
     }
 
     #[test]
-    fn a_counter_that_never_rests_takes_bounded_room() {
-        let mut growth = Growth::default();
+    fn a_busy_counter_uses_bounded_memory() {
+        let mut increase = CounterIncrease::default();
         let mut last = 0.0;
         for n in 0..1000_u32 {
-            last = growth.take(n.into(), n.into(), 10_000);
+            last = increase.push(n.into(), n.into(), 10_000);
         }
-        assert!(growth.steps.len() as u64 <= GROWTH_PARTS + 1);
+        assert!(increase.steps.len() as u64 <= INCREASE_BUCKETS + 1);
         assert!((last - 999.0).abs() < 1e-9, "{last}");
     }
 }

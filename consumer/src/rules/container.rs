@@ -1,8 +1,8 @@
-//! Finds out which container, machine or consumer a topic is about, by the name of the topic.
+//! Finds out which container, host or consumer a topic is about, by the name of the topic.
 //!
 //! The topics of a container are `metrics/docker/{producer}/{container}/{metric}`, `info/docker/{producer}/{container}`
-//! and `events/docker/{producer}/{container}`. The topics of a machine's own samples contain no container name. A
-//! record under `info/docker/{producer}` says that people removed the machine. A consumer writes its own status to
+//! and `events/docker/{producer}/{container}`. The topics of a host's own samples contain no container name. A record
+//! under `info/docker/{producer}` indicates that users removed the host. A consumer writes its own status to
 //! `consumers/{id}`.
 
 use std::fmt;
@@ -17,7 +17,7 @@ const CONSUMERS: &str = "consumers/";
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
 pub(crate) const BROKERS: &str = "cluster/brokers/";
 
-/// A container on a producer's machine. Each of the two names forms one level of a topic, so neither contains a slash.
+/// A container on a producer's host. Each of the two names forms one level of a topic, so neither contains a slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Container {
     /// The name of the producer that watches the container.
@@ -26,26 +26,26 @@ pub struct Container {
     pub name: String,
 }
 
-/// The subject of a record about a container, machine or consumer.
+/// The subject of a record about a container, host or consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum About<'a> {
+pub enum Subject<'a> {
     /// A sample of a container. The string is the name of the metric.
     Sample(Container, &'a str),
     /// A description of a container.
     Info(Container),
     /// An event of a container.
     Event(Container),
-    /// A record that says whether the named machine still exists.
-    Machine(&'a str),
-    /// A record that says whether the named consumer is still monitoring.
+    /// A record that indicates whether the named host still exists.
+    Host(&'a str),
+    /// A record that indicates whether the named consumer is still monitoring.
     Consumer(&'a str),
 }
 
-impl<'a> About<'a> {
-    /// Finds out what the records of a topic are about. Returns `None` if no variant of this enum applies,
-    /// for example for the samples that a machine sends about itself.
+impl<'a> Subject<'a> {
+    /// Finds out what the records of a topic are about. Returns `None` if no variant of this enum applies, for example
+    /// for the samples that a host sends about itself.
     #[must_use]
-    pub fn of(topic: &'a Topic) -> Option<Self> {
+    pub fn from_topic(topic: &'a Topic) -> Option<Self> {
         let text = topic.as_str();
         let container = |producer: &str, name: &str| Container {
             producer: producer.to_owned(),
@@ -67,7 +67,7 @@ impl<'a> About<'a> {
             None => (text.strip_prefix(EVENTS)?, false),
         };
         let Some((producer, name)) = rest.split_once('/') else {
-            return is_info.then_some(Self::Machine(rest));
+            return is_info.then_some(Self::Host(rest));
         };
         if name.contains('/') {
             return None;
@@ -77,11 +77,11 @@ impl<'a> About<'a> {
     }
 }
 
-/// Returns the prefix that a topic shares with the other topics of its container or machine. If the container or
-/// machine stops, all topics with this prefix stop receiving samples. If the topic holds no samples of a machine or
-/// container, the topic itself is returned.
+/// Returns the prefix that a topic shares with the other topics of its container or host. If the container or host
+/// stops, all topics with this prefix stop receiving samples. If the topic holds no samples of a host or container, the
+/// topic itself is returned.
 #[must_use]
-pub fn source(topic: &Topic) -> &str {
+pub fn source_prefix(topic: &Topic) -> &str {
     let text = topic.as_str();
     match text.rsplit_once('/') {
         Some((source, _)) if text.starts_with(SAMPLES) && source.len() > SAMPLES.len() => source,
@@ -91,29 +91,29 @@ pub fn source(topic: &Topic) -> &str {
 
 /// Returns the prefix of the topics that may fall silent while `topic` still receives samples, or `None` if there are
 /// no such topics. If `topic` is a container's `state`, the prefix covers the container's other metrics, because a
-/// stopped container reports only `state` and `restarts`. If `topic` is a machine's `disk`, the prefix covers the
-/// machine's file systems, because an unmounted file system is no longer measured.
+/// stopped container reports only `state` and `restarts`. If `topic` is a host's `disk`, the prefix covers the host's
+/// file systems, because an unmounted file system is no longer measured.
 #[must_use]
-pub fn parts(topic: &Topic) -> Option<String> {
-    if let Some(about) = About::of(topic) {
-        let About::Sample(container, "state") = about else { return None };
+pub fn dependent_prefix(topic: &Topic) -> Option<String> {
+    if let Some(subject) = Subject::from_topic(topic) {
+        let Subject::Sample(container, "state") = subject else { return None };
         return Some(container.topic_of(""));
     }
     let producer = topic.as_str().strip_prefix(SAMPLES)?.strip_suffix("/disk")?;
     (!producer.contains('/')).then(|| format!("{topic}/fs/"))
 }
 
-/// Whether a topic holds samples of a machine or of one of its containers.
+/// Whether a topic holds samples of a host or of one of its containers.
 #[must_use]
-pub fn is_of_machine(topic: &Topic, producer: &str) -> bool {
+pub fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
     let rest = topic.as_str().strip_prefix(SAMPLES).and_then(|rest| rest.strip_prefix(producer));
     rest.is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Returns the name of the machine that a topic is about. The topic may hold samples, descriptions or events of
+/// Returns the name of the host that a topic is about. The topic may hold samples, descriptions or events of
 /// containers, or alerts about samples.
 #[must_use]
-pub fn machine_of(topic: &str) -> Option<&str> {
+pub fn host_of(topic: &str) -> Option<&str> {
     let samples = match topic.strip_prefix("alerts/") {
         Some(alert) => alert.split_once('/')?.1.strip_prefix(SAMPLES),
         None => [SAMPLES, INFO, EVENTS].iter().find_map(|kind| topic.strip_prefix(kind)),
@@ -149,7 +149,7 @@ impl Container {
     /// Returns `pattern` with the container's old name (`before`) replaced by its current name (`self`). Returns `None`
     /// if the pattern does not contain the old name.
     #[must_use]
-    pub fn named_in(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
+    pub fn rename_in_pattern(&self, pattern: &Pattern, before: &Self) -> Option<Pattern> {
         const NAME_AT: usize = 3;
         let mut levels: Vec<&str> = pattern.levels().collect();
         let name = levels.get_mut(NAME_AT).filter(|name| **name == before.name)?;
@@ -175,28 +175,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_what_may_end_before_the_rest() {
-        let parts = |text: &str| parts(&Topic::new(text).expect(text));
-        assert_eq!(parts("metrics/docker/p/web/state").as_deref(), Some("metrics/docker/p/web/"));
-        assert_eq!(parts("metrics/docker/p/disk").as_deref(), Some("metrics/docker/p/disk/fs/"));
+    fn state_and_disk_topics_have_dependent_topics() {
+        let dependent_prefix = |text: &str| dependent_prefix(&Topic::new(text).expect(text));
+        assert_eq!(
+            dependent_prefix("metrics/docker/p/web/state").as_deref(),
+            Some("metrics/docker/p/web/")
+        );
+        assert_eq!(
+            dependent_prefix("metrics/docker/p/disk").as_deref(),
+            Some("metrics/docker/p/disk/fs/")
+        );
         for other in ["metrics/docker/p/web/disk", "metrics/docker/p/cpu", "info/docker/p/state"] {
-            assert_eq!(parts(other), None, "{other}");
+            assert_eq!(dependent_prefix(other), None, "{other}");
         }
     }
 
     #[test]
-    fn topics_tell_which_container_they_are_about() {
+    fn a_topic_identifies_its_container() {
         let topic = |text: &str| Topic::new(text).expect(text);
         let web = Container { producer: "p".to_owned(), name: "web".to_owned() };
         let cpu = topic("metrics/docker/p/web/cpu");
-        assert_eq!(About::of(&cpu), Some(About::Sample(web.clone(), "cpu")));
-        assert_eq!(About::of(&topic("info/docker/p/web")), Some(About::Info(web.clone())));
-        assert_eq!(About::of(&topic("events/docker/p/web")), Some(About::Event(web.clone())));
-        assert_eq!(About::of(&topic("info/docker/p")), Some(About::Machine("p")));
-        assert_eq!(About::of(&topic("consumers/c1")), Some(About::Consumer("c1")));
+        assert_eq!(Subject::from_topic(&cpu), Some(Subject::Sample(web.clone(), "cpu")));
+        assert_eq!(
+            Subject::from_topic(&topic("info/docker/p/web")),
+            Some(Subject::Info(web.clone()))
+        );
+        assert_eq!(
+            Subject::from_topic(&topic("events/docker/p/web")),
+            Some(Subject::Event(web.clone()))
+        );
+        assert_eq!(Subject::from_topic(&topic("info/docker/p")), Some(Subject::Host("p")));
+        assert_eq!(Subject::from_topic(&topic("consumers/c1")), Some(Subject::Consumer("c1")));
         for other in ["metrics/docker/p/cpu", "metrics/docker/p/web/cpu/x", "events/docker/p", "a"]
         {
-            assert_eq!(About::of(&topic(other)), None, "{other}");
+            assert_eq!(Subject::from_topic(&topic(other)), None, "{other}");
         }
         assert_eq!(container_of(&cpu), Some("metrics/docker/p/web"));
         for other in ["metrics/docker/p/cpu", "metrics/docker/p/disk/fs/x", "info/docker/p/web"] {
@@ -208,8 +220,8 @@ mod tests {
         assert_eq!(web.renamed(&cpu, &shop), Some(topic("metrics/docker/p/shop/cpu")));
         assert_eq!(shop.renamed(&cpu, &web), None);
         let pattern = |text: &str| Pattern::new(text).expect(text);
-        let named = shop.named_in(&pattern("metrics/docker/+/web/#"), &web);
+        let named = shop.rename_in_pattern(&pattern("metrics/docker/+/web/#"), &web);
         assert_eq!(named, Some(pattern("metrics/docker/+/shop/#")));
-        assert_eq!(shop.named_in(&pattern("metrics/docker/#"), &web), None);
+        assert_eq!(shop.rename_in_pattern(&pattern("metrics/docker/#"), &web), None);
     }
 }

@@ -1,8 +1,8 @@
-//! Parses the rules file: turns a TOML text into rules and quiet hours, or into a list of all its mistakes.
+//! Parses the rules file: turns a TOML text into rules and quiet hours, or into a list of all its errors.
 //!
-//! The text is parsed into TOML values with their positions, and each rule is then read key by key. An unknown key is a
-//! mistake. A mistake does not stop the parser: it is recorded and a harmless value is used instead, so that one run
-//! reports all mistakes. If the text is not valid TOML, its rules are not read, because an incomplete table would cause
+//! The text is parsed into TOML values with their positions, and each rule is then read key by key. An unknown key is
+//! an error. An error does not stop the parser: it is recorded and a harmless value is used instead, so that one run
+//! reports all errors. If the text is not valid TOML, its rules are not read, because an incomplete table would cause
 //! false reports.
 
 use std::collections::{BTreeSet, HashMap};
@@ -14,11 +14,11 @@ use aklight_common::settings::nearest;
 use aklight_common::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
-use super::condition::{Condition, Measured, Window};
-use super::mistake::{Gathered, instead};
-use super::quiet::{self, Quiet};
-use super::values::{at_once, by_name, milliseconds, test};
-use super::{Channel, Mistakes, Rule, Rules, Severity};
+use super::condition::{Condition, ValueCondition, Window};
+use super::error::{ErrorCollector, suggest};
+use super::quiet_hours::{self, QuietHours};
+use super::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
+use super::{Channel, Rule, RuleErrors, RuleSet, Severity};
 use crate::sample::VALUE;
 
 /// The keys that a rule may have in a rules file.
@@ -43,8 +43,8 @@ pub const KEYS: [&str; 15] = [
 /// The keys of `[quiet]`.
 pub const QUIET_KEYS: [&str; 4] = ["from", "to", "zone", "except"];
 
-/// Key names that people know from other alerting systems, each with the name that is used here.
-const OTHER_NAMES: [(&str, &str); 11] = [
+/// Key names that users know from other alerting systems, each with the name that is used here.
+const KEY_ALIASES: [(&str, &str); 11] = [
     ("keep_firing_for", "clear_for"),
     ("threshold", "fire"),
     ("when", "fire"),
@@ -58,10 +58,10 @@ const OTHER_NAMES: [(&str, &str); 11] = [
     ("level", "severity"),
 ];
 
-/// The maximum length of a rule's name in bytes. It leaves room for the rest of the topic `alerts/{rule}/{topic}`.
+/// The maximum length of a rule's name in bytes. It leaves space for the rest of the topic `alerts/{rule}/{topic}`.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The maximum number of rules in a file. Each sample is judged by all rules that match. Users who need more rules
+/// The maximum number of rules in a file. Each sample is evaluated by all rules that match. Users who need more rules
 /// should use wildcards.
 const RULES_MAX: usize = 1_000;
 
@@ -70,39 +70,39 @@ pub const DEFAULTS: &str = include_str!("../../../config/rules.toml");
 
 /// The built-in rules.
 #[must_use]
-pub fn defaults() -> Rules {
+pub fn defaults() -> RuleSet {
     parse(Path::new("config/rules.toml"), DEFAULTS)
-        .unwrap_or_else(|mistakes| unreachable!("a test reads the same file: {mistakes}"))
+        .unwrap_or_else(|errors| unreachable!("a test reads the same file: {errors}"))
 }
 
-impl Rules {
+impl RuleSet {
     /// Adds the built-in rules to the rules of a file. A rule of the file replaces the built-in rule of the same name.
     #[must_use]
     pub fn with_defaults(self) -> Self {
-        let Self { mut list, disabled, quiet } = self;
+        let Self { mut list, disabled, quiet_hours: quiet } = self;
         let mut all: Vec<Rule> = Vec::new();
         for built_in in defaults().list.into_iter().filter(|rule| !disabled.contains(&rule.name)) {
             let own = list.iter().position(|rule| rule.name == built_in.name);
             all.push(own.map_or(built_in, |own| list.remove(own)));
         }
         all.extend(list);
-        Self { list: all, disabled, quiet }
+        Self { list: all, disabled, quiet_hours: quiet }
     }
 }
 
 /// Parses rules from `text`. The path `file` is only used in error messages.
 ///
 /// # Errors
-/// Every mistake, with its position and what to write instead.
-pub fn parse(file: &Path, text: &str) -> Result<Rules, Mistakes> {
-    let mut mistakes = Gathered::new(text);
-    let (table, errors) = DeTable::parse_recoverable(text);
-    for error in &errors {
+/// Every error, with its position and what to write instead.
+pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
+    let mut errors = ErrorCollector::new(text);
+    let (table, syntax_errors) = DeTable::parse_recoverable(text);
+    for error in &syntax_errors {
         let at = error.span().map_or(0, |span| span.start);
-        mistakes.add(at, format!("not valid TOML: {}", error.message().replace('\n', ", ")));
+        errors.add(at, format!("not valid TOML: {}", error.message().replace('\n', ", ")));
     }
-    if !errors.is_empty() {
-        return mistakes.finish(file, Rules::default());
+    if !syntax_errors.is_empty() {
+        return errors.finish(file, RuleSet::default());
     }
     let mut rules = Vec::new();
     let mut disabled = BTreeSet::new();
@@ -113,53 +113,52 @@ pub fn parse(file: &Path, text: &str) -> Result<Rules, Mistakes> {
                 for entry in tables.iter() {
                     match entry.get_ref().as_table() {
                         Some(table) => {
-                            let mut reader = Reader::new(table, entry.span(), &mut mistakes);
-                            if reader.is_disabled() {
-                                disabled.extend(reader.disabled());
+                            let mut parser = TableParser::new(table, entry.span(), &mut errors);
+                            if parser.is_disabled() {
+                                disabled.extend(parser.disabled());
                             } else {
-                                let rule = reader.rule();
+                                let rule = parser.rule();
                                 rules.extend(rule.map(|rule| (rule, entry.span().start)));
                             }
                         }
                         None => {
-                            mistakes.add(entry.span().start, "a rule is a table: write [[rule]]");
+                            errors.add(entry.span().start, "a rule is a table: write [[rule]]");
                         }
                     }
                 }
             }
             ("quiet", DeValue::Table(table)) => {
-                quiet = Reader::new(table, key.span(), &mut mistakes).quiet();
+                quiet = TableParser::new(table, key.span(), &mut errors).quiet_hours();
             }
             ("rule", _) => {
-                mistakes
-                    .add(key.span().start, "write [[rule]], with two brackets, before each rule");
+                errors.add(key.span().start, "write [[rule]], with two brackets, before each rule");
             }
             ("quiet", _) => {
-                mistakes.add(key.span().start, "write [quiet], and its keys below it");
+                errors.add(key.span().start, "write [quiet], and its keys below it");
             }
             (other, _) => {
                 let text = format!(
                     "unknown key '{other}': a rules file holds [[rule]] tables and [quiet] only; put it below a [[rule]] line"
                 );
-                mistakes.add(key.span().start, text);
+                errors.add(key.span().start, text);
             }
         }
     }
-    check_together(&rules, &mut mistakes);
+    check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
-    mistakes.finish(file, Rules { list, disabled, quiet })
+    errors.finish(file, RuleSet { list, disabled, quiet_hours: quiet })
 }
 
-/// Checks for mistakes that concern several rules: too many rules, and duplicate names.
-fn check_together(rules: &[(Rule, usize)], mistakes: &mut Gathered<'_>) {
+/// Checks for errors that concern several rules: too many rules, and duplicate names.
+fn check_rule_set(rules: &[(Rule, usize)], errors: &mut ErrorCollector<'_>) {
     let mut first: HashMap<&str, usize> = HashMap::new();
     for (n, (rule, at)) in rules.iter().enumerate() {
         if n == RULES_MAX {
-            mistakes.add(*at, format!("more than {RULES_MAX} rules: join some with wildcards"));
+            errors.add(*at, format!("more than {RULES_MAX} rules: join some with wildcards"));
         }
         if let Some(earlier) = first.get(rule.name.as_str()) {
-            let line = mistakes.line(*earlier);
-            mistakes.add(
+            let line = errors.line(*earlier);
+            errors.add(
                 *at,
                 format!("this rule and the one in line {line} are both called '{}': give each its own name", rule.name),
             );
@@ -169,15 +168,15 @@ fn check_together(rules: &[(Rule, usize)], mistakes: &mut Gathered<'_>) {
 }
 
 /// Reads the keys of one table of the rules file.
-struct Reader<'a, 'i, 'm> {
+struct TableParser<'a, 'i, 'm> {
     table: &'a DeTable<'i>,
     at: Range<usize>,
-    mistakes: &'a mut Gathered<'m>,
+    errors: &'a mut ErrorCollector<'m>,
 }
 
-impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
-    fn new(table: &'a DeTable<'i>, at: Range<usize>, mistakes: &'a mut Gathered<'m>) -> Self {
-        Self { table, at, mistakes }
+impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
+    fn new(table: &'a DeTable<'i>, at: Range<usize>, errors: &'a mut ErrorCollector<'m>) -> Self {
+        Self { table, at, errors }
     }
 
     /// Whether the rule is switched off.
@@ -187,7 +186,7 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
             Some(enabled) => !enabled,
             None => {
                 let text = "'enabled' must be true or false, without quotes: write enabled = false";
-                self.mistake_at("enabled", text);
+                self.error_at("enabled", text);
                 false
             }
         }
@@ -196,32 +195,32 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
     /// Returns the name of a rule that is switched off. Its TOML table may hold a complete rule, or just the name of a
     /// built-in rule.
     fn disabled(&mut self) -> Option<String> {
-        let is_own = self.table.contains_key("match");
-        if is_own {
+        let is_custom = self.table.contains_key("match");
+        if is_custom {
             return self.rule().map(|rule| rule.name);
         }
-        self.check_keys(&KEYS, right_key);
+        self.check_keys(&KEYS, suggest_key);
         self.required("a rule", "name", "name = \"cpu-high\"", |name| {
             let built_in = defaults().list;
             let names: Vec<_> = built_in.iter().map(|rule| rule.name.as_str()).collect();
             match names.contains(&name) {
                 true => Ok(name.to_owned()),
                 false => {
-                    Err(format!("no built-in rule is called '{name}': {}", instead(name, &names)))
+                    Err(format!("no built-in rule is called '{name}': {}", suggest(name, &names)))
                 }
             }
         })
     }
 
     fn rule(&mut self) -> Option<Rule> {
-        self.check_keys(&KEYS, right_key);
+        self.check_keys(&KEYS, suggest_key);
         let name = self.required("a rule", "name", "name = \"cpu-high\"", check_name);
         let pattern =
             self.required("a rule", "match", "match = \"metrics/docker/+/cpu\"", |text| {
                 Pattern::new(text).map_err(|error| format!("'{text}' is not a pattern: {error}"))
             });
         let condition = self.condition();
-        let repeat_ms = self.optional("repeat", milliseconds);
+        let repeat_ms = self.optional("repeat", parse_duration_ms);
         let severity =
             self.optional("severity", |text| by_name(&Severity::BY_NAME, "severity", text));
         let channels = "[\"console\", \"whatsapp\"]";
@@ -238,21 +237,21 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         })
     }
 
-    fn quiet(&mut self) -> Option<Quiet> {
-        self.check_keys(&QUIET_KEYS, |given| instead(given, &QUIET_KEYS));
-        let from = self.required("[quiet]", "from", "from = \"22:00\"", quiet::time);
-        let to = self.required("[quiet]", "to", "to = \"07:00\"", quiet::time);
-        let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", quiet::zone);
+    fn quiet_hours(&mut self) -> Option<QuietHours> {
+        self.check_keys(&QUIET_KEYS, |name| suggest(name, &QUIET_KEYS));
+        let from = self.required("[quiet]", "from", "from = \"22:00\"", quiet_hours::parse_time);
+        let to = self.required("[quiet]", "to", "to = \"07:00\"", quiet_hours::parse_time);
+        let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", quiet_hours::parse_zone);
         let except = self.names("except", "[\"critical\"]", "severity", &Severity::BY_NAME);
         let except = except.unwrap_or_default();
-        Some(Quiet { from: from?, to: to?, zone: zone?, except })
+        Some(QuietHours { from: from?, to: to?, zone: zone?, except })
     }
 
-    fn check_keys(&mut self, known: &[&str], right: impl Fn(&str) -> String) {
+    fn check_keys(&mut self, valid: &[&str], suggest: impl Fn(&str) -> String) {
         for key in self.table.keys() {
-            if !known.contains(&key.get_ref().as_ref()) {
-                let text = format!("unknown key '{0}': {1}", key.get_ref(), right(key.get_ref()));
-                self.mistakes.add(key.span().start, text);
+            if !valid.contains(&key.get_ref().as_ref()) {
+                let text = format!("unknown key '{0}': {1}", key.get_ref(), suggest(key.get_ref()));
+                self.errors.add(key.span().start, text);
             }
         }
     }
@@ -261,12 +260,12 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         let has = |key: &str| self.table.contains_key(key);
         match (has("fire"), has("absent")) {
             (true, true) => {
-                self.mistake_at("absent", "a rule has either 'fire' or 'absent': write two rules");
+                self.error_at("absent", "a rule has either 'fire' or 'absent': write two rules");
                 None
             }
             (false, false) => {
                 let text = "a rule needs a condition: fire = \"> 80\" or absent = \"30s\"";
-                self.mistakes.add(self.at.start, text);
+                self.errors.add(self.at.start, text);
                 None
             }
             (false, true) => {
@@ -275,28 +274,25 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
                         let text = format!(
                             "'{key}' applies only to 'fire', and this rule has 'absent': leave it out"
                         );
-                        self.mistake_at(key, text);
+                        self.error_at(key, text);
                     }
                 }
-                let after_ms = self.optional("absent", milliseconds)?;
+                let after_ms = self.optional("absent", parse_duration_ms)?;
                 Some(Condition::Absent { after_ms })
             }
-            (true, false) => self.measured().map(Condition::Measured),
+            (true, false) => self.value_condition().map(Condition::Value),
         }
     }
 
-    fn measured(&mut self) -> Option<Measured> {
-        let fire = self.optional("fire", test);
-        let clear = self.optional("clear", test);
-        let for_ms = self.optional("for", milliseconds).unwrap_or(0);
-        let clear_for_ms = self.optional("clear_for", milliseconds).unwrap_or(0);
-        let increase = self.optional("increase", milliseconds).map(Window::Increase);
-        let average = self.optional("average", milliseconds).map(Window::Average);
+    fn value_condition(&mut self) -> Option<ValueCondition> {
+        let fire = self.optional("fire", parse_predicate);
+        let clear = self.optional("clear", parse_predicate);
+        let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
+        let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
+        let increase = self.optional("increase", parse_duration_ms).map(Window::Increase);
+        let average = self.optional("average", parse_duration_ms).map(Window::Average);
         if increase.is_some() && average.is_some() {
-            self.mistake_at(
-                "average",
-                "a rule has either 'average' or 'increase': write two rules",
-            );
+            self.error_at("average", "a rule has either 'average' or 'increase': write two rules");
         }
         let field = self.optional("field", |text| {
             if text.is_empty() {
@@ -306,19 +302,26 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
             }
         });
         let fire = fire?;
-        let is_number = matches!(fire, super::Test::Number(_));
+        let is_number = matches!(fire, super::Predicate::Number(_));
         if increase.is_some() && !is_number {
-            self.mistake_at("increase", "'increase' needs a number: write fire = \"> 2\"");
+            self.error_at("increase", "'increase' needs a number: write fire = \"> 2\"");
         }
         if average.is_some() && !is_number {
-            self.mistake_at("average", "'average' needs a number: write fire = \"> 80\"");
+            self.error_at("average", "'average' needs a number: write fire = \"> 80\"");
         }
-        let clear = clear.unwrap_or_else(|| fire.opposite());
-        if let Some(text) = at_once(&fire, &clear) {
-            self.mistake_at("clear", text);
+        let clear = clear.unwrap_or_else(|| fire.negate());
+        if let Some(text) = overlap_error(&fire, &clear) {
+            self.error_at("clear", text);
         }
         let field = field.unwrap_or_else(|| VALUE.to_owned());
-        Some(Measured { field, fire, clear, for_ms, clear_for_ms, window: increase.or(average) })
+        Some(ValueCondition {
+            field,
+            fire,
+            clear,
+            for_ms,
+            clear_for_ms,
+            window: increase.or(average),
+        })
     }
 
     /// Reads a key whose value is a list of names, such as `notify`.
@@ -327,7 +330,7 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         key: &str,
         example: &str,
         what: &str,
-        known: &[(&str, T)],
+        valid: &[(&str, T)],
     ) -> Option<Vec<T>> {
         let value = self.table.get(key)?;
         let Some(entries) = value.get_ref().as_array() else {
@@ -335,20 +338,20 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
                 "'{key}' must be a list of texts, not {}: write {key} = {example}",
                 article(value.get_ref())
             );
-            self.mistakes.add(value.span().start, text);
+            self.errors.add(value.span().start, text);
             return None;
         };
         let mut names = Vec::new();
         for entry in entries.iter() {
             let name = match entry.get_ref().as_str() {
-                Some(name) => by_name(known, what, name),
+                Some(name) => by_name(valid, what, name),
                 None => {
                     Err(format!("a {what} must be quoted text, not {}", article(entry.get_ref())))
                 }
             };
             match name {
                 Ok(name) => names.push(name),
-                Err(text) => self.mistakes.add(entry.span().start, text),
+                Err(text) => self.errors.add(entry.span().start, text),
             }
         }
         Some(names)
@@ -362,7 +365,7 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
         if !self.table.contains_key(key) {
-            self.mistakes.add(self.at.start, format!("{what} needs '{key}': write {example}"));
+            self.errors.add(self.at.start, format!("{what} needs '{key}': write {example}"));
         }
         self.optional(key, read)
     }
@@ -377,24 +380,24 @@ impl<'a, 'i, 'm> Reader<'a, 'i, 'm> {
             Some(text) => read(text),
             None => Err(format!("'{key}' must be quoted text, not {}", article(value.get_ref()))),
         };
-        read.map_err(|text| self.mistakes.add(value.span().start, text)).ok()
+        read.map_err(|text| self.errors.add(value.span().start, text)).ok()
     }
 
-    fn mistake_at(&mut self, key: &str, text: impl Into<String>) {
+    fn error_at(&mut self, key: &str, text: impl Into<String>) {
         let at = self.table.get(key).map_or(self.at.start, |value| value.span().start);
-        self.mistakes.add(at, text);
+        self.errors.add(at, text);
     }
 }
 
-fn right_key(given: &str) -> String {
-    let others: Vec<_> = OTHER_NAMES.iter().map(|(other, _)| *other).collect();
-    let known = |name: &str| OTHER_NAMES.iter().find(|(other, _)| *other == name);
+fn suggest_key(key: &str) -> String {
+    let others: Vec<_> = KEY_ALIASES.iter().map(|(other, _)| *other).collect();
+    let find_alias = |name: &str| KEY_ALIASES.iter().find(|(other, _)| *other == name);
     // The user may have written a key of another alerting system, perhaps misspelled. So the unknown key is also
     // compared with the keys that other systems use.
-    let other = nearest(given, &others).filter(|_| nearest(given, &KEYS).is_none());
-    match other.and_then(known) {
+    let other = nearest(key, &others).filter(|_| nearest(key, &KEYS).is_none());
+    match other.and_then(find_alias) {
         Some((_, name)) => format!("it is called '{name}' here"),
-        None => instead(given, &KEYS),
+        None => suggest(key, &KEYS),
     }
 }
 

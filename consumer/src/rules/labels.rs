@@ -1,7 +1,7 @@
 //! Reads rules from containers' labels: `aklight.alert.memory = "> 90 for 2m clear < 80"`.
 //!
-//! The name of a label says which aspect of its container the rule is about: a metric, `state`, `health`, `restarts` or
-//! `absent`. The value of the label is a short sentence:
+//! The name of a label selects the aspect of its container that the rule is about: a metric, `state`, `health`,
+//! `restarts` or `absent`. The value of the label is an inline rule:
 //!
 //! ```text
 //! aklight.alert.memory              "> 90 for 2m clear < 80 repeat 30m"
@@ -17,21 +17,21 @@
 //! General rules are the rules that are not defined in labels. For its container, a label's rule replaces all general
 //! rules on the same aspect. A label with the text `off` disables the general rules on its aspect. A label's rule is
 //! named after the label, with `label-` in place of `aklight.alert.` and with dots changed to hyphens. The labels
-//! `severity` and `notify` also apply to the general rules that stay in force, because a container may be important and
-//! have no limits of its own.
+//! `severity` and `notify` also apply to the general rules that stay in effect, because a container may be important
+//! and have no limits of its own.
 //!
-//! This module does no I/O: it turns labels into rules, aspects and mistakes. An invalid label is reported with a
-//! suggested correction, and the general rules stay in force.
+//! This module does no I/O: it turns labels into rules, aspects and errors. An invalid label is reported with a
+//! suggested correction, and the general rules stay in effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
 
-use super::condition::{Condition, Measured, Test, Window};
-use super::container::{About, Container};
-use super::mistake::instead;
-use super::sentence::Sentence;
+use super::condition::{Condition, Predicate, ValueCondition, Window};
+use super::container::{Container, Subject};
+use super::error::suggest;
+use super::inline_rule::InlineRule;
 use super::threshold::{Comparison, Threshold};
 use super::values::by_name;
 use super::{Channel, Rule, Severity};
@@ -60,25 +60,25 @@ const STATES: [&str; 7] =
     ["failed", "created", "running", "paused", "restarting", "exited", "dead"];
 
 /// The health states that a container's `health` label may name.
-const HEALTHS: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
+const HEALTH_STATES: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
 
 /// The rules and settings that a container's labels define.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Labelled {
+pub struct LabelRules {
     /// The rules that the labels define.
     pub rules: Vec<Rule>,
     /// The metrics and other properties, such as `memory` or `health`, that have a label with a rule or with `off`. For
     /// this container, all other rules on these properties are ignored, such as those in the rules file.
-    pub own: BTreeSet<String>,
+    pub overridden: BTreeSet<String>,
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,
     /// The channels for all alerts of this container, which override those of the rules.
     pub notify: Option<Vec<Channel>>,
     /// An error message for each invalid label.
-    pub mistakes: Vec<String>,
+    pub errors: Vec<String>,
 }
 
-impl Labelled {
+impl LabelRules {
     /// Whether the container's labels override the severity or the channels of other rules, such as those in the rules
     /// file.
     #[must_use]
@@ -97,36 +97,34 @@ impl Labelled {
     }
 }
 
-/// Returns the aspect of a container that a rule judges, such as `memory` or `health`. Aspects have the
-/// same names as in labels. Returns `None` if the topic does not belong to a container.
+/// Returns the aspect of a container that a rule evaluates, such as `memory` or `health`. Aspects have the same names
+/// as in labels. Returns `None` if the topic does not belong to a container.
 #[must_use]
 pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
-    let Some(About::Sample(_, metric)) = About::of(topic) else { return None };
+    let Some(Subject::Sample(_, metric)) = Subject::from_topic(topic) else { return None };
     match &rule.condition {
         Condition::Absent { .. } => Some(ABSENT),
-        Condition::Measured(measured) if metric == STATE && measured.field == HEALTH => {
-            Some(HEALTH)
-        }
-        Condition::Measured(_) => Some(metric),
+        Condition::Value(measured) if metric == STATE && measured.field == HEALTH => Some(HEALTH),
+        Condition::Value(_) => Some(metric),
     }
 }
 
 /// Reads a container's labels. Labels that define no rules are ignored.
 #[must_use]
-pub fn read(container: &Container, labels: &BTreeMap<String, String>) -> Labelled {
-    let mut read = Labelled::default();
-    let mut mistakes = Vec::new();
-    let mut mistaken = |label: &str, mistake: String| {
-        mistakes.push(format!("container {container}, label {PREFIX}{label}: {mistake}"));
+pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelRules {
+    let mut parsed = LabelRules::default();
+    let mut errors = Vec::new();
+    let mut add_error = |label: &str, error: String| {
+        errors.push(format!("container {container}, label {PREFIX}{label}: {error}"));
     };
-    let of_all = |name: &str| labels.get(&format!("{PREFIX}{name}")).map(String::as_str);
-    read.severity = of_all("severity").and_then(|text| {
+    let label_value = |name: &str| labels.get(&format!("{PREFIX}{name}")).map(String::as_str);
+    parsed.severity = label_value("severity").and_then(|text| {
         by_name(&Severity::BY_NAME, "severity", text.trim())
-            .map_err(|mistake| mistaken("severity", mistake))
+            .map_err(|error| add_error("severity", error))
             .ok()
     });
-    read.notify = of_all("notify")
-        .and_then(|text| channels(text).map_err(|mistake| mistaken("notify", mistake)).ok());
+    parsed.notify = label_value("notify")
+        .and_then(|text| channels(text).map_err(|error| add_error("notify", error)).ok());
     for (label, text) in labels {
         let Some(label) = label.strip_prefix(PREFIX) else { continue };
         if matches!(label, "severity" | "notify") {
@@ -135,16 +133,16 @@ pub fn read(container: &Container, labels: &BTreeMap<String, String>) -> Labelle
         let aspect = label.split('.').next().unwrap_or_default();
         match rule(container, label, text) {
             Ok(None) => {
-                read.own.insert(aspect.to_owned());
+                parsed.overridden.insert(aspect.to_owned());
             }
             Ok(Some(rule)) => {
-                read.own.insert(aspect.to_owned());
-                read.rules.push(read.applied_to(&rule));
+                parsed.overridden.insert(aspect.to_owned());
+                parsed.rules.push(parsed.applied_to(&rule));
             }
-            Err(mistake) => mistaken(label, mistake),
+            Err(error) => add_error(label, error),
         }
     }
-    Labelled { mistakes, ..read }
+    LabelRules { errors, ..parsed }
 }
 
 /// Returns the fields that the samples of `aspect` have besides `value`. `aspect` names a metric or another property of
@@ -153,7 +151,10 @@ fn fields(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);
     }
-    Metric::OF_CONTAINERS.iter().find(|one| one.name() == aspect).map(|one| one.about().fields)
+    Metric::CONTAINER_METRICS
+        .iter()
+        .find(|one| one.name() == aspect)
+        .map(|one| one.descriptor().fields)
 }
 
 fn channels(text: &str) -> Result<Vec<Channel>, String> {
@@ -164,44 +165,46 @@ fn channels(text: &str) -> Result<Vec<Channel>, String> {
 fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, String> {
     let (aspect, field) = label.split_once('.').unwrap_or((label, VALUE));
     let Some(fields) = fields(aspect) else {
-        let mut known = Metric::OF_CONTAINERS.map(Metric::name).to_vec();
-        known.retain(|name| ![STATE, RESTARTS].contains(name));
-        let known = known.join(", ");
+        let mut valid = Metric::CONTAINER_METRICS.map(Metric::name).to_vec();
+        valid.retain(|name| ![STATE, RESTARTS].contains(name));
+        let valid = valid.join(", ");
         return Err(format!(
-            "there is no '{aspect}': write one of {known}, state, health, restarts, absent, severity, notify"
+            "there is no '{aspect}': write one of {valid}, state, health, restarts, absent, severity, notify"
         ));
     };
     if field != VALUE && !fields.contains(&field) {
         let hint = match fields {
             [] => format!("write {PREFIX}{aspect}"),
-            fields => instead(field, fields),
+            fields => suggest(field, fields),
         };
         return Err(format!("{aspect} has no field '{field}': {hint}"));
     }
     if text.trim().eq_ignore_ascii_case("off") {
         return Ok(None);
     }
-    let wrong = |mistake: String| format!("'{text}': {mistake}");
+    let with_label_text = |error: String| format!("'{text}': {error}");
     let (condition, repeat_ms) = match aspect {
         ABSENT => {
             // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
             // container's `state` topic, which gets samples even if the container is not running.
-            let sentence = Sentence::read(&format!("for {text}")).map_err(wrong)?;
-            (sentence.absent("\"30s\"").map_err(wrong)?, sentence.repeat_ms)
+            let inline = InlineRule::parse(&format!("for {text}")).map_err(with_label_text)?;
+            (inline.absent("\"30s\"").map_err(with_label_text)?, inline.repeat_ms)
         }
         STATE | HEALTH => {
-            let sentence = Sentence::read(text).map_err(wrong)?;
-            (worded(aspect, &sentence).map_err(wrong)?, sentence.repeat_ms)
+            let inline = InlineRule::parse(text).map_err(with_label_text)?;
+            (state_condition(aspect, &inline).map_err(with_label_text)?, inline.repeat_ms)
         }
         _ => {
-            let sentence = Sentence::read(text).map_err(wrong)?;
-            let measured = sentence.measured(field).map_err(wrong)?;
+            let inline = InlineRule::parse(text).map_err(with_label_text)?;
+            let measured = inline.to_value_condition(field).map_err(with_label_text)?;
             if aspect != RESTARTS && measured.window.is_some() {
-                return Err(wrong("'in' applies only to restarts: leave it out".to_owned()));
+                return Err(with_label_text(
+                    "'in' applies only to restarts: leave it out".to_owned(),
+                ));
             }
-            let usual = Window::Increase(RESTARTS_WINDOW_MS);
-            let window = (aspect == RESTARTS).then(|| measured.window.unwrap_or(usual));
-            (Condition::Measured(Measured { window, ..measured }), sentence.repeat_ms)
+            let default_window = Window::Increase(RESTARTS_WINDOW_MS);
+            let window = (aspect == RESTARTS).then(|| measured.window.unwrap_or(default_window));
+            (Condition::Value(ValueCondition { window, ..measured }), inline.repeat_ms)
         }
     };
     let metric = if matches!(aspect, HEALTH | ABSENT) { STATE } else { aspect };
@@ -216,38 +219,38 @@ fn rule(container: &Container, label: &str, text: &str) -> Result<Option<Rule>, 
     Ok(Some(Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }))
 }
 
-/// Returns the condition that a `state` or `health` label defines. `sentence` is the parsed text of the label, such as
+/// Returns the condition that a `state` or `health` label defines. `inline` is the parsed text of the label, such as
 /// `unhealthy for 1m`. In this example, the alert fires when the container has been `unhealthy` for one minute.
-fn worded(aspect: &str, sentence: &Sentence) -> Result<Condition, String> {
+fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, String> {
     let example = if aspect == STATE { "\"failed\"" } else { "\"unhealthy for 1m\"" };
-    let Some(word) = &sentence.word else {
+    let Some(word) = &inline.word else {
         return Err(format!("write a word, as in {example}"));
     };
-    let known: &[&str] = if aspect == STATE { &STATES } else { &HEALTHS };
-    if !known.contains(&word.as_str()) {
+    let valid: &[&str] = if aspect == STATE { &STATES } else { &HEALTH_STATES };
+    if !valid.contains(&word.as_str()) {
         let hint = match (aspect, word.as_str()) {
             // Users often write "stopped", but the container engine calls that state "exited".
             (STATE, "stopped") => "did you mean 'exited'?".to_owned(),
             // Some YAML parsers read `off` without quotes as `false`.
             (_, "false") => "did you mean \"off\"? Put it in quotes".to_owned(),
-            _ => instead(word, known),
+            _ => suggest(word, valid),
         };
         return Err(format!("there is no {aspect} '{word}': {hint}"));
     }
-    if sentence.clear.is_some() || sentence.window_ms.is_some() {
+    if inline.clear.is_some() || inline.window_ms.is_some() {
         return Err(format!("'clear' and 'in' apply only to numbers: write {example}"));
     }
-    let number = |comparison, limit| Test::Number(Threshold { comparison, limit });
+    let number = |comparison, limit| Predicate::Number(Threshold { comparison, limit });
     let (field, fire) = match (aspect, word.as_str()) {
         (STATE, "failed") => ("failed", number(Comparison::Equal, 1.0)),
-        _ => (aspect, Test::Word { same: true, word: word.clone() }),
+        _ => (aspect, Predicate::Text { same: true, word: word.clone() }),
     };
-    let clear = fire.opposite();
-    Ok(Condition::Measured(Measured {
+    let clear = fire.negate();
+    Ok(Condition::Value(ValueCondition {
         field: field.to_owned(),
         fire,
         clear,
-        for_ms: sentence.for_ms,
+        for_ms: inline.for_ms,
         clear_for_ms: FLAPPING_CLEAR_MS,
         window: None,
     }))
@@ -257,18 +260,18 @@ fn worded(aspect: &str, sentence: &Sentence) -> Result<Condition, String> {
 mod tests {
     use super::*;
 
-    fn read_one(label: &str, text: &str) -> Labelled {
+    fn parse_one(label: &str, text: &str) -> LabelRules {
         let container = Container { producer: "p".to_owned(), name: "web".to_owned() };
-        read(&container, &BTreeMap::from([(format!("{PREFIX}{label}"), text.to_owned())]))
+        parse(&container, &BTreeMap::from([(format!("{PREFIX}{label}"), text.to_owned())]))
     }
 
-    fn shown(label: &str, text: &str) -> String {
-        let read = read_one(label, text);
-        assert_eq!(read.mistakes, [""; 0], "{label}: {text}");
-        let Rule { name, pattern, condition, repeat_ms, .. } = &read.rules[0];
+    fn render(label: &str, text: &str) -> String {
+        let parsed = parse_one(label, text);
+        assert_eq!(parsed.errors, [""; 0], "{label}: {text}");
+        let Rule { name, pattern, condition, repeat_ms, .. } = &parsed.rules[0];
         let condition = match condition {
             Condition::Absent { after_ms } => format!("absent {after_ms}"),
-            Condition::Measured(m) => format!(
+            Condition::Value(m) => format!(
                 "{} {} for {} clear {} hold {} in {:?}",
                 m.field, m.fire, m.for_ms, m.clear, m.clear_for_ms, m.window
             ),
@@ -317,12 +320,12 @@ mod tests {
             ("absent", "30s", "label-absent | metrics/docker/p/web/state | absent 30000 | None"),
         ];
         for (label, text, expect) in cases {
-            assert_eq!(shown(label, text), expect);
+            assert_eq!(render(label, text), expect);
         }
     }
 
     #[test]
-    fn a_wrong_label_says_what_to_write() {
+    fn an_invalid_label_gets_a_suggestion() {
         let cases = [
             ("memory", "90", "'90': begin with a comparison, as in \"> 90 for 2m clear < 80\""),
             ("memory", "> 90 fro 2m", "'> 90 fro 2m': unknown word 'fro': did you mean 'for'?"),
@@ -381,26 +384,26 @@ mod tests {
             ),
         ];
         for (label, text, expect) in cases {
-            let read = read_one(label, text);
+            let parsed = parse_one(label, text);
             assert_eq!(
-                read.mistakes,
+                parsed.errors,
                 [format!("container p/web, label aklight.alert.{label}: {expect}")]
             );
-            assert!(read.rules.is_empty() && read.own.is_empty(), "{label}: {text}");
+            assert!(parsed.rules.is_empty() && parsed.overridden.is_empty(), "{label}: {text}");
         }
     }
 
     #[test]
-    fn off_takes_the_general_rules_away_and_severity_and_notify_are_for_all() {
-        let read = read_one("health", "off");
-        assert_eq!((read.rules.len(), read.own.contains("health")), (0, true));
-        assert!(read_one("state", " OFF").own.contains("state"));
+    fn off_disables_general_rules_and_severity_and_notify_apply_to_all() {
+        let parsed = parse_one("health", "off");
+        assert_eq!((parsed.rules.len(), parsed.overridden.contains("health")), (0, true));
+        assert!(parse_one("state", " OFF").overridden.contains("state"));
         let container = Container { producer: "p".to_owned(), name: "web".to_owned() };
         let labels = [("memory", "> 90"), ("severity", "info"), ("notify", "webhook, email")];
         let labels =
             labels.map(|(label, text)| (format!("{PREFIX}{label}"), text.to_owned())).into();
-        let read = super::read(&container, &labels);
-        assert_eq!(read.rules[0].severity, Severity::Info);
-        assert_eq!(read.rules[0].notify, Some(vec![Channel::Webhook, Channel::Email]));
+        let parsed = super::parse(&container, &labels);
+        assert_eq!(parsed.rules[0].severity, Severity::Info);
+        assert_eq!(parsed.rules[0].notify, Some(vec![Channel::Webhook, Channel::Email]));
     }
 }

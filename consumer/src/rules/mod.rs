@@ -1,28 +1,28 @@
 //! Rules: they define which samples cause an alert. This module uses no files, clocks or sockets.
 //!
 //! A rule selects topics by a pattern and has a condition: a field of a topic's samples meets a [`condition`], or no
-//! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all mistakes at once. [`labels`]
-//! does the same with a container's labels. The rules of `defaults` are built in. [`machine`] is the state machine of
-//! one topic under one rule. [`book`] keeps the state of every such pair and passes samples to the state machines.
-//! [`quiet`] defines the quiet hours.
+//! more samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. [`labels`]
+//! does the same with a container's labels. The rules of `defaults` are built in. [`state_machine`] is the state
+//! machine of one topic under one rule. [`evaluator`] keeps the state of every such pair and passes samples to the
+//! state machines. [`quiet_hours`] defines the quiet hours.
 //!
 //! Invariants: the names of rules are unique, and contain no slash and no wildcard, because they are parts of topics.
 //! No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
 //! This module does not send notifications (see module `notify`) or store the state (see module `alerts`).
 
-pub mod added;
-pub mod book;
 pub mod condition;
 pub mod container;
+pub mod container_names;
+mod duplicate_ids;
+pub mod error;
+pub mod evaluator;
 pub mod file;
+mod inline_rule;
 pub mod labels;
-pub mod machine;
-pub mod mistake;
-pub mod names;
-mod namesakes;
-pub mod quiet;
-mod sentence;
+pub mod quiet_hours;
+pub mod runtime_rules;
+pub mod state_machine;
 pub mod threshold;
 mod values;
 
@@ -31,25 +31,25 @@ use std::collections::BTreeSet;
 use aklight_common::Pattern;
 use serde::{Deserialize, Serialize};
 
-pub use book::{Book, Verdict};
-pub use condition::{Condition, Measured, Test, Window};
-pub use container::{About, Container};
+pub use condition::{Condition, Predicate, ValueCondition, Window};
+pub use container::{Container, Subject};
+pub use duplicate_ids::DUPLICATES_FIELD;
+pub use error::{RuleError, RuleErrors};
+pub use evaluator::{AlertTransition, RuleEvaluator};
 pub use file::{DEFAULTS, defaults};
-pub use machine::{Audience, Change, Kind};
-pub use mistake::{Mistake, Mistakes};
-pub use namesakes::NAMESAKES;
-pub use quiet::Quiet;
+pub use quiet_hours::QuietHours;
+pub use state_machine::{Audience, ChangeKind, StateChange};
 pub use threshold::{Comparison, Threshold};
 
 /// The contents of a rules file.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Rules {
+pub struct RuleSet {
     /// The rules.
     pub list: Vec<Rule>,
     /// The names of rules that are switched off.
     pub disabled: BTreeSet<String>,
-    /// The quiet hours: the time of day during which messages about alerts are held back.
-    pub quiet: Option<Quiet>,
+    /// The quiet hours: the time of day during which messages about alerts are suppressed.
+    pub quiet_hours: Option<QuietHours>,
 }
 
 /// The severity of an alert, from the lowest to the highest.
@@ -80,7 +80,7 @@ impl Severity {
     }
 }
 
-/// A channel through which people are notified.
+/// A channel through which users are notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Channel {
@@ -144,8 +144,8 @@ impl Rule {
     }
 }
 
-/// Formats a duration for people.
+/// Formats a duration for humans.
 #[must_use]
-pub fn duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     humantime::format_duration(std::time::Duration::from_millis(ms)).to_string()
 }

@@ -44,7 +44,7 @@ impl Comparison {
         }
     }
 
-    const fn opposite(self) -> Self {
+    const fn negate(self) -> Self {
         match self {
             Self::Greater => Self::LessOrEqual,
             Self::GreaterOrEqual => Self::Less,
@@ -69,7 +69,7 @@ impl Threshold {
     /// Whether the comparison holds for `value`.
     #[must_use]
     #[expect(clippy::float_cmp, reason = "`== 0` in a rule means exactly that")]
-    pub fn holds(&self, value: f64) -> bool {
+    pub fn matches(&self, value: f64) -> bool {
         match self.comparison {
             Comparison::Greater => value > self.limit,
             Comparison::GreaterOrEqual => value >= self.limit,
@@ -82,8 +82,8 @@ impl Threshold {
 
     /// Returns the negation of this threshold. For example, the negation of `> 80` is `<= 80`.
     #[must_use]
-    pub fn opposite(&self) -> Self {
-        Self { comparison: self.comparison.opposite(), limit: self.limit }
+    pub fn negate(&self) -> Self {
+        Self { comparison: self.comparison.negate(), limit: self.limit }
     }
 
     /// Returns a value for which both thresholds hold, if there is one.
@@ -91,15 +91,15 @@ impl Threshold {
     /// A threshold's result changes only at its limit. So it is enough to try the two limits, the numbers right next to
     /// them, and the smallest and largest number. Values that are easier to read are tried first.
     #[must_use]
-    pub fn meets(&self, other: &Self) -> Option<f64> {
+    pub fn overlap(&self, other: &Self) -> Option<f64> {
         let (a, b) = (self.limit, other.limit);
-        let beside = |limit: f64| [limit, limit.next_up(), limit.next_down()];
+        let neighbors = |limit: f64| [limit, limit.next_up(), limit.next_down()];
         [f64::midpoint(a, b), a + 1.0, a - 1.0, b + 1.0, b - 1.0]
             .into_iter()
-            .chain(beside(a))
-            .chain(beside(b))
+            .chain(neighbors(a))
+            .chain(neighbors(b))
             .chain([f64::MIN, f64::MAX])
-            .find(|value| self.holds(*value) && other.holds(*value))
+            .find(|value| self.matches(*value) && other.matches(*value))
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_is_read_with_or_without_blanks_and_written_back() {
+    fn a_threshold_round_trips_with_or_without_spaces() {
         for (text, expect) in
             [("> 80", "> 80"), (">=80.5", ">= 80.5"), (" != -3 ", "!= -3"), ("==0", "== 0")]
         {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_threshold_is_quoted() {
+    fn an_invalid_threshold_is_quoted_in_the_error() {
         for bad in ["80", ">", "=> 80", "> 80%", "> NaN", "> inf", "", "> 8 0", "=80"] {
             let error = bad.parse::<Threshold>().expect_err(bad);
             assert_eq!(error, ThresholdError(bad.to_owned()));
@@ -158,20 +158,20 @@ mod tests {
     }
 
     #[test]
-    fn an_opposite_never_meets() {
+    fn a_negation_never_overlaps() {
         for text in ["> 80", ">= 80", "< 80", "<= 80", "== 80", "!= 80"] {
             let threshold = threshold(text);
-            assert_eq!(threshold.meets(&threshold.opposite()), None, "{text}");
+            assert_eq!(threshold.overlap(&threshold.negate()), None, "{text}");
         }
     }
 
     #[test]
-    fn thresholds_that_overlap_meet() {
-        assert!(threshold("> 80").meets(&threshold("< 90")).is_some());
-        assert!(threshold("> 80").meets(&threshold("> 90")).is_some());
-        assert!(threshold(">= 80").meets(&threshold("<= 80")).is_some());
-        assert!(threshold("!= 1").meets(&threshold("!= 2")).is_some());
-        assert!(threshold("> 80").meets(&threshold("< 70")).is_none());
-        assert!(threshold("== 1").meets(&threshold("== 2")).is_none());
+    fn overlapping_thresholds_are_detected() {
+        assert!(threshold("> 80").overlap(&threshold("< 90")).is_some());
+        assert!(threshold("> 80").overlap(&threshold("> 90")).is_some());
+        assert!(threshold(">= 80").overlap(&threshold("<= 80")).is_some());
+        assert!(threshold("!= 1").overlap(&threshold("!= 2")).is_some());
+        assert!(threshold("> 80").overlap(&threshold("< 70")).is_none());
+        assert!(threshold("== 1").overlap(&threshold("== 2")).is_none());
     }
 }

@@ -11,7 +11,7 @@ use aklight_common::client::SubscriptionEvent;
 use aklight_common::clock::SharedClock;
 use tracing::{info, warn};
 
-use super::{Shell, TICK};
+use super::{MainLoop, TICK};
 use crate::notify::heartbeat::Heartbeat;
 use crate::watchdog::{Component, Progress};
 
@@ -36,11 +36,14 @@ impl Activity {
     }
 }
 
-impl Shell {
-    /// Processes an event that has just arrived, or holds it until this consumer may process records. The caller's
+impl MainLoop {
+    /// Processes an event that has just arrived, or buffers it until this consumer may process records. The caller's
     /// earlier check is not enough: the process may since have been suspended for so long that another consumer took
     /// over.
-    pub(super) async fn take(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
+    pub(super) async fn on_subscription_event(
+        &mut self,
+        event: SubscriptionEvent,
+    ) -> anyhow::Result<()> {
         let needs_lease = match &event {
             SubscriptionEvent::Message(_) => true,
             SubscriptionEvent::Connected { .. } => {
@@ -51,23 +54,23 @@ impl Shell {
                 let error = format!("the subscription has no connection: {reason}");
                 self.progress.set_error(Component::Subscription, Some(error));
                 self.activity.connected_ticks = None;
-                // No record is lost, because no event is received while a record is held.
-                self.held.clear();
+                // No record is lost, because no event is received while a record is buffered.
+                self.buffered.clear();
                 false
             }
-            SubscriptionEvent::Refused(_) => false,
+            SubscriptionEvent::Rejected(_) => false,
         };
-        if needs_lease && !(self.holds() && self.held.is_empty()) {
-            self.held.push_back(event);
+        if needs_lease && !(self.can_evaluate() && self.buffered.is_empty()) {
+            self.buffered.push_back(event);
             return Ok(());
         }
         self.on_subscription(event).await
     }
 
-    /// Processes the events that were held, as long as this consumer may process records.
-    pub(super) async fn take_held(&mut self) -> anyhow::Result<()> {
-        while self.holds()
-            && let Some(event) = self.held.pop_front()
+    /// Processes the events that were buffered, as long as this consumer may process records.
+    pub(super) async fn process_buffered(&mut self) -> anyhow::Result<()> {
+        while self.can_evaluate()
+            && let Some(event) = self.buffered.pop_front()
         {
             self.on_subscription(event).await?;
         }
@@ -75,14 +78,14 @@ impl Shell {
     }
 
     /// Whether a record waits until this consumer may process it.
-    pub(super) fn has_held_record(&self) -> bool {
-        matches!(self.held.back(), Some(SubscriptionEvent::Message(_)))
+    pub(super) fn has_buffered_record(&self) -> bool {
+        matches!(self.buffered.back(), Some(SubscriptionEvent::Message(_)))
     }
 
     /// Reports what has happened since the last tick.
     pub(super) fn report_progress(&mut self) {
         self.progress.mark_tick();
-        if self.runs_for() < WARM_UP {
+        if self.uptime() < WARM_UP {
             return;
         }
         self.progress.set_error(Component::Startup, None);
@@ -99,7 +102,7 @@ impl Shell {
         if has_evaluated {
             self.progress.mark_evaluated();
         }
-        if has_evaluated || is_new_connection || (self.has_held_record() && !is_full) {
+        if has_evaluated || is_new_connection || (self.has_buffered_record() && !is_full) {
             self.progress.mark_ready();
         }
     }

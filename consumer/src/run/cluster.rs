@@ -9,26 +9,27 @@ use std::time::Duration;
 use aklight_common::client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
 use tokio::sync::mpsc;
 
-use super::Shell;
+use super::MainLoop;
 use super::probe::PartitionProbe;
-use crate::engine::brokers::POLL_EVERY;
+use crate::engine::brokers::POLL_INTERVAL;
 use crate::rules::container::BROKERS;
 use crate::watchdog::{Component, Progress};
 
 /// The additional pause after a refused login. Brokers limit the rate of failed logins, and the lease needs them more.
 const LOGIN_RETRY: Duration = Duration::from_secs(30);
 
-impl Shell {
+impl MainLoop {
     /// Evaluates the rules for the states of the brokers.
     pub(super) fn on_brokers(&mut self, brokers: &[BrokerInfo]) {
-        if !self.holds() {
+        if !self.can_evaluate() {
             return;
         }
         // A consumer without state has no lease records that would show progress while no samples arrive.
-        self.activity.has_evaluated |= self.turn.is_none() && self.activity.is_established();
+        self.activity.has_evaluated |= self.lease_task.is_none() && self.activity.is_established();
         // Consumers that share the work by patterns must not all report the same broker.
-        let is_named = || self.args.patterns.iter().any(|it| it.matches(&format!("{BROKERS}1")));
-        if !self.args.names_patterns() || is_named() {
+        let is_subscribed =
+            || self.args.patterns.iter().any(|it| it.matches(&format!("{BROKERS}1")));
+        if !self.args.has_custom_patterns() || is_subscribed() {
             let now_ms = self.now_ms();
             self.engine.on_brokers(brokers, now_ms);
         }
@@ -44,7 +45,7 @@ pub(super) async fn poll(
 ) {
     let mut client = None;
     loop {
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (mut error, mut is_refused) = (None, false);
         for _ in 0..config.brokers.len() {
             match request(&config, &mut client).await {

@@ -54,7 +54,7 @@ impl PartitionProbe {
             let key = keys.find(|key| partitioner.route(key.as_bytes()) == id)?;
             match client.produce(self.topic.as_ref()?, key.as_bytes(), b"").await {
                 Ok(_) => {}
-                Err(ClientError::Refused(error)) if error.code == ErrorCode::Forbidden => {
+                Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {
                     tracing::warn!(%error, "the watchdog cannot check that idle partitions accept records");
                     self.topic = None;
                 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_common::private;
+use aklight_common::file_mode;
 use anyhow::{Context as _, anyhow};
 use tracing::error;
 
 use super::signals::Signals;
 use crate::ConsumerArgs;
-use crate::alerts::store::StoreError;
+use crate::alerts::store::StateFileError;
 use crate::setup::Setup;
 use crate::watchdog::{self, Component, Progress};
 
@@ -31,7 +31,7 @@ const RESTART_AFTER: Duration = Duration::from_secs(3);
 /// file. The error gives the reason and says what to do.
 pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     const NO_RESOURCES: &str = "cannot start the runtime: are threads or file descriptors used up?";
-    private::keep();
+    file_mode::set_private_umask();
     let clock = SystemClock::shared();
     let progress = Progress::new(Arc::clone(&clock));
     let has_channels = watchdog::start(&args, &progress, &clock).context(NO_RESOURCES)?;
@@ -45,7 +45,7 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     let ended = loop {
         let attempt = catch_unwind(AssertUnwindSafe(|| {
             let setup = Setup::resolve(args.clone(), Arc::clone(&clock))?;
-            runtime.block_on(setup.follow(&mut signals, progress.clone()))
+            runtime.block_on(setup.run(&mut signals, progress.clone()))
         }));
         let panicked =
             |_| Err(anyhow!("the consumer panicked: please report this bug with its log"));
@@ -70,5 +70,5 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
 
 /// Whether another process runs with the same state file. That process has a watchdog of its own.
 fn is_duplicate(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(StoreError::InUse { .. }))
+    matches!(error.downcast_ref(), Some(StateFileError::InUse { .. }))
 }

@@ -12,7 +12,7 @@ const PAUSE_MS: u64 = 20_000;
 
 /// A change that every channel is notified of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transition {
+pub(super) enum OutageTransition {
     /// No rule was evaluated for `for_ms`.
     Down {
         for_ms: u64,
@@ -21,7 +21,7 @@ pub(super) enum Transition {
 }
 
 #[derive(Debug)]
-pub(super) struct Detector {
+pub(super) struct OutageDetector {
     timeout_ms: u64,
     /// The time of the last evaluation, or of the start if there was none.
     last_ms: u64,
@@ -30,15 +30,19 @@ pub(super) struct Detector {
     is_down: bool,
 }
 
-impl Detector {
-    /// Creates a detector. `is_down` says whether the previous run left an incident open.
+impl OutageDetector {
+    /// Creates a detector. `is_down` indicates whether the previous run left an incident open.
     pub(super) fn new(timeout: Duration, now_ms: u64, is_down: bool) -> Self {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         Self { timeout_ms, last_ms: now_ms, resumed_ms: None, is_down }
     }
 
     /// Returns the change, if there is one. `evaluated_ms` is the time of the last evaluation.
-    pub(super) fn check(&mut self, now_ms: u64, evaluated_ms: Option<u64>) -> Option<Transition> {
+    pub(super) fn check(
+        &mut self,
+        now_ms: u64,
+        evaluated_ms: Option<u64>,
+    ) -> Option<OutageTransition> {
         let new_ms = evaluated_ms.filter(|at_ms| *at_ms > self.last_ms);
         // A gap counts even if it is over, as it is when the whole process was suspended.
         let gap_ms = new_ms.unwrap_or(now_ms).saturating_sub(self.last_ms);
@@ -49,8 +53,8 @@ impl Detector {
         self.last_ms = new_ms.unwrap_or(self.last_ms);
         let is_steady = self.resumed_ms.is_some_and(|ms| self.last_ms - ms >= self.timeout_ms / 4);
         let transition = match self.is_down {
-            false if gap_ms >= self.timeout_ms => Transition::Down { for_ms: gap_ms },
-            true if is_steady => Transition::Recovered,
+            false if gap_ms >= self.timeout_ms => OutageTransition::Down { for_ms: gap_ms },
+            true if is_steady => OutageTransition::Recovered,
             _ => return None,
         };
         self.is_down = !self.is_down;
@@ -66,7 +70,7 @@ mod tests {
 
     /// Checks once a second for an hour. Returns the seconds at which alerting goes down or recovers.
     fn transitions(evaluates: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (mut detector, mut evaluated_ms) = (Detector::new(TIMEOUT, 0, false), None);
+        let (mut detector, mut evaluated_ms) = (OutageDetector::new(TIMEOUT, 0, false), None);
         let changes = |second: &u64| {
             evaluated_ms = evaluates(*second).then_some(second * 1000).or(evaluated_ms);
             detector.check(second * 1000, evaluated_ms).is_some()
@@ -75,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incident_has_one_beginning_and_one_end() {
+    fn an_incident_fires_and_resolves_once() {
         assert_eq!(transitions(|second| second % 4 == 0), [0; 0], "a system without samples");
         assert_eq!(transitions(|second| !(100..200).contains(&second)), [0; 0], "a restart");
         assert_eq!(transitions(|_| false), [120], "from the start");
@@ -85,10 +89,10 @@ mod tests {
 
     #[test]
     fn a_suspension_of_the_process_is_reported_afterwards() {
-        let mut detector = Detector::new(TIMEOUT, 0, false);
-        let down = Transition::Down { for_ms: 300_000 };
+        let mut detector = OutageDetector::new(TIMEOUT, 0, false);
+        let down = OutageTransition::Down { for_ms: 300_000 };
         assert_eq!(detector.check(300_100, Some(300_000)), Some(down));
         assert_eq!(detector.check(315_000, Some(315_000)), None);
-        assert_eq!(detector.check(330_000, Some(330_000)), Some(Transition::Recovered));
+        assert_eq!(detector.check(330_000, Some(330_000)), Some(OutageTransition::Recovered));
     }
 }

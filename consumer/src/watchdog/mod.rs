@@ -2,7 +2,7 @@
 //! they are.
 //!
 //! ```text
-//! main loop, lease, cluster poll ─▶ Progress ─▶ Detector ─▶ Outbox ─▶ one Sender for each channel
+//! main loop, lease, cluster poll ─▶ Progress ─▶ OutageDetector ─▶ Outbox ─▶ one NotificationSender per channel
 //! ```
 //!
 //! The watchdog does not know the ways in which alerting can fail. It only measures the time since the last evaluation
@@ -33,19 +33,19 @@ use tokio::task::spawn_blocking;
 use tracing::error;
 
 use crate::ConsumerArgs;
-use crate::alerts::memory::NOTICES_MAX;
+use crate::alerts::state::NOTIFICATIONS_MAX;
 use crate::alerts::{Alert, Destination, store};
-use crate::notify::carrier::Carrier;
 use crate::notify::console::Console;
-use crate::notify::sender::{Event, Order, Patience, Sender};
-use crate::rules::{Kind, Severity, duration};
-use detector::{Detector, Transition};
+use crate::notify::notifier::Notifier;
+use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
+use crate::rules::{ChangeKind, Severity, format_duration};
+use detector::{OutageDetector, OutageTransition};
 use outbox::Outbox;
 pub use progress::{Component, Progress};
 pub use supervised::SupervisorWatchdog;
 
 /// How often the watchdog checks the progress.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a notification is retried. Other alerts are given up after half an hour, but an outage of the network can
 /// last longer and cut off the brokers and the channels together.
@@ -71,7 +71,7 @@ pub(crate) fn start(
         return start_thread(args, progress, clock);
     }
     supervised::start_reporting(progress.clone(), Arc::clone(clock))?;
-    Ok(!args.channels.resolve_each(&Patience::default(), clock).0.is_empty())
+    Ok(!args.channels.resolve_each(&RetryPolicy::default(), clock).0.is_empty())
 }
 
 /// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel.
@@ -80,16 +80,16 @@ fn start_thread(
     progress: &Progress,
     clock: &SharedClock,
 ) -> std::io::Result<bool> {
-    let patience = Patience { age_max: RETRY_FOR, ..Patience::default() };
-    let (carriers, mistakes) = args.channels.resolve_each(&patience, clock);
-    let has_channels = !carriers.is_empty();
-    let (events_in, events) = mpsc::channel(NOTICES_MAX);
+    let policy = RetryPolicy { age_max: RETRY_FOR, ..RetryPolicy::default() };
+    let (notifiers, errors) = args.channels.resolve_each(&policy, clock);
+    let has_channels = !notifiers.is_empty();
+    let (events_in, events) = mpsc::channel(NOTIFICATIONS_MAX);
     let watchdog = Watchdog {
         args: args.clone(),
         progress: progress.clone(),
         clock: Arc::clone(clock),
-        patience,
-        has_invalid_channels: !mistakes.is_empty(),
+        policy,
+        has_invalid_channels: !errors.is_empty(),
         senders: Vec::new(),
         events_in,
         outbox: Outbox::default(),
@@ -97,7 +97,7 @@ fn start_thread(
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let thread = std::thread::Builder::new().name("watchdog".to_owned());
-    thread.spawn(move || runtime.block_on(watchdog.run(carriers, events)))?;
+    thread.spawn(move || runtime.block_on(watchdog.run(notifiers, events)))?;
     Ok(has_channels)
 }
 
@@ -105,20 +105,20 @@ struct Watchdog {
     args: ConsumerArgs,
     progress: Progress,
     clock: SharedClock,
-    patience: Patience,
+    policy: RetryPolicy,
     has_invalid_channels: bool,
     /// Each recipient, with the queue of the task that sends to it.
-    senders: Vec<(Destination, mpsc::Sender<Order>)>,
-    events_in: mpsc::Sender<Event>,
+    senders: Vec<(Destination, mpsc::Sender<SendRequest>)>,
+    events_in: mpsc::Sender<DeliveryEvent>,
     outbox: Outbox,
     /// The ids of the notifications that a sending task has.
     in_flight: HashSet<u64>,
 }
 
 impl Watchdog {
-    async fn run(mut self, carriers: Vec<Carrier>, mut events: mpsc::Receiver<Event>) {
+    async fn run(mut self, notifiers: Vec<Notifier>, mut events: mpsc::Receiver<DeliveryEvent>) {
         let started_ms = self.clock.monotonic_ms();
-        self.add_senders(carriers);
+        self.add_senders(notifiers);
         let (saved, unsaved) = watch::channel(Outbox::default());
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
@@ -128,8 +128,8 @@ impl Watchdog {
             tokio::spawn(save(path, unsaved));
         }
         let is_down = self.outbox.firing().is_some();
-        let mut detector = Detector::new(self.args.watchdog_timeout, started_ms, is_down);
-        let mut check = tokio::time::interval(CHECK_EVERY);
+        let mut detector = OutageDetector::new(self.args.watchdog_timeout, started_ms, is_down);
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
         check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -153,28 +153,28 @@ impl Watchdog {
     }
 
     /// Starts a sending task for each channel that has none yet.
-    fn add_senders(&mut self, carriers: Vec<Carrier>) {
-        let known = self.destinations();
-        for carrier in carriers {
-            let destinations = carrier.destinations();
-            if destinations.iter().any(|destination| known.contains(destination)) {
+    fn add_senders(&mut self, notifiers: Vec<Notifier>) {
+        let existing = self.destinations();
+        for notifier in notifiers {
+            let destinations = notifier.destinations();
+            if destinations.iter().any(|destination| existing.contains(destination)) {
                 continue;
             }
-            let (orders, queue) = mpsc::channel(NOTICES_MAX);
-            self.senders.extend(destinations.into_iter().map(|to| (to, orders.clone())));
-            let (patience, clock) = (self.patience.clone(), Arc::clone(&self.clock));
-            let sender = Sender::new(&self.args.id, carrier, patience, clock);
-            let sender = sender.with_page(self.args.channels.page());
+            let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
+            self.senders.extend(destinations.into_iter().map(|to| (to, requests.clone())));
+            let (policy, clock) = (self.policy.clone(), Arc::clone(&self.clock));
+            let sender = NotificationSender::new(&self.args.id, notifier, policy, clock);
+            let sender = sender.with_ui_url(self.args.channels.ui_url());
             tokio::spawn(sender.run(queue, self.events_in.clone()));
         }
     }
 
-    fn notify(&mut self, transition: Transition) {
+    fn notify(&mut self, transition: OutageTransition) {
         if self.has_invalid_channels {
             // The file of a secret may have appeared since the start.
-            let (carriers, mistakes) = self.args.channels.resolve_each(&self.patience, &self.clock);
-            self.has_invalid_channels = !mistakes.is_empty();
-            self.add_senders(carriers);
+            let (notifiers, errors) = self.args.channels.resolve_each(&self.policy, &self.clock);
+            self.has_invalid_channels = !errors.is_empty();
+            self.add_senders(notifiers);
         }
         let Some(alert) = self.alert(transition) else { return };
         self.outbox.push(&alert, &self.destinations(), &self.args.id);
@@ -186,16 +186,16 @@ impl Watchdog {
         });
     }
 
-    fn alert(&self, transition: Transition) -> Option<Alert> {
+    fn alert(&self, transition: OutageTransition) -> Option<Alert> {
         let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
-        let Transition::Down { for_ms } = transition else {
+        let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
-            let said = format!("{id} evaluates rules again, and alerts are sent");
-            return Some(Alert { kind: Kind::Resolved, at_ms, said, ..firing });
+            let text = format!("{id} evaluates rules again, and alerts are sent");
+            return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
         };
         let (component, cause) = self.progress.cause();
         let rule = if component == Component::Cluster { "majority-lost" } else { "alerting-down" };
-        let lasted = duration(for_ms - for_ms % 1000);
+        let elapsed = format_duration(for_ms - for_ms % 1000);
         Some(Alert {
             rule: rule.to_owned(),
             topic: format!("consumers/{id}"),
@@ -207,8 +207,8 @@ impl Watchdog {
             absence: true,
             since_ms: Some(at_ms.saturating_sub(for_ms)),
             at_ms,
-            said: format!(
-                "{id} has not evaluated rules for {lasted}, so no alerts are sent: {cause}"
+            custom_text: format!(
+                "{id} has not evaluated rules for {elapsed}, so no alerts are sent: {cause}"
             ),
             ..Alert::example()
         })
@@ -217,25 +217,28 @@ impl Watchdog {
     /// Passes the oldest notification of each recipient to its sending task. The next one must wait, because a sending
     /// task that has both the beginning and the end of an alert sends neither.
     fn dispatch(&mut self) {
-        for (destination, orders) in &self.senders {
-            let Some(notice) = self.outbox.next(destination) else { continue };
-            if !self.in_flight.contains(&notice.id) {
-                let order = Order { notice: notice.clone(), maybe_sent: !notice.unsent };
-                self.in_flight.extend(orders.try_send(order).ok().map(|()| notice.id));
+        for (destination, requests) in &self.senders {
+            let Some(notification) = self.outbox.next(destination) else { continue };
+            if !self.in_flight.contains(&notification.id) {
+                let request = SendRequest {
+                    notification: notification.clone(),
+                    maybe_sent: !notification.unsent,
+                };
+                self.in_flight.extend(requests.try_send(request).ok().map(|()| notification.id));
             }
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: DeliveryEvent) {
         let id = match event {
-            Event::HeldUp { .. } => return,
-            Event::Dead { id, reason } => {
+            DeliveryEvent::Delayed { .. } => return,
+            DeliveryEvent::Failed { id, reason } => {
                 error!(reason, "a notification of the watchdog cannot be delivered");
                 id
             }
-            Event::Accepted { id, .. }
-            | Event::Changed { id, .. }
-            | Event::Delivered { id, .. } => id,
+            DeliveryEvent::Accepted { id, .. }
+            | DeliveryEvent::Changed { id, .. }
+            | DeliveryEvent::Delivered { id, .. } => id,
         };
         self.in_flight.remove(&id);
         self.outbox.remove(id);

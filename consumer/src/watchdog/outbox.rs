@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::alerts::{Alert, Destination, Notice};
-use crate::rules::Kind;
+use crate::alerts::{Alert, Destination, PendingNotification};
+use crate::rules::ChangeKind;
 
 /// The maximum number of notifications that wait for one recipient: a whole incident, and the beginning of the next.
 const PENDING_MAX: usize = 3;
@@ -13,7 +13,7 @@ const PENDING_MAX: usize = 3;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Outbox {
     firing: Option<Alert>,
-    pending: Vec<Notice>,
+    pending: Vec<PendingNotification>,
     last_id: u64,
 }
 
@@ -29,36 +29,39 @@ impl Outbox {
 
     /// Prepares the state of a previous run for this one, whose recipients are `destinations`.
     pub(super) fn resume(&mut self, destinations: &[Destination]) {
-        self.pending.retain(|notice| destinations.contains(&notice.destination));
+        self.pending.retain(|notification| destinations.contains(&notification.destination));
         // The previous run may have sent them without saving that.
-        self.pending.iter_mut().for_each(|notice| notice.unsent = false);
+        self.pending.iter_mut().for_each(|notification| notification.unsent = false);
     }
 
     /// Opens or closes the incident, and adds a notification for each recipient.
     pub(super) fn push(&mut self, alert: &Alert, destinations: &[Destination], consumer: &str) {
-        self.firing = (alert.kind == Kind::Fired).then(|| alert.clone());
+        self.firing = (alert.kind == ChangeKind::Fired).then(|| alert.clone());
         for destination in destinations {
-            let waiting = self.pending.iter().filter(|notice| notice.destination == *destination);
-            if let Some(opposite) = waiting.map(|notice| notice.id).nth(PENDING_MAX - 1) {
+            let waiting =
+                self.pending.iter().filter(|notification| notification.destination == *destination);
+            if let Some(opposite) = waiting.map(|notification| notification.id).nth(PENDING_MAX - 1)
+            {
                 // The recipient is left with the same final state as if it got both notifications.
                 self.remove(opposite);
                 continue;
             }
             self.last_id += 1;
-            let notice = Notice::new(self.last_id, destination.clone(), alert.clone());
+            let notification =
+                PendingNotification::new(self.last_id, destination.clone(), alert.clone());
             // The engine numbers its notifications too, and a receiver drops a reference that it has seen.
-            let reference = notice.reference(&format!("{consumer}-watchdog"));
-            self.pending.push(Notice { reference, unsent: true, ..notice });
+            let reference = notification.reference(&format!("{consumer}-watchdog"));
+            self.pending.push(PendingNotification { reference, unsent: true, ..notification });
         }
     }
 
     /// Returns the oldest notification for a recipient.
-    pub(super) fn next(&self, destination: &Destination) -> Option<&Notice> {
-        self.pending.iter().find(|notice| notice.destination == *destination)
+    pub(super) fn next(&self, destination: &Destination) -> Option<&PendingNotification> {
+        self.pending.iter().find(|notification| notification.destination == *destination)
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        self.pending.retain(|notice| notice.id != id);
+        self.pending.retain(|notification| notification.id != id);
     }
 }
 
@@ -69,11 +72,17 @@ mod tests {
     #[test]
     fn an_unreachable_recipient_is_left_with_few_notifications_and_the_present_state() {
         let mut outbox = Outbox::default();
-        for kind in [Kind::Fired, Kind::Resolved].repeat(10) {
+        for kind in [ChangeKind::Fired, ChangeKind::Resolved].repeat(10) {
             outbox.push(&Alert { kind, ..Alert::example() }, &[Destination::Console], "c1");
             assert!(outbox.pending.len() <= PENDING_MAX);
-            assert_eq!(outbox.pending.last().map(|notice| notice.alert.kind), Some(kind));
-            assert_eq!(outbox.next(&Destination::Console).map(|notice| notice.id), Some(1));
+            assert_eq!(
+                outbox.pending.last().map(|notification| notification.alert.kind),
+                Some(kind)
+            );
+            assert_eq!(
+                outbox.next(&Destination::Console).map(|notification| notification.id),
+                Some(1)
+            );
         }
     }
 }

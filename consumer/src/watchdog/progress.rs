@@ -44,11 +44,11 @@ pub enum Component {
 #[derive(Clone)]
 pub struct Progress {
     clock: SharedClock,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ProgressState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct ProgressState {
     evaluated_ms: Option<u64>,
     ready_ms: Option<u64>,
     tick_ms: u64,
@@ -64,7 +64,7 @@ impl Progress {
         Self { clock, state: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ProgressState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -132,7 +132,7 @@ impl Progress {
             ),
             _ => (
                 Component::Subscription,
-                "the broker answers but delivers no records: see the logs of the brokers, and of other consumers with this id",
+                "the broker responds but delivers no records: see the logs of the brokers, and of other consumers with this id",
             ),
         };
         (component, cause.to_owned())

@@ -2,7 +2,7 @@
 //! is killed again and again.
 //!
 //! The consumer's standard input is then a datagram socket. The consumer has no watchdog of its own, and sends a
-//! [`Report`] of its [`Progress`] to that socket twice a second.
+//! [`ProgressReport`] of its [`Progress`] to that socket twice a second.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use aklight_common::clock::{SharedClock, SystemClock};
 use serde::{Deserialize, Serialize};
 
-use super::{CHECK_EVERY, Component, Progress};
+use super::{CHECK_INTERVAL, Component, Progress};
 use crate::ConsumerArgs;
 
 /// The maximum length of a cause in a report, in characters. The errors of a rules file can be longer than a datagram.
@@ -26,7 +26,7 @@ const STABLE_AFTER_MS: u64 = 30_000;
 
 /// The state of a consumer since its previous report. Both ends run the same program, so the format may change.
 #[derive(Serialize, Deserialize)]
-struct Report {
+struct ProgressReport {
     uptime_ms: u64,
     has_evaluated: bool,
     component: Component,
@@ -80,7 +80,9 @@ fn receive_reports(socket: &UnixDatagram, progress: &Progress) {
     loop {
         let received = socket.recv(&mut buffer).ok();
         let report = received.and_then(|bytes| serde_json::from_slice(&buffer[..bytes]).ok());
-        let Some(Report { uptime_ms, has_evaluated, component, cause }) = report else { continue };
+        let Some(ProgressReport { uptime_ms, has_evaluated, component, cause }) = report else {
+            continue;
+        };
         progress.mark_tick();
         progress.replace_errors(component, cause);
         if has_evaluated || uptime_ms >= STABLE_AFTER_MS {
@@ -100,13 +102,13 @@ pub(super) fn start_reporting(progress: Progress, clock: SharedClock) -> io::Res
     let mut reported_ms = None;
     let report = move || {
         loop {
-            std::thread::sleep(CHECK_EVERY);
+            std::thread::sleep(CHECK_INTERVAL);
             let evaluated_ms = progress.evaluated_ms();
             let has_evaluated = std::mem::replace(&mut reported_ms, evaluated_ms) != evaluated_ms;
             let (component, cause) = progress.cause();
             let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
             let report =
-                Report { uptime_ms: clock.monotonic_ms(), has_evaluated, component, cause };
+                ProgressReport { uptime_ms: clock.monotonic_ms(), has_evaluated, component, cause };
             // The watchdog treats a lost report as a lack of progress.
             let _ = serde_json::to_vec(&report).map(|report| socket.send(&report));
         }

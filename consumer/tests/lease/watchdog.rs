@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
-use crate::support::{Consumer, FakeBroker, Fault, now_ms, until};
+use crate::support::{ConsumerProcess, FakeBroker, Fault, now_ms, until};
 
 const RULES: &str = r#"
 [[rule]]
@@ -22,7 +22,7 @@ field = "state"
 fire = "== dead"
 "#;
 
-/// A timeout for scenarios in which the shortest one would leave little margin on a busy machine.
+/// A timeout for scenarios in which the shortest one would leave little margin on a busy host.
 const LONGER: (&str, &str) = ("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
 
 /// The requests that the webhook and the heartbeat URL have received.
@@ -66,7 +66,7 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    fn start_with(&self, offsets: &str, env: &[(&str, &str)]) -> Consumer {
+    fn start_with(&self, offsets: &str, env: &[(&str, &str)]) -> ConsumerProcess {
         let (webhook, heartbeat) = (self.server.uri(), format!("{}/geheim", self.server.uri()));
         let rules = self.path("rules.toml");
         let always = [
@@ -76,15 +76,15 @@ impl Fixture {
             ("AKLIGHT_RULES", rules.to_str().unwrap()),
             ("AKLIGHT_GROUP_WAIT", "0s"),
         ];
-        Consumer::start(&self.broker, &self.path(offsets), &[], &[&always, env].concat())
+        ConsumerProcess::start(&self.broker, &self.path(offsets), &[], &[&always, env].concat())
     }
 
-    fn start(&self) -> Consumer {
+    fn start(&self) -> ConsumerProcess {
         self.start_with("offsets", &[])
     }
 
     /// Starts a consumer and waits until it evaluates rules.
-    async fn start_evaluating(&self) -> Consumer {
+    async fn start_evaluating(&self) -> ConsumerProcess {
         let consumer = self.start();
         until("the first heartbeat", || self.heartbeats() > 0).await;
         consumer
@@ -138,9 +138,9 @@ async fn fault_while_muted(fault: Fault, cause: &str) {
     fixture.broker.append("actions/alerts", &mute.to_string());
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
     fixture.broker.set_fault(Some(fault));
-    let renewals = fixture.broker.log().turns.len();
+    let renewals = fixture.broker.log().leases.len();
     fixture.until_firing(cause).await;
-    assert!(fixture.broker.log().turns.len() <= renewals + 1, "{fault:?}: the lease is renewed");
+    assert!(fixture.broker.log().leases.len() <= renewals + 1, "{fault:?}: the lease is renewed");
     fixture.broker.set_fault(None);
     fixture.until_resolved(cause).await;
 }
@@ -170,9 +170,9 @@ async fn one_full_partition() {
 
 async fn state_that_cannot_be_written() {
     let fixture = Fixture::new().await;
-    std::fs::write(fixture.path("offsets"), "a file in the place of the directory").unwrap();
+    std::fs::write(fixture.path("offsets"), "a file instead of the directory").unwrap();
     let _consumer = fixture.start();
-    fixture.until_firing("cannot create the folder").await;
+    fixture.until_firing("cannot create the directory").await;
     std::fs::remove_file(fixture.path("offsets")).unwrap();
     fixture.until_resolved("an unwritable state").await;
 }
@@ -185,7 +185,7 @@ async fn wrong_settings_and_a_restart() {
     let saved = || std::fs::read_to_string(fixture.path("offsets/c1.offsets.watchdog"));
     until("the delivery is saved", || saved().is_ok_and(|text| !text.contains("webhook"))).await;
     first.signal(Signal::SIGTERM);
-    assert_eq!(first.ended().0.code(), Some(0));
+    assert_eq!(first.wait().0.code(), Some(0));
     let _second = fixture.start();
     fixture.until_resolved("a restart").await;
     until("the file is removed", || saved().is_err()).await;
@@ -212,10 +212,10 @@ async fn quiet_system() {
     let standby = fixture.start_with("standby", &[LONGER, ("AKLIGHT_HEARTBEAT_URL", "")]);
     let stateless = fixture.start_with("none", &[LONGER, ("AKLIGHT_PERSISTENT", "false")]);
     // Five renewals take longer than the timeout.
-    let renewals = fixture.broker.log().turns.len();
-    until("five renewals", || fixture.broker.log().turns.len() >= renewals + 5).await;
+    let renewals = fixture.broker.log().leases.len();
+    until("five renewals", || fixture.broker.log().leases.len() >= renewals + 5).await;
     assert!(fixture.notifications().is_empty(), "{:?}", fixture.notifications());
-    assert!(standby.log().contains("waiting for its end"), "{}", standby.log());
+    assert!(standby.log().contains("waiting as standby"), "{}", standby.log());
     assert!([active, standby, stateless].iter().all(|consumer| consumer.lines().is_empty()));
 }
 
@@ -227,7 +227,7 @@ async fn dead_broker() {
     fixture.until_firing("broker 3 is dead").await;
     fixture.broker.log().peers.pop();
     fixture.until_resolved("a removed broker").await;
-    until("recorded", || fixture.broker.announced("broker-down") == ["firing", "ok"]).await;
+    until("recorded", || fixture.broker.alert_states("broker-down") == ["firing", "ok"]).await;
 }
 
 async fn lost_majority() {
@@ -236,7 +236,7 @@ async fn lost_majority() {
     let set = |is_lost: bool| {
         let mut log = fixture.broker.log();
         log.peers = vec![if is_lost { "dead" } else { "alive" }; 2];
-        (log.leaderless, log.refuses_turns) = (is_lost, is_lost);
+        (log.leaderless, log.refuses_leases) = (is_lost, is_lost);
     };
     set(true);
     fixture.until_firing("majority-lost").await;
@@ -247,10 +247,10 @@ async fn lost_majority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
     let scenarios = [
-        fault_from_the_start(Fault::Down, "no broker answers").boxed_local(),
+        fault_from_the_start(Fault::Down, "no broker responds").boxed_local(),
         fault_from_the_start(Fault::KeyRevoked, "the key was revoked").boxed_local(),
         fault_from_the_start(Fault::DiskFull, "disk full").boxed_local(),
-        fault_while_muted(Fault::Down, "no broker answers").boxed_local(),
+        fault_while_muted(Fault::Down, "no broker responds").boxed_local(),
         fault_while_muted(Fault::KeyRevoked, "the key was revoked").boxed_local(),
         fault_while_muted(Fault::Paused, "has not evaluated").boxed_local(),
         fault_while_muted(Fault::SubscriptionStalled, "delivers no records").boxed_local(),

@@ -9,20 +9,20 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// How the fake mail server behaves.
 #[derive(Default)]
-pub struct Manners {
+pub struct MailServerConfig {
     /// The replies that the server gives after it has received an e-mail, one reply for each
     /// e-mail. When the list is used up, the server replies with 250.
-    pub answers: Vec<&'static str>,
+    pub responses: Vec<&'static str>,
     /// Recipients whose address contains this text are refused.
     pub refused: &'static str,
-    /// The number of connections that are accepted and never answered.
+    /// The number of connections that are accepted but get no greeting.
     pub silent: usize,
-    pub line: Line,
+    pub tls_mode: TlsMode,
 }
 
 /// How connections to the fake mail server are protected.
 #[derive(Default)]
-pub enum Line {
+pub enum TlsMode {
     #[default]
     Plain,
     /// TLS from the beginning.
@@ -39,23 +39,23 @@ pub struct MailServer {
 }
 
 impl MailServer {
-    pub fn start(mut manners: Manners) -> Self {
+    pub fn start(mut behavior: MailServerConfig) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let server = Self { address, mails: Arc::default() };
-        manners.answers.reverse();
-        let answers = Arc::new(Mutex::new(std::mem::take(&mut manners.answers)));
-        let (manners, mails) = (Arc::new(manners), Arc::clone(&server.mails));
+        behavior.responses.reverse();
+        let responses = Arc::new(Mutex::new(std::mem::take(&mut behavior.responses)));
+        let (behavior, mails) = (Arc::new(behavior), Arc::clone(&server.mails));
         std::thread::spawn(move || {
-            let mut unanswered = Vec::new();
+            let mut ignored = Vec::new();
             for stream in listener.incoming().flatten() {
-                if unanswered.len() < manners.silent {
-                    unanswered.push(stream);
+                if ignored.len() < behavior.silent {
+                    ignored.push(stream);
                     continue;
                 }
-                let (manners, answers) = (Arc::clone(&manners), Arc::clone(&answers));
+                let (behavior, responses) = (Arc::clone(&behavior), Arc::clone(&responses));
                 let mails = Arc::clone(&mails);
-                std::thread::spawn(move || converse(stream, &manners, &answers, &mails));
+                std::thread::spawn(move || serve_connection(stream, &behavior, &responses, &mails));
             }
         });
         server
@@ -66,84 +66,84 @@ impl MailServer {
     }
 }
 
-trait Stream: Read + Write {}
-impl<T: Read + Write> Stream for T {}
+trait ReadWrite: Read + Write {}
+impl<T: Read + Write> ReadWrite for T {}
 
-fn protected(tcp: &TcpStream, config: &Arc<ServerConfig>) -> Option<Box<dyn Stream>> {
+fn wrap_tls(tcp: &TcpStream, config: &Arc<ServerConfig>) -> Option<Box<dyn ReadWrite>> {
     let connection = ServerConnection::new(Arc::clone(config)).ok()?;
     Some(Box::new(StreamOwned::new(connection, tcp.try_clone().ok()?)))
 }
 
 /// Serves a connection until the client closes it.
-fn converse(
+fn serve_connection(
     tcp: TcpStream,
-    manners: &Manners,
-    answers: &Mutex<Vec<&'static str>>,
+    behavior: &MailServerConfig,
+    responses: &Mutex<Vec<&'static str>>,
     mails: &Mutex<Vec<String>>,
 ) -> Option<()> {
-    let stream = match &manners.line {
-        Line::Tls(config) => protected(&tcp, config)?,
-        Line::Plain | Line::StartTls(_) => Box::new(tcp.try_clone().ok()?),
+    let stream = match &behavior.tls_mode {
+        TlsMode::Tls(config) => wrap_tls(&tcp, config)?,
+        TlsMode::Plain | TlsMode::StartTls(_) => Box::new(tcp.try_clone().ok()?),
     };
-    let mut talk = Talk(BufReader::new(stream));
-    let mut wants_tls = matches!(manners.line, Line::StartTls(_));
-    talk.say("220 mail.test ESMTP")?;
+    let mut session = SmtpSession(BufReader::new(stream));
+    let mut requires_tls = matches!(behavior.tls_mode, TlsMode::StartTls(_));
+    session.reply("220 mail.test ESMTP")?;
     let mut envelope = String::new();
     loop {
-        let line = talk.hear()?;
+        let line = session.read_line()?;
         match line.get(..4).unwrap_or_default().to_uppercase().as_str() {
             // Postfix gives this reply if its option `reject_non_fqdn_helo_hostname` is set, as it
             // is on many servers.
             "EHLO" | "HELO" if !line.contains('.') => {
-                talk.say("504 5.5.2 Helo command rejected: need fully-qualified hostname")?;
+                session.reply("504 5.5.2 Helo command rejected: need fully-qualified hostname")?;
             }
-            "EHLO" | "HELO" if wants_tls => talk.say("250-mail.test\r\n250 STARTTLS")?,
-            "EHLO" | "HELO" => talk.say("250-mail.test\r\n250 AUTH PLAIN")?,
+            "EHLO" | "HELO" if requires_tls => session.reply("250-mail.test\r\n250 STARTTLS")?,
+            "EHLO" | "HELO" => session.reply("250-mail.test\r\n250 AUTH PLAIN")?,
             "AUTH" => {
                 envelope = format!("{envelope}{line}\n");
-                talk.say("235 logged in")?;
+                session.reply("235 logged in")?;
             }
             "STAR" => {
-                talk.say("220 go on")?;
-                let Line::StartTls(config) = &manners.line else { return None };
-                talk = Talk(BufReader::new(protected(&tcp, config)?));
-                wants_tls = false;
+                session.reply("220 go on")?;
+                let TlsMode::StartTls(config) = &behavior.tls_mode else { return None };
+                session = SmtpSession(BufReader::new(wrap_tls(&tcp, config)?));
+                requires_tls = false;
             }
-            "MAIL" | "RCPT" if wants_tls => talk.say("530 STARTTLS first")?,
-            "RCPT" if !manners.refused.is_empty() && line.contains(manners.refused) => {
-                talk.say("550 5.1.1 no such user")?;
+            "MAIL" | "RCPT" if requires_tls => session.reply("530 STARTTLS first")?,
+            "RCPT" if !behavior.refused.is_empty() && line.contains(behavior.refused) => {
+                session.reply("550 5.1.1 no such user")?;
             }
             "MAIL" | "RCPT" => {
                 envelope = format!("{envelope}{line}\n");
-                talk.say("250 ok")?;
+                session.reply("250 ok")?;
             }
             "DATA" => {
-                talk.say("354 go on")?;
+                session.reply("354 go on")?;
                 let mut mail = std::mem::take(&mut envelope);
                 loop {
-                    match talk.hear()?.as_str() {
+                    match session.read_line()?.as_str() {
                         "." => break,
                         line => mail = format!("{mail}{line}\n"),
                     }
                 }
                 mails.lock().expect("a lock").push(mail);
-                let answer = answers.lock().expect("a lock").pop();
-                talk.say(answer.unwrap_or("250 taken"))?;
+                let response = responses.lock().expect("a lock").pop();
+                session.reply(response.unwrap_or("250 taken"))?;
             }
-            "QUIT" => talk.say("221 bye")?,
-            _ => talk.say("250 ok")?,
+            "QUIT" => session.reply("221 bye")?,
+            _ => session.reply("250 ok")?,
         }
     }
 }
 
-struct Talk(BufReader<Box<dyn Stream>>);
+struct SmtpSession(BufReader<Box<dyn ReadWrite>>);
 
-impl Talk {
-    fn say(&mut self, line: &str) -> Option<()> {
+impl SmtpSession {
+    fn reply(&mut self, line: &str) -> Option<()> {
         self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).ok()
     }
 
-    fn hear(&mut self) -> Option<String> {
+    fn read_line(&mut self) -> Option<String> {
         let mut line = String::new();
         match self.0.read_line(&mut line) {
             Ok(1..) => Some(line.trim_end().to_owned()),

@@ -19,7 +19,7 @@ use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// A timeout that no test reaches unless something hangs, even on a busy machine.
+/// A timeout that no test reaches unless something hangs, even on a busy host.
 pub const LONG: Duration = Duration::from_secs(30);
 
 pub fn now_ms() -> u64 {
@@ -28,47 +28,47 @@ pub fn now_ms() -> u64 {
 }
 
 /// Waits until a condition holds. If it does not hold in time, the test fails with the text `what`.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "not within {LONG:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[derive(Default)]
-pub struct Log {
+pub struct BrokerState {
     /// The topic and payload of each record that the fake broker stores. The index of a record is
     /// its offset.
     pub records: Vec<(String, String)>,
     /// The first unacknowledged offset of each consumer.
     pub acknowledged: HashMap<String, u64>,
-    /// Whether the fake broker says that the partitions have no leader. A broker without a leader
-    /// reports the end offsets of its own copies, which may lag behind.
+    /// Whether the fake broker reports that the partitions have no leader. A broker without a leader reports the end
+    /// offsets of its own replicas, which may lag.
     pub leaderless: bool,
-    /// How many times clients asked for the end offsets of the partitions.
-    pub asked_for_ends: usize,
+    /// The number of `CLUSTER` requests.
+    pub cluster_requests: usize,
     /// How often a consumer registered.
     pub registrations: usize,
     /// The lease records, which decide which of several consumers with the same id is active. They
     /// have a partition of their own, so that tests can count the other records.
-    pub turns: Vec<(String, String)>,
+    pub leases: Vec<(String, String)>,
     /// The start offset of the partition that holds `records`. Earlier records were deleted.
     pub start: u64,
     /// How many times a consumer has registered as a producer in order to write its lease records. Lease records decide
     /// which consumer is active.
-    pub turn_takers: usize,
+    pub lease_producers: usize,
     /// How many of the next records about alerts the fake broker refuses with the error `busy`.
     pub busy: usize,
     /// Whether the fake broker refuses the lease records that a consumer needs to become or stay
     /// active. A real broker does so if, for example, the consumer's token does not allow them.
-    pub refuses_turns: bool,
+    pub refuses_leases: bool,
     /// The way in which the fake broker fails at present.
     pub fault: Option<Fault>,
     /// The states (`alive` or `dead`) of the other brokers of the cluster, whose ids begin at 2.
     pub peers: Vec<&'static str>,
     highest: HashMap<String, u64>,
-    once: HashMap<(String, u64), (u64, PartitionId)>,
+    by_sequence: HashMap<(String, u64), (u64, PartitionId)>,
 }
 
 /// A way in which the fake broker fails.
@@ -76,7 +76,7 @@ pub struct Log {
 pub enum Fault {
     /// Connections are closed at their next command.
     Down,
-    /// Connections stay open, but nothing is answered or pushed.
+    /// Connections stay open, but no response or record is sent.
     Paused,
     /// Records are refused with `busy`.
     DiskFull,
@@ -84,19 +84,19 @@ pub enum Fault {
     OnePartitionFull,
     /// Every command is refused with `unauthorized`.
     KeyRevoked,
-    /// Commands are answered, but no record is pushed.
+    /// Commands get responses, but no record is pushed.
     SubscriptionStalled,
 }
 
 /// The partition that holds the lease records, which consumers use to elect the active consumer.
 /// The key `consumers/c1` maps to this partition.
-const TURNS: PartitionId = PartitionId(1);
+const LEASE_PARTITION: PartitionId = PartitionId(1);
 /// The fake broker refuses a sequence number that is more than this far below the producer's highest. This simplifies
 /// the rule of a real broker, which remembers the 8,192 highest sequence numbers however far apart they are
 /// (PROTOCOL.md).
 const SEQUENCE_WINDOW: u64 = 8_192;
 
-impl Log {
+impl BrokerState {
     fn is_busy(&mut self) -> bool {
         let busy = self.busy > 0;
         self.busy = self.busy.saturating_sub(1);
@@ -105,7 +105,7 @@ impl Log {
 
     /// Returns the records of a partition.
     fn records_of(&self, partition: PartitionId) -> &[(String, String)] {
-        if partition == TURNS { &self.turns } else { &self.records }
+        if partition == LEASE_PARTITION { &self.leases } else { &self.records }
     }
 }
 
@@ -113,7 +113,7 @@ impl Log {
 #[derive(Clone)]
 pub struct FakeBroker {
     pub address: SocketAddr,
-    shared: Arc<(Mutex<Log>, Condvar)>,
+    shared: Arc<(Mutex<BrokerState>, Condvar)>,
 }
 
 impl FakeBroker {
@@ -132,12 +132,12 @@ impl FakeBroker {
     }
 
     /// Returns a fake broker that no longer runs, so that no connection to it succeeds.
-    pub fn gone() -> Self {
+    pub fn unreachable() -> Self {
         let address = aklight_common::ports::reserve(0).expect("a port");
         Self { address, shared: Arc::default() }
     }
 
-    pub fn log(&self) -> MutexGuard<'_, Log> {
+    pub fn log(&self) -> MutexGuard<'_, BrokerState> {
         self.shared.0.lock().expect("a lock")
     }
 
@@ -160,15 +160,15 @@ impl FakeBroker {
     }
 
     /// Returns the states that were recorded under `alerts/{rule}/…`, in order.
-    pub fn announced(&self, rule: &str) -> Vec<String> {
+    pub fn alert_states(&self, rule: &str) -> Vec<String> {
         let prefix = format!("alerts/{rule}/");
         let state = |payload: &str| {
             let json: serde_json::Value = serde_json::from_str(payload).expect("JSON");
             json["state"].as_str().expect("a state").to_owned()
         };
         let log = self.log();
-        let of_rule = log.records.iter().filter(|(topic, _)| topic.starts_with(&prefix));
-        of_rule.map(|(_, payload)| state(payload)).collect()
+        let matching = log.records.iter().filter(|(topic, _)| topic.starts_with(&prefix));
+        matching.map(|(_, payload)| state(payload)).collect()
     }
 }
 
@@ -179,7 +179,7 @@ struct Connection {
     producer: String,
     cumulative: bool,
     position: u64,
-    turns_position: usize,
+    lease_position: usize,
     patterns: Arc<Mutex<Vec<Pattern>>>,
 }
 
@@ -193,7 +193,7 @@ impl Connection {
             producer: String::new(),
             cumulative: false,
             position: 0,
-            turns_position: 0,
+            lease_position: 0,
             patterns: Arc::default(),
         }
     }
@@ -202,7 +202,7 @@ impl Connection {
         let (mut reader, mut pushes) = (BufReader::new(stream), false);
         while let Some(Ok(line)) = (&mut reader).split(b'\n').next() {
             let command = wire::Command::decode(&line).expect("the client speaks the protocol");
-            if self.answer(&command).is_none() {
+            if self.handle(&command).is_none() {
                 return;
             }
             // Like a real broker, this one pushes nothing until it has read all SUBSCRIBEs that arrived together.
@@ -214,14 +214,14 @@ impl Connection {
         }
     }
 
-    fn say(&self, reply: &Reply<'_>) -> Option<()> {
+    fn reply(&self, reply: &Reply<'_>) -> Option<()> {
         let mut line = Vec::new();
         reply.encode(&mut line);
         self.out.lock().expect("a lock").write_all(&line).ok()
     }
 
-    fn answer(&mut self, command: &wire::Command<'_>) -> Option<()> {
-        let paused = |log: &mut Log| log.fault == Some(Fault::Paused);
+    fn handle(&mut self, command: &wire::Command<'_>) -> Option<()> {
+        let paused = |log: &mut BrokerState| log.fault == Some(Fault::Paused);
         let fault = self.broker.shared.1.wait_while(self.broker.log(), paused).ok()?.fault;
         match command {
             _ if fault == Some(Fault::Down) => {
@@ -229,56 +229,57 @@ impl Connection {
                 None
             }
             _ if fault == Some(Fault::KeyRevoked) => {
-                self.say(&Reply::Err(ErrorCode::Unauthorized.with("the key was revoked")))
+                self.reply(&Reply::Err(ErrorCode::Unauthorized.with_message("the key was revoked")))
             }
             wire::Command::ProduceOnce { .. } if fault == Some(Fault::DiskFull) => {
-                self.say(&Reply::Err(ErrorCode::Busy.with("the disk is full")))
+                self.reply(&Reply::Err(ErrorCode::Busy.with_message("the disk is full")))
             }
             // Only the probes of the partitions are sent this way. They are not stored.
             wire::Command::Produce { topic, key, .. } => {
                 let partition = Partitioner::new(2).route(key);
-                if partition != TURNS && fault == Some(Fault::OnePartitionFull) {
-                    return self.say(&Reply::Err(ErrorCode::Busy.with("the disk is full")));
+                if partition != LEASE_PARTITION && fault == Some(Fault::OnePartitionFull) {
+                    return self
+                        .reply(&Reply::Err(ErrorCode::Busy.with_message("the disk is full")));
                 }
-                self.say(&Reply::Ack { topic, offset: Offset(0), partition })
+                self.reply(&Reply::Ack { topic, offset: Offset(0), partition })
             }
             wire::Command::RegisterConsumer { id, .. } => {
                 self.consumer = (*id).to_owned();
                 let mut log = self.broker.log();
                 log.registrations += 1;
-                self.turns_position = log.turns.len();
+                self.lease_position = log.leases.len();
                 let end = log.records.len() as u64;
                 self.position = *log.acknowledged.entry(self.consumer.clone()).or_insert(end);
                 drop(log);
-                self.say(&Reply::OkPositions(vec![(PartitionId(0), Offset(self.position))]))
+                self.reply(&Reply::OkPositions(vec![(PartitionId(0), Offset(self.position))]))
             }
             wire::Command::Subscribe { pattern } => {
-                self.say(&Reply::Ok)?;
+                self.reply(&Reply::Ok)?;
                 let mut patterns = self.patterns.lock().expect("a lock");
                 patterns.push(Pattern::new(pattern).expect("checked"));
                 Some(())
             }
-            wire::Command::Ack { partition: TURNS, .. } => Some(()),
+            wire::Command::Ack { partition: LEASE_PARTITION, .. } => Some(()),
             wire::Command::Ack { offset, .. } => {
                 let mut log = self.broker.log();
                 assert!(offset.0 < log.records.len() as u64, "acknowledged a missing record");
-                let kept = log.acknowledged.entry(self.consumer.clone()).or_default();
-                *kept = (*kept).max(offset.0 + 1);
+                let position = log.acknowledged.entry(self.consumer.clone()).or_default();
+                *position = (*position).max(offset.0 + 1);
                 Some(())
             }
             wire::Command::RegisterProducer { id, mode } => {
                 self.producer = (*id).to_owned();
                 self.cumulative = *mode == ProducerMode::Cumulative;
-                self.broker.log().turn_takers += usize::from(id.contains(".turns."));
-                self.say(&Reply::Ok)
+                self.broker.log().lease_producers += usize::from(id.contains(".turns."));
+                self.reply(&Reply::Ok)
             }
             wire::Command::ProduceOnce { sequence, topic, payload, .. } => {
                 let key = (self.producer.clone(), *sequence);
-                if topic.starts_with("consumers/") && self.broker.log().refuses_turns {
-                    return self.say(&Reply::Err(ErrorCode::Forbidden.with("not yours")));
+                if topic.starts_with("consumers/") && self.broker.log().refuses_leases {
+                    return self.reply(&Reply::Err(ErrorCode::Forbidden.with_message("not yours")));
                 }
                 if topic.starts_with("alerts/") && self.broker.log().is_busy() {
-                    return self.say(&Reply::Err(ErrorCode::Busy.with("later")));
+                    return self.reply(&Reply::Err(ErrorCode::Busy.with_message("later")));
                 }
                 let highest = {
                     let mut log = self.broker.log();
@@ -287,53 +288,58 @@ impl Connection {
                     *highest
                 };
                 if sequence + SEQUENCE_WINDOW < highest {
-                    return self.say(&Reply::Err(ErrorCode::BadSequence.with("too old")));
+                    return self.reply(&Reply::Err(ErrorCode::BadSequence.with_message("too old")));
                 }
                 let text = std::str::from_utf8(payload).expect("text");
-                let known = self.broker.log().once.get(&key).copied();
-                let (offset, partition) = known.unwrap_or_else(|| {
+                let existing = self.broker.log().by_sequence.get(&key).copied();
+                let (offset, partition) = existing.unwrap_or_else(|| {
                     let stored = if topic.starts_with("consumers/") {
                         let mut log = self.broker.log();
-                        log.turns.push(((*topic).to_owned(), text.to_owned()));
+                        log.leases.push(((*topic).to_owned(), text.to_owned()));
                         self.broker.shared.1.notify_all();
-                        (log.turns.len() as u64 - 1, TURNS)
+                        (log.leases.len() as u64 - 1, LEASE_PARTITION)
                     } else {
                         (self.broker.append(topic, text), PartitionId(0))
                     };
-                    self.broker.log().once.insert(key, stored);
+                    self.broker.log().by_sequence.insert(key, stored);
                     stored
                 });
                 let offset = Offset(offset);
                 match self.cumulative {
-                    true => self.say(&Reply::Acks(1)),
-                    false => self.say(&Reply::Ack { topic, offset, partition }),
+                    true => self.reply(&Reply::Acks(1)),
+                    false => self.reply(&Reply::Ack { topic, offset, partition }),
                 }
             }
             wire::Command::Cluster => {
                 let address = self.broker.address.to_string();
                 let id = BrokerId(1);
-                let (start, end, turns_end, leader) = {
+                let (start, end, lease_end, leader) = {
                     let mut log = self.broker.log();
-                    log.asked_for_ends += 1;
-                    let ends = (log.records.len() as u64, log.turns.len() as u64);
+                    log.cluster_requests += 1;
+                    let ends = (log.records.len() as u64, log.leases.len() as u64);
                     let leader = (!log.leaderless).then_some(id);
                     (Offset(log.start), Offset(ends.0.max(log.start)), Offset(ends.1), leader)
                 };
-                self.say(&Reply::Broker { id, address: &address, state: "alive" })?;
+                self.reply(&Reply::Broker { id, address: &address, state: "alive" })?;
                 let peers = self.broker.log().peers.clone();
                 for (id, state) in (2..).map(BrokerId).zip(&peers) {
-                    self.say(&Reply::Broker { id, address: "127.0.0.1:9", state })?;
+                    self.reply(&Reply::Broker { id, address: "127.0.0.1:9", state })?;
                 }
-                self.say(&Reply::Partition { id: PartitionId(0), leader, start, end })?;
+                self.reply(&Reply::Partition { id: PartitionId(0), leader, start, end })?;
                 let start = Offset(0);
-                self.say(&Reply::Partition { id: TURNS, leader, start, end: turns_end })?;
-                self.say(&Reply::End { count: 3 + peers.len() as u64, next: None })
+                self.reply(&Reply::Partition {
+                    id: LEASE_PARTITION,
+                    leader,
+                    start,
+                    end: lease_end,
+                })?;
+                self.reply(&Reply::End { count: 3 + peers.len() as u64, next: None })
             }
             wire::Command::Last { pattern } => {
                 let pattern = Pattern::new(pattern).expect("checked");
                 let mut newest = std::collections::BTreeMap::new();
                 let log = self.broker.log();
-                for partition in [PartitionId(0), TURNS] {
+                for partition in [PartitionId(0), LEASE_PARTITION] {
                     for (n, (topic, payload)) in log.records_of(partition).iter().enumerate() {
                         if pattern.matches(topic) {
                             newest.insert(topic.clone(), (partition, n as u64, payload.clone()));
@@ -342,9 +348,9 @@ impl Connection {
                 }
                 drop(log);
                 for (topic, (partition, offset, payload)) in &newest {
-                    self.say_record(topic, Offset(*offset), *partition, payload)?;
+                    self.reply_record(topic, Offset(*offset), *partition, payload)?;
                 }
-                self.say(&Reply::End { count: newest.len() as u64, next: None })
+                self.reply(&Reply::End { count: newest.len() as u64, next: None })
             }
             wire::Command::Fetch { pattern, offset, partition, max, .. } => {
                 let pattern = Pattern::new(pattern).expect("checked");
@@ -357,41 +363,41 @@ impl Connection {
                     .take(usize::try_from(*max).expect("small"))
                     .collect();
                 for (n, (topic, payload)) in &found {
-                    self.say_record(topic, Offset(*n as u64), partition, payload)?;
+                    self.reply_record(topic, Offset(*n as u64), partition, payload)?;
                 }
                 let next = vec![(partition, Offset(records.len() as u64))];
-                self.say(&Reply::End { count: found.len() as u64, next: Some(next) })
+                self.reply(&Reply::End { count: found.len() as u64, next: Some(next) })
             }
-            wire::Command::Ping { token } => self.say(&Reply::Pong(token)),
+            wire::Command::Ping { token } => self.reply(&Reply::Pong(token)),
             wire::Command::Quit => {
-                self.say(&Reply::Bye);
+                self.reply(&Reply::Bye);
                 None
             }
             other => panic!("this fake broker does not know {other:?}"),
         }
     }
 
-    fn say_record(
+    fn reply_record(
         &self,
         topic: &str,
         offset: Offset,
         partition: PartitionId,
         payload: &str,
     ) -> Option<()> {
-        self.say(&message(topic, offset, partition, payload))
+        self.reply(&message(topic, offset, partition, payload))
     }
 
     fn push_records(&self) {
         let (broker, out, patterns) =
             (self.broker.clone(), Arc::clone(&self.out), Arc::clone(&self.patterns));
         let position = usize::try_from(self.position).expect("small");
-        let mut positions = [(PartitionId(0), position), (TURNS, self.turns_position)];
+        let mut positions = [(PartitionId(0), position), (LEASE_PARTITION, self.lease_position)];
         std::thread::spawn(move || {
             loop {
                 let mut lines = Vec::new();
                 {
                     let (log, changed) = &*broker.shared;
-                    let is_idle = |log: &mut Log| {
+                    let is_idle = |log: &mut BrokerState| {
                         matches!(log.fault, Some(Fault::Paused | Fault::SubscriptionStalled))
                             || positions.iter().all(|(p, next)| log.records_of(*p).len() <= *next)
                     };
@@ -417,26 +423,26 @@ impl Connection {
 }
 
 /// A running consumer, whose output is collected.
-pub struct Consumer {
+pub struct ConsumerProcess {
     child: Child,
     out: Arc<Mutex<Vec<String>>>,
     err: Arc<Mutex<Vec<String>>>,
 }
 
-impl Consumer {
-    pub fn start(broker: &FakeBroker, folder: &Path, args: &[&str], env: &[(&str, &str)]) -> Self {
+impl ConsumerProcess {
+    pub fn start(broker: &FakeBroker, dir: &Path, args: &[&str], env: &[(&str, &str)]) -> Self {
         let mut child = Command::new(env!("CARGO_BIN_EXE_aklight-consumer"))
             .env_clear()
             .envs(env.iter().copied())
             .args(["--brokers", &broker.address.to_string(), "--id", "c1"])
-            .args(["--offsets-dir", folder.to_str().expect("text")])
+            .args(["--offsets-dir", dir.to_str().expect("text")])
             .args(args)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .expect("started");
-        let out = gather(child.stdout.take().expect("piped"));
-        let err = gather(child.stderr.take().expect("piped"));
+        let out = collect_lines(child.stdout.take().expect("piped"));
+        let err = collect_lines(child.stderr.take().expect("piped"));
         Self { child, out, err }
     }
 
@@ -448,13 +454,13 @@ impl Consumer {
         self.err.lock().expect("a lock").join("\n")
     }
 
-    pub fn count(&self, mark: &str) -> usize {
-        self.lines().iter().filter(|line| line.contains(mark)).count()
+    pub fn count(&self, text: &str) -> usize {
+        self.lines().iter().filter(|line| line.contains(text)).count()
     }
 
-    pub async fn until_line(&self, mark: &str) {
-        until(&format!("a line with '{mark}' in {:#?}\n{}", self.lines(), self.log()), || {
-            self.count(mark) > 0
+    pub async fn until_line(&self, text: &str) {
+        until(&format!("a line with '{text}' in {:#?}\n{}", self.lines(), self.log()), || {
+            self.count(text) > 0
         })
         .await;
     }
@@ -465,7 +471,7 @@ impl Consumer {
     }
 
     /// Waits until the process ends. Returns its exit status, its output and its log.
-    pub fn ended(mut self) -> (ExitStatus, Vec<String>, String) {
+    pub fn wait(mut self) -> (ExitStatus, Vec<String>, String) {
         let status = self.child.wait().expect("waited for");
         // Wait until stdout and stderr are read to the end. Each reading thread then drops its `Arc`.
         let deadline = Instant::now() + LONG;
@@ -477,13 +483,13 @@ impl Consumer {
     }
 
     /// Kills the process with SIGKILL. Returns what it printed.
-    pub fn killed(self) -> Vec<String> {
+    pub fn kill(self) -> Vec<String> {
         self.signal(Signal::SIGKILL);
-        self.ended().1
+        self.wait().1
     }
 }
 
-impl Drop for Consumer {
+impl Drop for ConsumerProcess {
     fn drop(&mut self) {
         // A failed test must not leave a process running.
         let _ = self.child.kill();
@@ -491,12 +497,12 @@ impl Drop for Consumer {
     }
 }
 
-fn gather(stream: impl std::io::Read + Send + 'static) -> Arc<Mutex<Vec<String>>> {
+fn collect_lines(stream: impl std::io::Read + Send + 'static) -> Arc<Mutex<Vec<String>>> {
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let gathered = Arc::clone(&lines);
+    let collected = Arc::clone(&lines);
     std::thread::spawn(move || {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            gathered.lock().expect("a lock").push(line);
+            collected.lock().expect("a lock").push(line);
         }
     });
     lines
@@ -509,5 +515,5 @@ fn message<'a>(
     payload: &'a str,
 ) -> Reply<'a> {
     let (key, payload) = (b"k"[..].into(), payload.as_bytes().into());
-    Reply::Message { topic, offset, partition, key, payload, extras: Default::default() }
+    Reply::Message { topic, offset, partition, key, payload, attributes: Default::default() }
 }

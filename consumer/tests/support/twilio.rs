@@ -9,38 +9,38 @@ use wiremock::{Mock, MockServer, Request, Respond, ResponseTemplate};
 
 /// The texts of all messages that the fake Twilio server accepted.
 #[derive(Clone, Default)]
-pub struct Bodies(Arc<Mutex<Vec<String>>>);
+pub struct MessageBodies(Arc<Mutex<Vec<String>>>);
 
-impl Bodies {
+impl MessageBodies {
     pub fn all(&self) -> Vec<String> {
         self.0.lock().expect("a lock").clone()
     }
 
-    pub fn with(&self, mark: &str) -> usize {
-        self.0.lock().expect("a lock").iter().filter(|body| body.contains(mark)).count()
+    pub fn count_containing(&self, text: &str) -> usize {
+        self.0.lock().expect("a lock").iter().filter(|body| body.contains(text)).count()
     }
 }
 
-struct Take(Bodies, Duration, Duration);
+struct CreateResponder(MessageBodies, Duration, Duration);
 
-impl Respond for Take {
+impl Respond for CreateResponder {
     fn respond(&self, request: &Request) -> ResponseTemplate {
         let form = String::from_utf8_lossy(&request.body).into_owned();
         let url = reqwest::Url::parse(&format!("http://x/?{form}")).expect("a form");
         let body = url.query_pairs().find(|(key, _)| key == "Body").expect("a body").1.into_owned();
-        let mut kept = self.0.0.lock().expect("a lock");
-        kept.push(body);
-        let sid = format!("SM{}", kept.len());
-        let delay = if kept.len() == 1 { self.1 } else { self.2 };
+        let mut bodies = self.0.0.lock().expect("a lock");
+        bodies.push(body);
+        let sid = format!("SM{}", bodies.len());
+        let delay = if bodies.len() == 1 { self.1 } else { self.2 };
         ResponseTemplate::new(201)
             .set_body_json(json!({"sid": sid, "status": "queued"}))
             .set_delay(delay)
     }
 }
 
-struct List(Bodies);
+struct ListResponder(MessageBodies);
 
-impl Respond for List {
+impl Respond for ListResponder {
     fn respond(&self, _: &Request) -> ResponseTemplate {
         let bodies = self.0.0.lock().expect("a lock").clone();
         let messages: Vec<_> = bodies
@@ -51,14 +51,14 @@ impl Respond for List {
     }
 }
 
-pub async fn twilio(first_answer_after: Duration, others_after: Duration) -> (MockServer, Bodies) {
-    let (server, bodies) = (MockServer::start().await, Bodies::default());
+pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer, MessageBodies) {
+    let (server, bodies) = (MockServer::start().await, MessageBodies::default());
     let messages = "/2010-04-01/Accounts/AC1/Messages.json";
-    let take = Take(bodies.clone(), first_answer_after, others_after);
-    Mock::given(method("POST")).and(path(messages)).respond_with(take).mount(&server).await;
+    let create = CreateResponder(bodies.clone(), first_delay, other_delay);
+    Mock::given(method("POST")).and(path(messages)).respond_with(create).mount(&server).await;
     Mock::given(method("GET"))
         .and(path(messages))
-        .respond_with(List(bodies.clone()))
+        .respond_with(ListResponder(bodies.clone()))
         .mount(&server)
         .await;
     let delivered =

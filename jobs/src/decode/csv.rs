@@ -22,7 +22,7 @@ use object_store::ObjectStore;
 use super::value::{exact, mismatch};
 
 /// Opens CSV files.
-pub struct Opener {
+pub struct CsvOpener {
     /// Reads the selected columns as text.
     rows: Arc<dyn FileOpener>,
     /// Reads the first line, if the files have a header.
@@ -32,7 +32,7 @@ pub struct Opener {
     schema: SchemaRef,
 }
 
-impl Opener {
+impl CsvOpener {
     /// Creates an opener for the columns with these indexes. It uses the options of `source`.
     pub fn new(
         source: &CsvSource,
@@ -73,7 +73,7 @@ impl Opener {
     }
 }
 
-impl FileOpener for Opener {
+impl FileOpener for CsvOpener {
     fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
         let is_first_part = file.range.as_ref().is_none_or(|range| range.start == 0);
         let header = self.header.as_ref().filter(|_| is_first_part);
@@ -91,7 +91,7 @@ impl FileOpener for Opener {
     }
 }
 
-/// Refuses a file whose header has a column of the table at another position. Fields are matched by their position, so
+/// Rejects a file whose header has a column of the table at another position. Fields are matched by their position, so
 /// that column would get the values of another.
 fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> {
     let first =

@@ -28,7 +28,7 @@ type Object<'a> = BTreeMap<String, &'a RawValue>;
 
 /// Opens JSON files.
 #[derive(Clone)]
-pub struct Opener {
+pub struct JsonOpener {
     /// Holds the files.
     pub store: Arc<dyn ObjectStore>,
     /// How the files are compressed.
@@ -43,7 +43,7 @@ pub struct Opener {
     pub allows_arrays: bool,
 }
 
-impl FileOpener for Opener {
+impl FileOpener for JsonOpener {
     fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
         let opener = self.clone();
         Ok(Box::pin(async move {
@@ -57,7 +57,7 @@ impl FileOpener for Opener {
                 None => store.get(&path).await?.into_stream(),
             };
             let chunks = opener.compression.convert_stream(chunks.err_into().boxed())?;
-            let mut reader = Reader::new(opener)?;
+            let mut reader = JsonReader::new(opener)?;
             let chunks = chunks.map_ok(Some).chain(stream::iter([Ok(None)]));
             let batches = chunks.map(move |chunk| reader.read(chunk?));
             Ok(batches
@@ -69,8 +69,8 @@ impl FileOpener for Opener {
 }
 
 /// Converts the bytes of one file to batches.
-struct Reader {
-    opener: Opener,
+struct JsonReader {
+    opener: JsonOpener,
     decoder: Decoder,
     /// The bytes that are not decoded yet.
     input: Vec<u8>,
@@ -78,8 +78,8 @@ struct Reader {
     incomplete_bytes: usize,
 }
 
-impl Reader {
-    fn new(opener: Opener) -> Result<Self> {
+impl JsonReader {
+    fn new(opener: JsonOpener) -> Result<Self> {
         let builder = ReaderBuilder::new(opener.schema.clone());
         let decoder = builder.with_batch_size(opener.batch_rows).build_decoder()?;
         Ok(Self { opener, decoder, input: Vec::new(), incomplete_bytes: 0 })
@@ -93,7 +93,7 @@ impl Reader {
         if chunk.is_some() && self.input.len() < 2 * self.incomplete_bytes {
             return Ok(batches);
         }
-        let Opener { all_columns, schema, allows_arrays, .. } = &self.opener;
+        let JsonOpener { all_columns, schema, allows_arrays, .. } = &self.opener;
         // Only whole lines are parsed, because the first part of a number would be a syntax error.
         let end = match chunk {
             Some(_) => memchr::memrchr(b'\n', &self.input).unwrap_or(0),
@@ -231,7 +231,7 @@ mod tests {
         let file = b"{\"N\":-1.5}\n{\n\"n\": 2e1\n}\n\n[{\"n\":3,\"N\":9},{\"n\":4}]\n{\"n\":5}";
         let schema = Arc::new(Schema::new(vec![Field::new("n", DataType::Float64, true)]));
         for chunk_bytes in 1..=file.len() {
-            let opener = Opener {
+            let opener = JsonOpener {
                 store: Arc::new(InMemory::new()),
                 compression: FileCompressionType::UNCOMPRESSED,
                 all_columns: schema.fields().clone(),
@@ -239,7 +239,7 @@ mod tests {
                 batch_rows: 2,
                 allows_arrays: true,
             };
-            let mut reader = Reader::new(opener).expect("a reader");
+            let mut reader = JsonReader::new(opener).expect("a reader");
             let mut numbers = Vec::<f64>::new();
             for chunk in file.chunks(chunk_bytes).map(|it| Some(Bytes::from(it))).chain([None]) {
                 for batch in reader.read(chunk).expect("valid") {

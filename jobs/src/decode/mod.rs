@@ -27,7 +27,7 @@ use datafusion::physical_plan::metrics::ExecutionPlanMetricsSet;
 use datafusion::physical_plan::projection::ProjectionExprs;
 use object_store::ObjectStore;
 
-use crate::log::{LOG_URL, Piece, Shape};
+use crate::log::{LOG_URL, LineFormat, LogSplit};
 
 /// Replaces the readers of CSV and JSON in a plan that is ready to be executed.
 pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
@@ -47,8 +47,8 @@ pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn Executio
 /// types of their fields, and the value of a sample is a floating-point number.
 fn needs_exact_reader(config: &FileScanConfig) -> bool {
     let mut files = config.file_groups.iter().flat_map(|group| group.files());
-    let piece = files.next().and_then(|file| Piece::of_path(file.path().as_ref()));
-    let is_built_in = reads_log(config) && piece.is_some_and(|it| it.shape == Shape::Labelled);
+    let split = files.next().and_then(|file| LogSplit::from_path(file.path().as_ref()));
+    let is_built_in = reads_log(config) && split.is_some_and(|it| it.shape == LineFormat::Labelled);
     let source = &config.file_source;
     source.downcast_ref::<CsvSource>().is_some()
         || source.downcast_ref::<JsonSource>().is_some() && !is_built_in
@@ -79,8 +79,10 @@ impl FileSource for ExactSource {
         };
         let (columns, rows) = (&projection.file_indices, self.batch_rows);
         let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {
-            Some(source) => Arc::new(csv::Opener::new(source, columns, rows, store, config, task)?),
-            None => Arc::new(json::Opener {
+            Some(source) => {
+                Arc::new(csv::CsvOpener::new(source, columns, rows, store, config, task)?)
+            }
+            None => Arc::new(json::JsonOpener {
                 store,
                 compression: config.file_compression_type,
                 all_columns: schema.fields().clone(),

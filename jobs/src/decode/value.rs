@@ -12,11 +12,11 @@ use datafusion::error::{DataFusionError, Result};
 const EXPONENT_MAX: usize = 200;
 
 /// The number of characters of a value that an error shows.
-const SHOWN_CHARS_MAX: usize = 100;
+const EXCERPT_CHARS_MAX: usize = 100;
 
 /// Returns the text in a form that Arrow parses without loss. Returns an error if the column would hold another value.
 ///
-/// Text that is no value of the type at all may be returned unchanged, because Arrow refuses it.
+/// Text that is no value of the type at all may be returned unchanged, because Arrow rejects it.
 pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
     use DataType::{Date32, Decimal32, Decimal64, Decimal128, Decimal256, Float32, Float64};
     use DataType::{Int64, Time32, Time64, Timestamp};
@@ -47,23 +47,23 @@ pub fn exact<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
         _ => unchanged(true),
     };
     exact.ok_or_else(|| {
-        let shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
-        mismatch(column, format!("it cannot hold the value {shown}"))
+        let excerpt: String = text.chars().take(EXCERPT_CHARS_MAX).collect();
+        mismatch(column, format!("it cannot hold the value {excerpt}"))
     })
 }
 
-/// Refuses a number that is evidently not in the unit of its column of dates or timestamps. Unix seconds or milliseconds
-/// in a `TIMESTAMP`, which counts nanoseconds, would become a time in January 1970.
+/// Rejects a number that is evidently not in the unit of its column of dates or timestamps. Unix seconds or
+/// milliseconds in a `TIMESTAMP`, which counts nanoseconds, would become a time in January 1970.
 pub fn check_time_unit(number: &str, column: &Field) -> Result<()> {
     // The timestamps are those from Unix seconds of 1973 to the next coarser unit in the year 2286. The date is the
     // first day of the year 10000.
-    let (wrong, unit) = match column.data_type() {
+    let (suspicious, unit) = match column.data_type() {
         DataType::Timestamp(TimeUnit::Nanosecond, _) => (1e8..1e16, "nanoseconds"),
         DataType::Timestamp(TimeUnit::Microsecond, _) => (1e8..1e13, "microseconds"),
         DataType::Date32 => (2_932_897.0..f64::INFINITY, "days"),
         _ => return Ok(()),
     };
-    if number.parse().is_ok_and(|number: f64| wrong.contains(&number)) {
+    if number.parse().is_ok_and(|number: f64| suspicious.contains(&number)) {
         return Err(exec_datafusion_err!(
             "the column {} reads a number as {unit} since 1970, but {number} has another unit. Declare the column as \
              TIMESTAMP(0) for Unix seconds, as TIMESTAMP(3) for milliseconds, or as BIGINT",
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_kept_or_refused() {
+    fn a_value_is_exact_or_rejected() {
         for (kind, text, expected) in [
             ("Int32", "10.0", Some("10")),
             ("Int64", "-1.25e2", Some("-125")),

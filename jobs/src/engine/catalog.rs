@@ -1,8 +1,8 @@
 //! Finds the table that a name stands for, and stores the definitions of tables in the log.
 //!
-//! The newest record of `jobs/tables/NAME` is a [`Definition`]. The record is empty if the table was dropped. Brokers
-//! write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
-//! statement on every machine.
+//! The newest record of `jobs/tables/NAME` is a [`TableDefinition`]. The record is empty if the table was dropped.
+//! Brokers write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
+//! statement on every host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const SAMPLE_RECORDS: u64 = 1_000;
 
 /// The definition of a table, from `CREATE EXTERNAL TABLE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Definition {
+struct TableDefinition {
     /// Where the rows are stored: a URL, an absolute path, or `aklight:///` followed by a topic pattern.
     location: String,
     /// `CSV`, `JSON`, `PARQUET` or `ARROW`.
@@ -45,13 +45,12 @@ struct Definition {
     options: BTreeMap<String, String>,
 }
 
-impl Definition {
+impl TableDefinition {
     fn schema(&self) -> Result<Schema> {
         let field = |(name, kind): &(String, String)| {
             // The parser of types is recursive, and another account may have written the definition.
-            let step = |depth: &mut usize, letter| {
-                *depth =
-                    (*depth + usize::from(letter == '(')).saturating_sub((letter == ')').into());
+            let step = |depth: &mut usize, c| {
+                *depth = (*depth + usize::from(c == '(')).saturating_sub((c == ')').into());
                 Some(*depth)
             };
             let is_shallow =
@@ -70,8 +69,8 @@ impl Definition {
 
 /// Parses `topics` as a topic pattern. A final slash stands for the topic and all topics below it.
 pub fn pattern_of(topics: &str) -> Result<Pattern> {
-    let is_folder = topics.is_empty() || topics.ends_with('/');
-    Ok(Pattern::new(&format!("{topics}{}", if is_folder { "#" } else { "" }))?)
+    let is_prefix = topics.is_empty() || topics.ends_with('/');
+    Ok(Pattern::new(&format!("{topics}{}", if is_prefix { "#" } else { "" }))?)
 }
 
 fn columns_of(schema: &Schema) -> Vec<(String, String)> {
@@ -89,12 +88,12 @@ impl Session {
         if let Some(table) = builtin::table(name, &self.snapshot).await? {
             return Ok(Arc::new(table));
         }
-        let definition = match Target::of(name) {
+        let definition = match Target::from_location(name) {
             Target::File(location) => {
-                // The default is Parquet, because a path without an extension is most likely an exported folder.
-                let format = Format::of_file(&location).unwrap_or(Format::Parquet);
+                // The default is Parquet, because a path without an extension is most likely an exported directory.
+                let format = Format::from_extension(&location).unwrap_or(Format::Parquet);
                 let format = format!("{format:?}").to_uppercase();
-                Definition { location, format, ..Definition::default() }
+                TableDefinition { location, format, ..TableDefinition::default() }
             }
             _ => {
                 let mut definition = self.definition(name).await?.with_context(|| {
@@ -105,7 +104,7 @@ impl Session {
                         self.widen(&mut definition.columns, pattern?).await?;
                     }
                     Some(_) => {}
-                    None => self.engine.files.check_named(&self.dir, &definition.location)?,
+                    None => self.engine.files.check_allowed(&self.dir, &definition.location)?,
                 }
                 definition
             }
@@ -130,13 +129,13 @@ impl Session {
         Ok(())
     }
 
-    async fn definition(&self, name: &str) -> Result<Option<Definition>> {
+    async fn definition(&self, name: &str) -> Result<Option<TableDefinition>> {
         let Ok(name) = check_name(name) else { return Ok(None) };
-        let newest = self.engine.journal.newest(&format!("{TABLES}/{name}")).await?;
+        let newest = self.engine.journal.latest(&format!("{TABLES}/{name}")).await?;
         Ok(newest.into_iter().next().map(|(_, definition)| definition))
     }
 
-    async fn provider(&self, definition: &Definition) -> Result<Arc<dyn TableProvider>> {
+    async fn provider(&self, definition: &TableDefinition) -> Result<Arc<dyn TableProvider>> {
         let schema = definition.schema()?;
         let Some(pattern) = definition.pattern() else {
             let location = self.locate(&definition.location)?;
@@ -179,7 +178,7 @@ impl Session {
         }))
     }
 
-    /// Carries out `CREATE EXTERNAL TABLE`. The same definition may be given again, because a job may be repeated.
+    /// Executes `CREATE EXTERNAL TABLE`. The same definition may be given again, because a job may be repeated.
     pub(super) async fn create_table(&self, command: &CreateExternalTable) -> Result<()> {
         let name = command.name.to_string();
         check_name(&name).map_err(|rule| anyhow!(rule))?;
@@ -194,7 +193,7 @@ impl Session {
             );
         }
         let is_topic = location.starts_with("aklight:///");
-        let mut definition = Definition {
+        let mut definition = TableDefinition {
             location: if is_topic { location.clone() } else { self.locate(location)? },
             format: command.file_type.to_uppercase(),
             columns: columns_of(command.schema.as_arrow()),
@@ -214,19 +213,20 @@ impl Session {
         if matches!(definition.format.as_str(), "PARQUET" | "ARROW")
             && !definition.columns.is_empty()
         {
-            let undeclared = Definition { columns: Vec::new(), ..definition.clone() };
+            let undeclared = TableDefinition { columns: Vec::new(), ..definition.clone() };
             // A table may be declared before its files exist.
             if let Ok(files) = self.provider(&undeclared).await {
                 inference::check_declared(&definition.schema()?, &files.schema())?;
             }
         }
         // Earlier releases did not store `is_inferred`.
-        let is_same = |known: &Definition| {
-            definition == Definition { is_inferred: definition.is_inferred, ..known.clone() }
-                && (definition.is_inferred || !known.is_inferred)
+        let is_same = |existing: &TableDefinition| {
+            definition
+                == TableDefinition { is_inferred: definition.is_inferred, ..existing.clone() }
+                && (definition.is_inferred || !existing.is_inferred)
         };
         match self.definition(&name).await? {
-            Some(known) if is_same(&known) || command.if_not_exists => return Ok(()),
+            Some(existing) if is_same(&existing) || command.if_not_exists => return Ok(()),
             Some(_) if !command.or_replace => {
                 bail!("the table {name} exists: use CREATE OR REPLACE EXTERNAL TABLE")
             }
@@ -256,7 +256,7 @@ impl Session {
         Ok(columns_of(&infer_json_schema_from_iterator(objects.into_iter().map(Ok))?))
     }
 
-    /// Carries out `DROP TABLE`. The records and files of the table stay.
+    /// Executes `DROP TABLE`. The records and files of the table stay.
     pub(super) async fn drop_table(&self, name: &str, if_exists: bool) -> Result<()> {
         if self.definition(name).await?.is_some() {
             self.snapshot.pool.produce(&format!("{TABLES}/{name}"), KEY, b"").await?;
@@ -271,7 +271,8 @@ impl Session {
         let mut rows: Vec<_> =
             builtin::names().map(|(name, it)| [name, "built in".into(), it]).collect();
         for record in self.snapshot.pool.last(&Pattern::new(&format!("{TABLES}/+"))?).await? {
-            if let Ok(Definition { location, format, .. }) = serde_json::from_slice(&record.payload)
+            if let Ok(TableDefinition { location, format, .. }) =
+                serde_json::from_slice(&record.payload)
             {
                 rows.push([
                     record.topic.levels().last().unwrap_or_default().into(),

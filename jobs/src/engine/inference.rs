@@ -51,7 +51,7 @@ fn has_leading_zero(text: &str) -> bool {
     matches!(text.trim_start_matches('-').as_bytes(), [b'0', b'0'..=b'9', ..])
 }
 
-/// Refuses declared columns that would not get the values of the `stored` columns of Parquet or Arrow files.
+/// Rejects declared columns that would not get the values of the `stored` columns of Parquet or Arrow files.
 pub fn check_declared(declared: &Schema, stored: &Schema) -> Result<()> {
     for column in declared.fields() {
         let name = column.name();

@@ -1,4 +1,4 @@
-//! Refuses SQL that is nested too deeply. DataFusion walks expressions and plans recursively, and a stack overflow
+//! Rejects SQL that is nested too deeply. DataFusion walks expressions and plans recursively, and a stack overflow
 //! would abort the process.
 //!
 //! The parser limits parentheses and subqueries. It does not limit chains such as `1 + 1 + …` or `… UNION …`, which it
@@ -15,7 +15,7 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
 /// The maximum number of operators and keywords in a text. It bounds the depth of the syntax tree, which is dropped
-/// recursively even if it is refused. Values are not counted, so a list after `IN` may be long.
+/// recursively even if it is rejected. Values are not counted, so a list after `IN` may be long.
 const OPERATORS_MAX: usize = 20_000;
 
 /// The maximum depth of an expression. An unoptimized build overflows its stack at a few thousand.
@@ -74,7 +74,7 @@ fn nested_types(tokens: &[Token]) -> usize {
 
 /// Checks a statement before it is planned.
 pub fn check_statement(statement: &Statement) -> Result<()> {
-    let mut size = Size::default();
+    let mut size = StatementSize::default();
     let _ = match statement {
         Statement::Statement(statement) => statement.visit(&mut size),
         Statement::Explain(explain) => return check_statement(&explain.statement),
@@ -105,7 +105,7 @@ pub fn check_statement(statement: &Statement) -> Result<()> {
 
 /// Measures a statement, and stops at the first limit that is exceeded.
 #[derive(Default)]
-struct Size {
+struct StatementSize {
     depth: usize,
     relations: usize,
     /// The number of tables, with those of a common table expression counted at each use.
@@ -118,7 +118,7 @@ struct Size {
     tables: HashMap<String, usize>,
 }
 
-impl Size {
+impl StatementSize {
     fn check(&self) -> ControlFlow<()> {
         let is_too_large = self.relations > RELATIONS_MAX || self.expanded > EXPANDED_RELATIONS_MAX;
         match self.depth > DEPTH_MAX || is_too_large {
@@ -128,7 +128,7 @@ impl Size {
     }
 }
 
-impl Visitor for Size {
+impl Visitor for StatementSize {
     type Break = ();
 
     fn pre_visit_expr(&mut self, _: &Expr) -> ControlFlow<()> {
@@ -155,8 +155,8 @@ impl Visitor for Size {
     fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         let count = self.expanded - self.starts.pop().unwrap_or_default();
         if let Some(name) = self.names.remove(&std::ptr::from_ref(query)) {
-            let known = self.tables.entry(name).or_default();
-            *known = count.max(*known);
+            let max_count = self.tables.entry(name).or_default();
+            *max_count = count.max(*max_count);
         }
         self.check()
     }

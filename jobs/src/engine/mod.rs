@@ -2,7 +2,7 @@
 //!
 //! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
 //! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
-//! [`limits`] refuses SQL that would overflow the stack, and [`inference`] corrects the inferred types of files.
+//! [`limits`] rejects SQL that would overflow the stack, and [`inference`] corrects the inferred types of files.
 
 pub mod catalog;
 mod inference;
@@ -14,7 +14,7 @@ mod verify;
 use std::path::Path;
 use std::sync::Arc;
 
-use aklight_common::client::Pool;
+use aklight_common::client::ConnectionPool;
 use aklight_common::jobs::Journal;
 use anyhow::{Result, ensure};
 use ballista_core::extension::SessionConfigExt;
@@ -39,7 +39,7 @@ use crate::programs::Programs;
 use crate::progress::Progress;
 use crate::workers::Scheduler;
 pub use session::Session;
-pub use stores::Files;
+pub use stores::FileAccess;
 
 /// The state that all runs of a process share.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ pub struct Engine {
     /// The client that reads and writes the records about jobs at the brokers.
     pub journal: Journal,
     /// The local files that jobs may use.
-    pub files: Files,
+    pub files: FileAccess,
     /// The programs that jobs may run.
     pub programs: Programs,
     /// Runs plans on workers. It is `None` if this process accepts no workers.
@@ -56,8 +56,8 @@ pub struct Engine {
 }
 
 /// The input of one run, which is one computation of a job or query.
-pub struct Input<'a> {
-    /// The folder from which relative paths start.
+pub struct RunInput<'a> {
+    /// The directory from which relative paths start.
     pub dir: &'a Path,
     /// The range of offsets that the run reads in each partition.
     pub window: Window,
@@ -83,7 +83,7 @@ pub struct Query<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum Placement {
     /// In this process, on all processors.
-    Here,
+    Local,
     /// In this process, as one task.
     Serial,
     /// On workers. Holds their total number of slots, which is the number of tasks that they can run at once.
@@ -91,14 +91,14 @@ pub enum Placement {
 }
 
 /// Returns a builder for a DataFusion runtime that can access the log, S3 and local files.
-pub fn runtime(pool: Pool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
-    let stores = stores::Stores(Arc::new(LogStore { pool, progress }));
+pub fn runtime(pool: ConnectionPool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
+    let stores = stores::StoreRegistry(Arc::new(LogStore { pool, progress }));
     RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
 }
 
 impl Engine {
     /// Creates an engine without workers. Sorting and grouping spill to disk when they would take half of the memory.
-    pub fn new(pool: Pool, files: Files, programs: Programs) -> Self {
+    pub fn new(pool: ConnectionPool, files: FileAccess, programs: Programs) -> Self {
         let mut system = sysinfo::System::new();
         system.refresh_memory();
         let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
@@ -107,23 +107,23 @@ impl Engine {
     }
 
     /// Chooses where a plan runs: on the workers if any are connected, and otherwise in this process.
-    pub async fn best_place(&self) -> Placement {
+    pub async fn choose_placement(&self) -> Placement {
         match &self.scheduler {
-            Some(scheduler) => scheduler.slots().await.map_or(Placement::Here, Placement::Workers),
-            None => Placement::Here,
+            Some(scheduler) => scheduler.slots().await.map_or(Placement::Local, Placement::Workers),
+            None => Placement::Local,
         }
     }
 
     /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
-    pub fn session(&self, input: &Input<'_>, place: Placement) -> Result<Session> {
+    pub fn session(&self, input: &RunInput<'_>, placement: Placement) -> Result<Session> {
         let pool = &self.journal.pool;
         let runtime =
             runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
         let state = SessionStateBuilder::new()
             .with_default_features()
             .with_runtime_env(runtime.build_arc()?);
-        let state = match place {
-            Placement::Here => state,
+        let state = match placement {
+            Placement::Local => state,
             Placement::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
             Placement::Workers(slots) => state
                 .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
@@ -143,24 +143,28 @@ impl Engine {
         })
     }
 
-    /// Carries out the statements, and returns the result of the last one.
+    /// Executes the statements, and returns the result of the last one.
     pub async fn query(
         &self,
-        input: &Input<'_>,
+        input: &RunInput<'_>,
         query: &Query<'_>,
     ) -> Result<SendableRecordBatchStream> {
-        let (earlier, statement) = session::parse(query.sql)?;
+        let (preceding, statement) = session::parse(query.sql)?;
         ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
         // Workers are not used after a COPY. A worker failure repeats all statements, and a COPY cannot be repeated.
-        let has_copied = earlier.iter().any(|it| matches!(it, Statement::CopyTo(_)));
-        for statement in earlier {
-            collect(self.run(input, query, statement, Placement::Here).await?).await?;
+        let has_copied = preceding.iter().any(|it| matches!(it, Statement::CopyTo(_)));
+        for statement in preceding {
+            collect(self.run(input, query, statement, Placement::Local).await?).await?;
         }
         // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
-        let suits =
-            query.last.is_none() && self.session(input, Placement::Here)?.suits_workers(&statement);
-        let place = if suits && !has_copied { self.best_place().await } else { Placement::Here };
-        let rows = self.run(input, query, statement.clone(), place).await?;
+        let is_distributable = query.last.is_none()
+            && self.session(input, Placement::Local)?.is_distributable(&statement);
+        let placement = if is_distributable && !has_copied {
+            self.choose_placement().await
+        } else {
+            Placement::Local
+        };
+        let rows = self.run(input, query, statement.clone(), placement).await?;
         if !query.verify {
             return Ok(rows);
         }
@@ -172,12 +176,12 @@ impl Engine {
 
     async fn run(
         &self,
-        input: &Input<'_>,
+        input: &RunInput<'_>,
         query: &Query<'_>,
         statement: Statement,
-        place: Placement,
+        placement: Placement,
     ) -> Result<SendableRecordBatchStream> {
-        let session = self.session(input, place)?;
+        let session = self.session(input, placement)?;
         if let Some(from) = query.from {
             session.define_new(from).await?;
         }
@@ -187,17 +191,17 @@ impl Engine {
                 .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
         }
         let plan = session.plan(statement).await?;
-        self.execute(&session, SubmitPlan::Logical(plan), place).await
+        self.execute(&session, SubmitPlan::Logical(plan), placement).await
     }
 
-    /// Runs a plan in this process or on workers, as `place` says. `session` must have been created for that `place`.
+    /// Runs a plan in this process or on workers. `session` must have been created for the same placement.
     pub async fn execute(
         &self,
         session: &Session,
         plan: SubmitPlan,
-        place: Placement,
+        placement: Placement,
     ) -> Result<SendableRecordBatchStream> {
-        if let (Placement::Workers(_), Some(scheduler)) = (place, &self.scheduler) {
+        if let (Placement::Workers(_), Some(scheduler)) = (placement, &self.scheduler) {
             return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
         }
         let plan = match plan {

@@ -1,7 +1,7 @@
 //! Plans the statements of one run.
 //!
 //! [`Session::locate`] checks every path and URL that a statement names. Statements that could reach a file in another
-//! way, such as `SET`, are refused.
+//! way, such as `SET`, are rejected.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ impl Session {
         Ok(self.context.read_empty()?.limit(0, Some(0))?.into_unoptimized_plan())
     }
 
-    /// Refuses unsupported statements, and resolves the target of a COPY. Returns whether the statement creates or
+    /// Rejects unsupported statements, and resolves the target of a COPY. Returns whether the statement creates or
     /// drops a table.
     fn prepare(&self, statement: &mut Statement) -> Result<bool> {
         const KINDS: &str = "the statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
@@ -115,7 +115,7 @@ impl Session {
         Ok(false)
     }
 
-    /// Refuses a COPY into a folder that already has files. DataFusion gives its files random names, so a repeated
+    /// Rejects a COPY into a directory that already has files. DataFusion gives its files random names, so a repeated
     /// export would store every row twice.
     async fn check_is_empty(&self, target: &str) -> Result<()> {
         let url = ListingTableUrl::parse(target)?;
@@ -124,7 +124,7 @@ impl Session {
         if let Some(Ok(file)) = store.list(Some(url.prefix())).next().await {
             let name = file.location.filename().unwrap_or_default();
             bail!(
-                "{target} already has files, such as {name}: remove them, or COPY to a new folder"
+                "{target} already has files, such as {name}: remove them, or COPY to a new directory"
             );
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Session {
     }
 
     /// Whether workers can run a statement. They cannot divide the rows of a function such as `generate_series`.
-    pub fn suits_workers(&self, statement: &Statement) -> bool {
+    pub fn is_distributable(&self, statement: &Statement) -> bool {
         let names = self.context.state().resolve_table_references(statement).unwrap_or_default();
         is_query(statement) && !names.is_empty() && !names.iter().any(|name| self.is_function(name))
     }
@@ -154,8 +154,8 @@ impl Session {
     pub async fn schema_of(&self, columns: &str) -> Result<SchemaRef> {
         let sql = format!("CREATE EXTERNAL TABLE t ({columns}) STORED AS CSV LOCATION '.'");
         let plan = async {
-            let (earlier, statement) = parse(&sql)?;
-            ensure!(earlier.is_empty(), "more than one statement");
+            let (preceding, statement) = parse(&sql)?;
+            ensure!(preceding.is_empty(), "more than one statement");
             Ok(self.context.state().statement_to_plan(statement).await?)
         };
         match plan.await {

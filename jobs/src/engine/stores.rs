@@ -20,9 +20,9 @@ static BUCKETS: LazyLock<Mutex<HashMap<String, Arc<dyn ObjectStore>>>> =
 
 /// Finds the object store of a URL.
 #[derive(Debug)]
-pub struct Stores(pub Arc<LogStore>);
+pub struct StoreRegistry(pub Arc<LogStore>);
 
-impl ObjectStoreRegistry for Stores {
+impl ObjectStoreRegistry for StoreRegistry {
     fn register_store(&self, _: &Url, _: Arc<dyn ObjectStore>) -> Option<Arc<dyn ObjectStore>> {
         None
     }
@@ -43,8 +43,8 @@ impl ObjectStoreRegistry for Stores {
 /// AWS_ENDPOINT_URL.
 fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     let mut buckets = BUCKETS.lock();
-    if let Some(known) = buckets.get(name) {
-        return Ok(known.clone());
+    if let Some(cached) = buckets.get(name) {
+        return Ok(cached.clone());
     }
     let builder = AmazonS3Builder::from_env().with_bucket_name(name);
     let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
@@ -56,28 +56,28 @@ fn bucket(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
 
 /// The local files that jobs may use.
 #[derive(Debug, Clone)]
-pub enum Files {
+pub enum FileAccess {
     /// All files, because the process works for the user who started it. Holds the paths that the user has named.
     All(Arc<Mutex<Vec<PathBuf>>>),
-    /// The files in one folder. The folder's path is canonical.
+    /// The files in one directory. The directory's path is canonical.
     Within(PathBuf),
     /// No file.
     Denied,
 }
 
-impl Files {
+impl FileAccess {
     /// Checks the location in the stored definition of a table. Another account may have written that definition, so a
     /// process that works for a user reads it only within `dir`, or within a path that the user has named.
-    pub fn check_named(&self, dir: &Path, location: &str) -> Result<()> {
-        let Self::All(named) = self else { return Ok(()) };
+    pub fn check_allowed(&self, dir: &Path, location: &str) -> Result<()> {
+        let Self::All(allowed) = self else { return Ok(()) };
         let path = resolved(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
         let dir = resolved(dir);
-        let is_named = dir.parent().is_some() && path.starts_with(&dir)
-            || named.lock().iter().any(|named| path.starts_with(named));
+        let is_allowed = dir.parent().is_some() && path.starts_with(&dir)
+            || allowed.lock().iter().any(|allowed| path.starts_with(allowed));
         ensure!(
-            is_named || location.starts_with("s3://"),
+            is_allowed || location.starts_with("s3://"),
             "the table's definition in the log names {location}, which is outside {}. To allow that, set \
-             AKLIGHT_FILES to a folder that contains it",
+             AKLIGHT_FILES to a directory that contains it",
             dir.display()
         );
         Ok(())
@@ -92,24 +92,24 @@ impl Files {
         ensure!(!path.contains("://"), "{location} is not a path, and does not begin with s3://");
         let path = resolved(&dir.join(path));
         match self {
-            Self::Within(folder) if !path.starts_with(folder) => bail!(
-                "{} is outside the folder of the jobs server (--files {}): use `aklight sql --local`, or s3://",
+            Self::Within(root) if !path.starts_with(root) => bail!(
+                "{} is outside the directory of the jobs server (--files {}): use `aklight sql --local`, or s3://",
                 path.display(),
-                folder.display()
+                root.display()
             ),
             Self::Denied => bail!(
                 "the jobs server uses no local files: start it with --files DIR, or use `aklight sql --local`"
             ),
-            Self::All(named) => {
-                let mut named = named.lock();
-                if !named.contains(&path) {
-                    named.push(path.clone());
+            Self::All(allowed) => {
+                let mut allowed = allowed.lock();
+                if !allowed.contains(&path) {
+                    allowed.push(path.clone());
                 }
             }
             Self::Within(_) => {}
         }
         let path = path.to_str().context("a path must be UTF-8")?;
-        // A final slash is kept, because it tells DataFusion that the path is a folder.
+        // A final slash is kept, because it signals to DataFusion that the path is a directory.
         Ok(format!(
             "{}{}",
             path.trim_end_matches('/'),
@@ -135,11 +135,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_path_leads_out_of_the_folder() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let dir = folder.path().canonicalize().expect("it exists");
+    fn no_path_escapes_the_directory() {
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path().canonicalize().expect("it exists");
         std::os::unix::fs::symlink("/etc", dir.join("link")).expect("a link");
-        let files = Files::Within(dir.clone());
+        let files = FileAccess::Within(dir.clone());
         let inside = files.locate(&dir, "new/../out/").expect("inside");
         assert_eq!(inside, format!("{}/out/", dir.display()));
         for outside in
@@ -147,7 +147,7 @@ mod tests {
         {
             assert!(files.locate(&dir, outside).is_err(), "{outside}");
         }
-        assert!(Files::Denied.locate(&dir, "x").is_err());
-        assert!(Files::Denied.locate(&dir, "s3://bucket/x").is_ok());
+        assert!(FileAccess::Denied.locate(&dir, "x").is_err());
+        assert!(FileAccess::Denied.locate(&dir, "s3://bucket/x").is_ok());
     }
 }

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
-use aklight_common::series::{self, Description};
+use aklight_common::series::{self, SeriesDescription};
 use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
 
-use super::piece::label_column;
 use super::snapshot::Snapshot;
+use super::split::label_column;
 use super::table::{Encoding, TopicTable};
 
 /// The name of the SQL schema that holds the tables of metrics, as in `metrics.cpu`.
 pub const METRICS: &str = "metrics";
 
 /// The built-in tables that do not belong to one [`Metric`]. Each has a name, a topic pattern and its extra columns.
-const OTHERS: [(&str, &str, &str); 4] = [
+const OTHER_TABLES: [(&str, &str, &str); 4] = [
     ("metrics.all", "metrics/#", ""),
     (
         "metrics.filesystems",
@@ -33,33 +33,35 @@ const OTHERS: [(&str, &str, &str); 4] = [
 ];
 
 /// The names of the built-in columns that hold text. The others hold numbers or timestamps.
-const TEXTS: &str = "topic producer container unit mount type event image health last_output rule state \
+const TEXT_COLUMNS: &str = "topic producer container unit mount type event image health last_output rule state \
     severity text consumer acknowledged_by engine_error";
 
 /// A built-in column holds integers if its name ends with one of these suffixes.
-const WHOLE: &str =
+const INTEGER_SUFFIXES: &str =
     "bytes _us errors dropped limit restarts exit_code oom_killed failed containers refused";
 
 /// Returns the name of each built-in table, and a description of the topics that it reads.
 pub fn names() -> impl Iterator<Item = (String, String)> {
-    let metrics = Metric::OF_CONTAINERS.into_iter().chain([Metric::Cost]).map(Metric::name);
+    let metrics = Metric::CONTAINER_METRICS.into_iter().chain([Metric::Cost]).map(Metric::name);
     let metrics =
         metrics.map(|name| (format!("{METRICS}.{name}"), format!("metrics/docker/…/{name}")));
     let series = (format!("{METRICS}.series"), format!("{}#", series::PREFIX));
     metrics
         .chain([series])
-        .chain(OTHERS.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
+        .chain(OTHER_TABLES.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
 }
 
 /// Returns the built-in table with this name, if there is one. Users' own samples have tables too: for example,
 /// `metrics.shop` reads the topics below `metrics/shop`.
 pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicTable>> {
     let level = name.strip_prefix(METRICS).and_then(|rest| rest.strip_prefix('.'));
-    let (patterns, further): (_, Vec<_>) = if let Some(metric) = level.and_then(Metric::named) {
-        let of_machines = format!("metrics/docker/+/{}", metric.name());
-        let of_containers = format!("metrics/docker/+/+/{}", metric.name());
-        (vec![of_machines, of_containers], fields_of(metric).map(column).collect())
-    } else if let Some((_, topics, columns)) = OTHERS.iter().find(|(other, ..)| *other == name) {
+    let (patterns, extra): (_, Vec<_>) = if let Some(metric) = level.and_then(Metric::from_name) {
+        let host_pattern = format!("metrics/docker/+/{}", metric.name());
+        let container_pattern = format!("metrics/docker/+/+/{}", metric.name());
+        (vec![host_pattern, container_pattern], fields_of(metric).map(column).collect())
+    } else if let Some((_, topics, columns)) =
+        OTHER_TABLES.iter().find(|(other, ..)| *other == name)
+    {
         (vec![(*topics).to_owned()], columns.split_whitespace().map(column).collect())
     } else if let Some(level) = level {
         let pattern = format!("metrics/{level}/#");
@@ -72,8 +74,8 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
         return Ok(None);
     };
     let mut columns = Vec::from(["time", "producer", "container", "value", "unit"].map(column));
-    for column in further.into_iter().chain([column("topic")]) {
-        if columns.iter().all(|known| known.name() != column.name()) {
+    for column in extra.into_iter().chain([column("topic")]) {
+        if columns.iter().all(|existing| existing.name() != column.name()) {
             columns.push(column);
         }
     }
@@ -86,22 +88,24 @@ pub async fn table(name: &str, snapshot: &Arc<Snapshot>) -> Result<Option<TopicT
     }))
 }
 
-/// Returns the fields of a metric's samples. [`Metric::about`] lists only the fields that alert rules can compare, so
-/// the others are added here.
+/// Returns the fields of a metric's samples. [`Metric::descriptor`] lists only the fields that alert rules can compare,
+/// so the others are added here.
 fn fields_of(metric: Metric) -> impl Iterator<Item = &'static str> {
     let more = match metric {
         Metric::State => "state health exit_code oom_killed failed",
         Metric::Cost => "bytes containers dropped refused engine_error engine_lost",
         _ => "",
     };
-    metric.about().fields.iter().copied().chain(more.split_whitespace())
+    metric.descriptor().fields.iter().copied().chain(more.split_whitespace())
 }
 
 fn column(name: &str) -> Field {
     let kind = match name {
         "time" | "since" => DataType::Timestamp(TimeUnit::Millisecond, Some("+00:00".into())),
-        _ if TEXTS.split_whitespace().any(|text| text == name) => DataType::Utf8,
-        _ if WHOLE.split_whitespace().any(|ending| name.ends_with(ending)) => DataType::Int64,
+        _ if TEXT_COLUMNS.split_whitespace().any(|text| text == name) => DataType::Utf8,
+        _ if INTEGER_SUFFIXES.split_whitespace().any(|suffix| name.ends_with(suffix)) => {
+            DataType::Int64
+        }
         _ => DataType::Float64,
     };
     Field::new(name, kind, true)
@@ -110,7 +114,7 @@ fn column(name: &str) -> Field {
 /// Returns a column for each number, text or boolean in a user's sample, and for each label of a time series.
 fn columns_in(payload: &[u8]) -> impl Iterator<Item = Field> {
     let fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
-    let Description { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
+    let SeriesDescription { labels, .. } = serde_json::from_slice(payload).unwrap_or_default();
     let labels = labels.into_iter().map(|(name, value)| (label_column(name), Value::from(value)));
     fields.into_iter().chain(labels).filter(|(name, _)| name != "ts" && name != "topic").filter_map(
         |(name, value)| {

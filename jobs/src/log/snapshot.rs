@@ -4,19 +4,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use aklight_common::Pattern;
-use aklight_common::client::{PartitionInfo, Pool};
+use aklight_common::client::{ConnectionPool, PartitionInfo};
 use anyhow::{Result, ensure};
 use tokio::sync::OnceCell;
 
-use super::piece::{Piece, Shape};
+use super::split::{LineFormat, LogSplit};
 use crate::progress::Progress;
 
-/// A range of offsets is not cut into pieces that are shorter than this. The SQL engine reads each piece as a file.
-const PIECE_OFFSETS_MIN: u64 = 50_000;
+/// The minimum number of offsets in a split. The SQL engine reads each split as a file.
+const SPLIT_OFFSETS_MIN: u64 = 50_000;
 
-/// A partition is cut into at most this many pieces per task. With several pieces per task, all tasks get work even if
-/// a table's records lie in only a part of the partition.
-const PIECES_PER_TASK: u64 = 8;
+/// The maximum number of splits of a partition per task. With several splits per task, all tasks get work even if a
+/// table's records lie in only a part of the partition.
+const SPLITS_PER_TASK: u64 = 8;
 
 /// The range of offsets that one run of a job reads. Each list has one offset per partition.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +31,7 @@ pub struct Window {
 #[derive(Debug)]
 pub struct Snapshot {
     /// The connections to the brokers.
-    pub pool: Pool,
+    pub pool: ConnectionPool,
     /// The progress of the run.
     pub progress: Arc<Progress>,
     window: Window,
@@ -41,7 +41,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Creates a snapshot that is limited to the offsets in `window`.
-    pub fn new(pool: Pool, window: Window, progress: Arc<Progress>) -> Self {
+    pub fn new(pool: ConnectionPool, window: Window, progress: Arc<Progress>) -> Self {
         Self { pool, progress, window, partitions: OnceCell::new() }
     }
 
@@ -61,33 +61,39 @@ impl Snapshot {
         partitions.iter().enumerate().map(range).collect()
     }
 
-    /// Cuts ranges of offsets into pieces, and distributes them round-robin over at most `tasks` tasks. Returns one
-    /// list of pieces per task, and always at least one list.
-    pub fn deal(
+    /// Divides ranges of offsets into splits, and assigns them round-robin to at most `tasks` tasks. Returns one list
+    /// of splits per task, and always at least one list.
+    pub fn assign_splits(
         &self,
-        shape: Shape,
+        shape: LineFormat,
         ranges: &[(Pattern, u32, Range<u64>)],
         tasks: usize,
-    ) -> Vec<Vec<Piece>> {
-        let pieces = ranges.iter().flat_map(|(pattern, partition, offsets)| {
-            let piece =
-                |offsets| Piece { shape, pattern: pattern.clone(), partition: *partition, offsets };
-            cut(offsets.clone(), tasks as u64 * PIECES_PER_TASK).map(piece).collect::<Vec<_>>()
+    ) -> Vec<Vec<LogSplit>> {
+        let splits = ranges.iter().flat_map(|(pattern, partition, offsets)| {
+            let split = |offsets| LogSplit {
+                shape,
+                pattern: pattern.clone(),
+                partition: *partition,
+                offsets,
+            };
+            split_range(offsets.clone(), tasks as u64 * SPLITS_PER_TASK)
+                .map(split)
+                .collect::<Vec<_>>()
         });
-        let pieces: Vec<_> = pieces.collect();
-        self.progress.add_pieces(pieces.len());
-        let mut dealt = vec![Vec::new(); tasks.min(pieces.len()).max(1)];
-        for (task, piece) in (0..dealt.len()).cycle().zip(pieces) {
-            dealt[task].push(piece);
+        let splits: Vec<_> = splits.collect();
+        self.progress.add_splits(splits.len());
+        let mut assigned = vec![Vec::new(); tasks.min(splits.len()).max(1)];
+        for (task, split) in (0..assigned.len()).cycle().zip(splits) {
+            assigned[task].push(split);
         }
-        dealt
+        assigned
     }
 }
 
 /// Cuts a range into at most `parts_max` ranges of nearly equal length.
-fn cut(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Range<u64>> {
+fn split_range(offsets: Range<u64>, parts_max: u64) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
-    let step = length.div_ceil((length / PIECE_OFFSETS_MIN).clamp(1, parts_max)).max(1);
+    let step = length.div_ceil((length / SPLIT_OFFSETS_MIN).clamp(1, parts_max)).max(1);
     offsets.clone().step_by(step as usize).map(move |start| start..(start + step).min(offsets.end))
 }
 
@@ -98,7 +104,7 @@ mod tests {
     #[test]
     fn the_parts_of_a_range_cover_it_once() {
         for (start, end) in [(5, 5), (9, 3), (0, 1), (7, 150_000), (3, 10_000_020)] {
-            let parts: Vec<_> = cut(start..end, 16).collect();
+            let parts: Vec<_> = split_range(start..end, 16).collect();
             assert!(parts.len() <= 16);
             let reached = parts.iter().fold(start, |next, part| {
                 assert!(part.start == next && part.end > next, "{parts:?}");

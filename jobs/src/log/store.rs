@@ -1,9 +1,9 @@
-//! Reads pieces of the log for the SQL engine, which treats them as files in an object store.
+//! Reads splits of the log for the SQL engine, which treats them as files in an object store.
 
 use std::fmt;
 use std::sync::Arc;
 
-use aklight_common::client::{FetchRequest, Pool};
+use aklight_common::client::{ConnectionPool, FetchRequest};
 use aklight_common::{Offset, PartitionId};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,18 +16,18 @@ use object_store::{
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-use super::piece::Piece;
+use super::split::LogSplit;
 use crate::failure;
 use crate::progress::Progress;
 
 /// The URL by which query plans refer to the log as an object store.
 pub const LOG_URL: &str = "aklight://log";
 
-/// How many records one FETCH asks for. A FETCH has no end offset, so it may return records beyond the range being
+/// How many records one FETCH requests. A FETCH has no end offset, so it may return records beyond the range being
 /// read. To waste little, the number starts at the minimum and doubles with each FETCH.
 const FETCH_RECORDS: std::ops::RangeInclusive<u64> = 256..=16_384;
 
-/// The size that a FETCH should not exceed, in bytes. After a larger reply, the next FETCH asks for half as many
+/// The size that a FETCH should not exceed, in bytes. After a larger response, the next FETCH requests half as many
 /// records.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 
@@ -35,20 +35,20 @@ const FETCH_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub struct LogStore {
     /// The connections to the brokers.
-    pub pool: Pool,
-    /// Counts the pieces that were read.
+    pub pool: ConnectionPool,
+    /// Counts the splits that were read.
     pub progress: Arc<Progress>,
 }
 
 impl LogStore {
-    /// Describes a piece as a file for the engine. The true size is not known. It is given as one byte, so that the
+    /// Describes a split as a file for the engine. The true size is not known. It is given as one byte, so that the
     /// engine neither skips the file nor splits it.
-    pub fn file(piece: &Piece) -> PartitionedFile {
-        PartitionedFile::new(piece.path(), 1)
+    pub fn file(split: &LogSplit) -> PartitionedFile {
+        PartitionedFile::new(split.path(), 1)
     }
 
-    fn read(&self, piece: Piece) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let Piece { shape, pattern, partition, offsets } = piece;
+    fn read(&self, split: LogSplit) -> impl Stream<Item = Result<Bytes>> + use<> {
+        let LogSplit { shape, pattern, partition, offsets } = split;
         let (offset, partition) = (Offset(offsets.start), Some(PartitionId(partition)));
         let first =
             FetchRequest { pattern, offset, partition, max: *FETCH_RECORDS.start(), wait_ms: 0 };
@@ -57,7 +57,7 @@ impl LogStore {
             let (pool, progress) = (pool.clone(), progress.clone());
             async move {
                 if request.offset >= end {
-                    progress.finish_piece();
+                    progress.finish_split();
                     return Ok(None);
                 }
                 request.max = request.max.min(end.0 - request.offset.0);
@@ -65,7 +65,7 @@ impl LogStore {
                     |out: &mut _, topic: &str, payload: &[u8]| shape.write(out, topic, payload);
                 let fetched = pool.fetch_into(&request, end, write).await;
                 let (lines, offset) =
-                    fetched.map_err(|error| failed(failure::of_broker(&error)))?;
+                    fetched.map_err(|error| failed(failure::broker_error_text(&error)))?;
                 let max = match lines.len() {
                     ..FETCH_BYTES_MAX => (request.max * 2).min(*FETCH_RECORDS.end()),
                     _ => request.max.div_ceil(2),
@@ -93,11 +93,11 @@ impl fmt::Display for LogStore {
 #[async_trait]
 impl ObjectStore for LogStore {
     async fn get_opts(&self, location: &Path, _: GetOptions) -> Result<GetResult> {
-        let piece = Piece::of_path(location.as_ref()).ok_or_else(read_only)?;
-        let meta = Self::file(&piece).object_meta;
+        let split = LogSplit::from_path(location.as_ref()).ok_or_else(read_only)?;
+        let meta = Self::file(&split).object_meta;
         // Empty chunks are dropped. The engine would treat one as the end of the file, and miss the later records.
         let chunks = self
-            .read(piece)
+            .read(split)
             .filter(|it| std::future::ready(!it.as_ref().is_ok_and(Bytes::is_empty)));
         let payload = GetResultPayload::Stream(chunks.boxed());
         Ok(GetResult { payload, range: 0..meta.size, meta, attributes: Default::default() })

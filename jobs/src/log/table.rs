@@ -1,5 +1,5 @@
 //! A table whose rows are records of the log. DataFusion scans it like CSV or JSON files. Each of these files is a
-//! piece, which is a range of records.
+//! split, which is a range of records.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 
-use super::narrow;
-use super::piece::{Piece, Shape};
+use super::pushdown;
 use super::snapshot::Snapshot;
+use super::split::{LineFormat, LogSplit};
 use super::store::{LOG_URL, LogStore};
 use crate::failure;
 
@@ -55,21 +55,21 @@ pub struct TopicTable {
 }
 
 impl TopicTable {
-    /// Divides a scan among tasks. Returns the pieces of the log that each task reads, and an estimate of the total
+    /// Divides a scan among tasks. Returns the splits of the log that each task reads, and an estimate of the total
     /// number of records.
     async fn tasks(
         &self,
         state: &dyn Session,
         filters: &[Expr],
-    ) -> anyhow::Result<(Vec<Vec<Piece>>, u64)> {
+    ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
         let pool = &self.snapshot.pool;
         let offsets = self.snapshot.offsets(self.only_new).await?;
         let (mut ranges, mut records) = (Vec::new(), 0);
         for pattern in &self.patterns {
             let all = pool.topics(pattern).await?;
-            let (patterns, topics) = narrow::topics(state, filters, pattern, all)?;
+            let (patterns, topics) = pushdown::topics(state, filters, pattern, all)?;
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
-            let offsets = narrow::offsets(pool, filters, &topics, offsets.clone()).await?;
+            let offsets = pushdown::offsets(pool, filters, &topics, offsets.clone()).await?;
             for pattern in patterns {
                 ranges
                     .extend((0..).zip(&offsets).map(|(id, it)| (pattern.clone(), id, it.clone())));
@@ -77,11 +77,11 @@ impl TopicTable {
         }
         let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();
         let shape = match &self.encoding {
-            Encoding::Csv(csv) if csv.escape.is_none() => Shape::Csv(csv.delimiter, csv.quote),
-            Encoding::Csv(_) | Encoding::Json => Shape::Plain,
-            Encoding::Samples => Shape::Labelled,
+            Encoding::Csv(csv) if csv.escape.is_none() => LineFormat::Csv(csv.delimiter, csv.quote),
+            Encoding::Csv(_) | Encoding::Json => LineFormat::Plain,
+            Encoding::Samples => LineFormat::Labelled,
         };
-        let tasks = self.snapshot.deal(shape, &ranges, state.config().target_partitions());
+        let tasks = self.snapshot.assign_splits(shape, &ranges, state.config().target_partitions());
         Ok((tasks, records.min(offsets)))
     }
 }
@@ -116,14 +116,14 @@ impl TableProvider for TopicTable {
     ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
         let tasks = self.tasks(state, filters).await;
         let (tasks, records) =
-            tasks.map_err(|error| DataFusionError::Execution(failure::text(&error)))?;
+            tasks.map_err(|error| DataFusionError::Execution(failure::error_text(&error)))?;
         let source: Arc<dyn FileSource> = match &self.encoding {
             Encoding::Csv(options) => {
                 Arc::new(CsvSource::new(self.schema()).with_csv_options((**options).clone()))
             }
             Encoding::Json | Encoding::Samples => Arc::new(JsonSource::new(self.schema())),
         };
-        let group = |pieces: &Vec<_>| FileGroup::new(pieces.iter().map(LogStore::file).collect());
+        let group = |splits: &Vec<_>| FileGroup::new(splits.iter().map(LogStore::file).collect());
         let bytes = records as usize * self.schema.fields().len() * VALUE_BYTES;
         let statistics = Statistics::new_unknown(&self.schema)
             .with_num_rows(Precision::Inexact(records as usize))

@@ -1,11 +1,11 @@
 //! Map-reduce with programs in any language.
 //!
 //! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does.
-//! The engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`halving`]
+//! The engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`bisect`]
 //! finds the lines for which it fails. Each such line is reported as a dead letter. Dead letters are part of the plan's
 //! output, so they count only if the run is committed.
 
-mod halving;
+mod bisect;
 mod operator;
 mod process;
 
@@ -26,11 +26,11 @@ use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, Input, Placement, Session, catalog};
+use crate::engine::{Engine, Placement, RunInput, Session, catalog};
 use crate::failure::TEMPORARY;
-use crate::log::{LOG_URL, Shape};
+use crate::log::{LOG_URL, LineFormat};
 pub use operator::Codec;
-use operator::{ProgramExec, Step};
+use operator::{ProgramExec, ProgramStep};
 pub use process::Programs;
 
 /// A run fails if its programs fail for more than this many records (dead letters). The user has then probably chosen
@@ -48,7 +48,7 @@ pub enum Role {
 
 /// An event that a task reports in addition to its output lines.
 #[derive(Debug, Serialize, Deserialize)]
-enum Note {
+enum TaskEvent {
     Dead(DeadLetter),
     Retried,
 }
@@ -67,7 +67,7 @@ pub struct Pipeline<'a> {
 
 /// The result of the programs.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct PipelineOutput {
     /// The lines, without their line breaks. They are sorted if the job has `reduce`.
     pub lines: Vec<Vec<u8>>,
     /// The records for which a program has failed, each with its error.
@@ -83,9 +83,14 @@ fn key_of(line: &[u8]) -> &[u8] {
 
 impl Pipeline<'_> {
     /// Runs the programs. It is an error if they write more than `bytes_max`.
-    pub async fn run(&self, engine: &Engine, input: &Input<'_>, bytes_max: usize) -> Result<Lines> {
-        let place = engine.best_place().await;
-        if matches!(place, Placement::Here) {
+    pub async fn run(
+        &self,
+        engine: &Engine,
+        input: &RunInput<'_>,
+        bytes_max: usize,
+    ) -> Result<PipelineOutput> {
+        let placement = engine.choose_placement().await;
+        if matches!(placement, Placement::Local) {
             let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
             ensure!(
                 !is_for_workers,
@@ -95,20 +100,20 @@ impl Pipeline<'_> {
                 engine.programs.find(command, Duration::ZERO)?;
             }
         }
-        let session = engine.session(input, place)?;
+        let session = engine.session(input, placement)?;
         let plan = self.plan(&session, &engine.programs).await?;
-        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), place).await?;
-        let (mut all, mut bytes) = (Lines::default(), 0);
+        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), placement).await?;
+        let (mut all, mut bytes) = (PipelineOutput::default(), 0);
         while let Some(batch) = rows.try_next().await? {
             for line in batch.column(1).as_binary::<i32>().iter().flatten() {
                 bytes += line.len() + 1;
                 all.lines.push(line.to_vec());
             }
             ensure!(bytes <= bytes_max, "the programs have written over {} MiB", bytes_max >> 20);
-            for note in batch.column(2).as_string::<i32>().iter().flatten() {
-                match serde_json::from_str(note)? {
-                    Note::Dead(letter) => all.dead.push(letter),
-                    Note::Retried => all.retries += 1,
+            for event in batch.column(2).as_string::<i32>().iter().flatten() {
+                match serde_json::from_str(event)? {
+                    TaskEvent::Dead(dead_letter) => all.dead.push(dead_letter),
+                    TaskEvent::Retried => all.retries += 1,
                 }
             }
         }
@@ -123,7 +128,7 @@ impl Pipeline<'_> {
 
     async fn plan(&self, session: &Session, programs: &Programs) -> Result<Arc<dyn ExecutionPlan>> {
         let tasks = session.context.copied_config().target_partitions();
-        let step = |role, command: &str| Step {
+        let step = |role, command: &str| ProgramStep {
             role,
             command: command.into(),
             timeout_ms: self.timeout_ms,
@@ -135,47 +140,48 @@ impl Pipeline<'_> {
         let urls =
             self.urls(session, tasks).await?.into_iter().map(batch).collect::<Result<Vec<_>>>()?;
         let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
-        let mapped = ProgramExec::over(urls, step(Role::Map, self.map), programs.clone());
+        let mapped = ProgramExec::new_exec(urls, step(Role::Map, self.map), programs.clone());
         let Some(reduce) = self.reduce else { return Ok(mapped) };
         let (key, line) = (col("key", &mapped.schema())?, col("line", &mapped.schema())?);
         let by_key =
             RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
         let order = [key, line].map(PhysicalSortExpr::new_default).into();
         let sorted = SortExec::new(order, Arc::new(by_key)).with_preserve_partitioning(true);
-        Ok(ProgramExec::over(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
+        Ok(ProgramExec::new_exec(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
     }
 
     /// Divides the input among at most `tasks` tasks. Returns one list of URLs per task, and always at least one list.
     async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
-        match Target::of(self.from) {
+        match Target::from_location(self.from) {
             Target::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
                 let offsets = (0..).zip(session.snapshot.offsets(true).await?);
                 let ranges: Vec<_> =
                     offsets.map(|(id, offsets)| (pattern.clone(), id, offsets)).collect();
-                let dealt = session.snapshot.deal(Shape::Plain, &ranges, tasks).into_iter();
-                let url = |piece: crate::log::Piece| format!("{LOG_URL}/{}", piece.path());
-                Ok(dealt.map(|pieces| pieces.into_iter().map(url).collect()).collect())
+                let assigned =
+                    session.snapshot.assign_splits(LineFormat::Plain, &ranges, tasks).into_iter();
+                let url = |split: crate::log::LogSplit| format!("{LOG_URL}/{}", split.path());
+                Ok(assigned.map(|splits| splits.into_iter().map(url).collect()).collect())
             }
             _ => {
                 let (state, location) = (session.context.state(), session.locate(self.from)?);
-                let folder = ListingTableUrl::parse(&location)?;
-                let store = state.runtime_env().object_store(&folder)?;
+                let dir = ListingTableUrl::parse(&location)?;
+                let store = state.runtime_env().object_store(&dir)?;
                 let files: Vec<_> =
-                    folder.list_all_files(&state, &*store, "").await?.try_collect().await?;
+                    dir.list_all_files(&state, &*store, "").await?.try_collect().await?;
                 ensure!(!files.is_empty(), "{location} has no files");
-                let mut dealt = vec![Vec::new(); tasks.min(files.len())];
-                for (task, file) in (0..dealt.len()).cycle().zip(files) {
-                    let mut url = url::Url::parse(folder.object_store().as_str())?;
+                let mut assigned = vec![Vec::new(); tasks.min(files.len())];
+                for (task, file) in (0..assigned.len()).cycle().zip(files) {
+                    let mut url = url::Url::parse(dir.object_store().as_str())?;
                     // Adding the path segment by segment escapes any backslash or percent sign in a name.
                     url.path_segments_mut()
                         .ok()
                         .context("the URL has no path")?
                         .clear()
                         .extend(file.location.as_ref().split('/'));
-                    dealt[task].push(url.into());
+                    assigned[task].push(url.into());
                 }
-                Ok(dealt)
+                Ok(assigned)
             }
         }
     }

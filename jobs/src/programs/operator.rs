@@ -26,7 +26,7 @@ use tokio::sync::mpsc::Sender;
 use url::Url;
 
 use super::process::{Program, Programs};
-use super::{Note, Role, halving, key_of};
+use super::{Role, TaskEvent, bisect, key_of};
 use crate::decode::with_exact_scans;
 use crate::failure;
 
@@ -38,11 +38,11 @@ const PROCESS_BYTES: usize = 64 << 20;
 const BATCH_ROWS: usize = 8_192;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The prefix that marks an encoded [`Step`]. It is unambiguous, because Ballista's own encoded operators never begin
-/// with a zero byte.
-const MARK: &[u8] = b"\0program";
+/// The prefix that marks an encoded [`ProgramStep`]. It is unambiguous, because Ballista's own encoded operators never
+/// begin with a zero byte.
+const MAGIC: &[u8] = b"\0program";
 
-/// The output of the operator. A row is a line with its key, or a [`Note`] as JSON.
+/// The output of the operator. A row is a line with its key, or a [`TaskEvent`] as JSON.
 static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
     let fields = [("key", DataType::Binary), ("line", DataType::Binary), ("note", DataType::Utf8)];
     Arc::new(Schema::new(fields.map(|(name, kind)| Field::new(name, kind, true)).to_vec()))
@@ -50,7 +50,7 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
 
 /// The program that the operator runs, with its settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Step {
+pub struct ProgramStep {
     /// Whether the program is `map` or `reduce`, which determines its input.
     pub role: Role,
     /// The name of the program, as written in the job.
@@ -63,7 +63,7 @@ pub struct Step {
 /// `reduce`, they are the sorted output of `map`.
 #[derive(Debug)]
 pub struct ProgramExec {
-    step: Step,
+    step: ProgramStep,
     programs: Programs,
     input: Arc<dyn ExecutionPlan>,
     properties: Arc<PlanProperties>,
@@ -71,9 +71,9 @@ pub struct ProgramExec {
 
 impl ProgramExec {
     /// Creates the operator.
-    pub fn over(
+    pub fn new_exec(
         input: Arc<dyn ExecutionPlan>,
-        step: Step,
+        step: ProgramStep,
         programs: Programs,
     ) -> Arc<dyn ExecutionPlan> {
         let properties = Arc::new(PlanProperties::new(
@@ -87,7 +87,7 @@ impl ProgramExec {
 }
 
 /// One task of the operator.
-struct Task {
+struct ProgramTask {
     program: Program,
     role: Role,
     /// The input lines that have not been passed to the program yet.
@@ -95,7 +95,7 @@ struct Task {
     output: Sender<PlanResult<RecordBatch>>,
 }
 
-impl Task {
+impl ProgramTask {
     async fn map(
         &mut self,
         mut urls: SendableRecordBatchStream,
@@ -135,8 +135,8 @@ impl Task {
                 self.lines.extend_from_slice(line);
                 self.lines.push(b'\n');
             }
-            for note in batch.column(2).as_string::<i32>().iter().flatten() {
-                self.send(&[None], Some(note)).await?;
+            for event in batch.column(2).as_string::<i32>().iter().flatten() {
+                self.send(&[None], Some(event)).await?;
             }
         }
         self.process(self.lines.len()).await
@@ -147,7 +147,7 @@ impl Task {
         if bytes == 0 {
             return Ok(());
         }
-        let outcome = halving::process(&self.program, self.role, &self.lines[..bytes]).await?;
+        let outcome = bisect::process(&self.program, self.role, &self.lines[..bytes]).await?;
         self.lines.drain(..bytes);
         let (mut batch, mut start, mut batch_start) = (Vec::new(), 0, 0);
         for end in memchr::memchr_iter(b'\n', &outcome.output) {
@@ -161,25 +161,25 @@ impl Task {
                 batch_start = start;
             }
         }
-        let notes = outcome.dead.into_iter().map(Note::Dead);
-        for note in notes.chain(outcome.was_retried.then_some(Note::Retried)) {
-            self.send(&[None], Some(&serde_json::to_string(&note)?)).await?;
+        let events = outcome.dead.into_iter().map(TaskEvent::Dead);
+        for event in events.chain(outcome.was_retried.then_some(TaskEvent::Retried)) {
+            self.send(&[None], Some(&serde_json::to_string(&event)?)).await?;
         }
         Ok(())
     }
 
-    async fn send(&self, lines: &[Option<&[u8]>], note: Option<&str>) -> Result<()> {
+    async fn send(&self, lines: &[Option<&[u8]>], event: Option<&str>) -> Result<()> {
         let columns: Vec<ArrayRef> = vec![
             Arc::new(lines.iter().map(|line| line.map(key_of)).collect::<BinaryArray>()),
             Arc::new(lines.iter().copied().collect::<BinaryArray>()),
-            Arc::new(lines.iter().map(|_| note).collect::<StringArray>()),
+            Arc::new(lines.iter().map(|_| event).collect::<StringArray>()),
         ];
         Ok(self.output.send(Ok(RecordBatch::try_new(SCHEMA.clone(), columns)?)).await?)
     }
 }
 
 fn failed(error: anyhow::Error) -> DataFusionError {
-    DataFusionError::Execution(failure::text(&error))
+    DataFusionError::Execution(failure::error_text(&error))
 }
 
 impl DisplayAs for ProgramExec {
@@ -213,7 +213,7 @@ impl ExecutionPlan for ProgramExec {
         children: Vec<Arc<dyn ExecutionPlan>>,
     ) -> PlanResult<Arc<dyn ExecutionPlan>> {
         let input = children.into_iter().next().unwrap_or_else(|| self.input.clone());
-        Ok(Self::over(input, self.step.clone(), self.programs.clone()))
+        Ok(Self::new_exec(input, self.step.clone(), self.programs.clone()))
     }
 
     fn execute(
@@ -221,12 +221,12 @@ impl ExecutionPlan for ProgramExec {
         task: usize,
         context: Arc<TaskContext>,
     ) -> PlanResult<SendableRecordBatchStream> {
-        let Step { role, command, timeout_ms } = &self.step;
+        let ProgramStep { role, command, timeout_ms } = &self.step;
         let program =
             self.programs.find(command, Duration::from_millis(*timeout_ms)).map_err(failed)?;
         let input = self.input.execute(task, context.clone())?;
         let mut stream = RecordBatchReceiverStreamBuilder::new(SCHEMA.clone(), 2);
-        let mut task = Task { program, role: *role, lines: Vec::new(), output: stream.tx() };
+        let mut task = ProgramTask { program, role: *role, lines: Vec::new(), output: stream.tx() };
         stream.spawn(async move {
             match task.role {
                 Role::Map => task.map(input, &context).await.map_err(failed),
@@ -238,17 +238,17 @@ impl ExecutionPlan for ProgramExec {
 }
 
 /// Encodes [`ProgramExec`], and leaves all other operators to Ballista. A decoded operator looks up its program in the
-/// program folder of the process that decoded it.
+/// program directory of the process that decoded it.
 #[derive(Debug)]
 pub struct Codec {
     programs: Programs,
-    others: BallistaPhysicalExtensionCodec,
+    fallback: BallistaPhysicalExtensionCodec,
 }
 
 impl Codec {
     /// Creates the codec. The operators that it decodes look up their programs in `programs`.
-    pub fn shared(programs: Programs) -> Arc<dyn PhysicalExtensionCodec> {
-        Arc::new(Self { programs, others: BallistaPhysicalExtensionCodec::default() })
+    pub fn new_shared(programs: Programs) -> Arc<dyn PhysicalExtensionCodec> {
+        Arc::new(Self { programs, fallback: BallistaPhysicalExtensionCodec::default() })
     }
 }
 
@@ -260,14 +260,14 @@ impl PhysicalExtensionCodec for Codec {
         context: &TaskContext,
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> PlanResult<Arc<dyn ExecutionPlan>> {
-        let (Some(step), [input]) = (bytes.strip_prefix(MARK), inputs) else {
+        let (Some(step), [input]) = (bytes.strip_prefix(MAGIC), inputs) else {
             // The root of every task is one of Ballista's operators, so all scans of a worker pass through here.
             let inputs =
                 inputs.iter().cloned().map(with_exact_scans).collect::<PlanResult<Vec<_>>>()?;
-            return self.others.try_decode(bytes, &inputs, context, converter);
+            return self.fallback.try_decode(bytes, &inputs, context, converter);
         };
         let step = serde_json::from_slice(step).map_err(|error| failed(error.into()))?;
-        Ok(ProgramExec::over(input.clone(), step, self.programs.clone()))
+        Ok(ProgramExec::new_exec(input.clone(), step, self.programs.clone()))
     }
 
     fn try_encode(
@@ -277,9 +277,9 @@ impl PhysicalExtensionCodec for Codec {
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> PlanResult<()> {
         let Some(ProgramExec { step, .. }) = node.downcast_ref() else {
-            return self.others.try_encode(node, bytes, converter);
+            return self.fallback.try_encode(node, bytes, converter);
         };
-        bytes.extend_from_slice(MARK);
+        bytes.extend_from_slice(MAGIC);
         serde_json::to_writer(bytes, step).map_err(|error| failed(error.into()))
     }
 }

@@ -17,11 +17,11 @@ const OUTPUT_BYTES_MAX: u64 = 1 << 30;
 /// Only this many bytes at the end of a process's standard error are kept.
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
-/// The absolute path of the folder with the programs that jobs may run. If it is `None`, jobs may run no programs.
+/// The absolute path of the directory with the programs that jobs may run. If it is `None`, jobs may run no programs.
 #[derive(Debug, Clone)]
 pub struct Programs(pub Option<PathBuf>);
 
-/// A user's program that was found in the program folder, with the time limit for one process.
+/// A user's program that was found in the program directory, with the time limit for one process.
 #[derive(Debug)]
 pub struct Program {
     /// The name of the program, as written in the job.
@@ -32,7 +32,7 @@ pub struct Program {
 
 /// How a process has failed.
 #[derive(Debug)]
-pub struct Failure {
+pub struct ProcessFailure {
     /// The exit code, unless a signal or the timeout ended the process.
     pub exit_code: Option<i32>,
     /// The last line of standard error, or how the process ended.
@@ -46,16 +46,16 @@ impl Programs {
     /// argument such as awk's `-f FILE` could then run any file.
     pub fn find(&self, command: &str, timeout: Duration) -> Result<Program> {
         let name = command.strip_prefix("./").unwrap_or(command);
-        let folder = self
+        let dir = self
             .0
             .as_ref()
             .context("this jobs server or worker runs no programs: start it with --programs DIR")?;
-        let file = folder.join(name);
+        let file = dir.join(name);
         ensure!(
             !name.contains('/') && file.is_file(),
-            "'{name}' is not a file in {}: map and reduce name a program in that folder, without \
+            "'{name}' is not a file in {}: map and reduce name a program in that directory, without \
              arguments. A script needs a first line such as #!/usr/bin/env python3",
-            folder.display()
+            dir.display()
         );
         Ok(Program { command: command.to_owned(), file, timeout })
     }
@@ -63,7 +63,7 @@ impl Programs {
 
 impl Program {
     /// Runs a process, and returns its output if it succeeds. The outer error says that the program cannot be used.
-    pub async fn run(&self, input: &[u8]) -> Result<Result<Vec<u8>, Failure>> {
+    pub async fn run(&self, input: &[u8]) -> Result<Result<Vec<u8>, ProcessFailure>> {
         let mut command = Command::new(&self.file);
         command.current_dir(self.file.parent().unwrap_or(&self.file));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -73,28 +73,28 @@ impl Program {
         let mut child = command.process_group(0).spawn().with_context(|| {
             format!("{} cannot be started; it must be executable", self.file.display())
         })?;
-        let mut group = Group(child.id());
+        let mut group = ProcessGroupGuard(child.id());
         let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
         let ((mut stdin, stdout), stderr) = pipes.context("the process has no pipes")?;
-        let talk = async {
+        let communicate = async {
             // A program need not read all of its input, so an error here is not a failure.
             let feed = async move { stdin.write_all(input).await.or(Ok(())) };
             let ((), output, error) =
                 tokio::try_join!(feed, self.output(stdout), last_line(stderr))?;
             anyhow::Ok((child.wait().await?, output, error))
         };
-        let Ok(ended) = tokio::time::timeout(self.timeout, talk).await else {
+        let Ok(result) = tokio::time::timeout(self.timeout, communicate).await else {
             let error = format!("not finished after {}", humantime::format_duration(self.timeout));
-            return Ok(Err(Failure { exit_code: None, error }));
+            return Ok(Err(ProcessFailure { exit_code: None, error }));
         };
-        let (status, output, error) = ended?;
+        let (status, output, error) = result?;
         // Dropping `group` must no longer kill the process group. The process has ended, so its id may be reused.
         group.0 = None;
         let error = status.signal().map_or(error, |signal| format!("killed by signal {signal}"));
         Ok(if status.success() {
             Ok(output)
         } else {
-            Err(Failure { exit_code: status.code(), error })
+            Err(ProcessFailure { exit_code: status.code(), error })
         })
     }
 
@@ -122,9 +122,9 @@ async fn last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
 }
 
 /// A guard that kills a process and its children on drop. This happens after a timeout, or when the job is stopped.
-struct Group(Option<u32>);
+struct ProcessGroupGuard(Option<u32>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(leader) = self.0.and_then(|id| i32::try_from(id).ok()) {
             let _ = killpg(Pid::from_raw(leader), Signal::SIGKILL);

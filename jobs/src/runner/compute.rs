@@ -11,7 +11,7 @@ use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::arrow::ipc::{reader::StreamReader, writer::StreamWriter};
 use futures::StreamExt;
 
-use crate::engine::{Engine, Input, Placement, Query};
+use crate::engine::{Engine, Placement, Query, RunInput};
 use crate::output;
 use crate::programs::Pipeline;
 
@@ -20,35 +20,36 @@ const OUTPUT_BYTES_MAX: usize = 256 << 20;
 
 /// The output of a run.
 #[derive(Default)]
-pub struct Output {
+pub struct RunOutput {
     /// The bytes for the job's target.
     pub bytes: Vec<u8>,
     /// The number of rows in `bytes`.
     pub rows: u64,
-    /// The data that a later run needs. [`Commit::kept`] describes it.
-    pub kept: Vec<u8>,
+    /// The data that a later run needs. [`Commit::retained`] describes it.
+    pub carried_state: Vec<u8>,
     /// The records for which a program has failed, each with its error.
     pub dead: Vec<DeadLetter>,
     /// How often a program was started again after a failure.
     pub retries: u64,
 }
 
-/// Computes a run. `earlier` holds the job's previous commit, and the commit that this run repeats, if any.
+/// Computes a run. `prior` holds the job's previous commit, and the commit that this run repeats, if any.
 pub async fn compute(
     engine: &Engine,
     job: &Job,
-    input: &Input<'_>,
-    earlier: Earlier<'_>,
-) -> Result<Output> {
-    let kept = async |commit: Option<&Commit>| {
-        engine.journal.staged(commit.map_or(&[], |it| &it.kept)).await
+    input: &RunInput<'_>,
+    prior: PriorCommits<'_>,
+) -> Result<RunOutput> {
+    let carried_state = async |commit: Option<&Commit>| {
+        engine.journal.staged(commit.map_or(&[], |it| &it.retained)).await
     };
     match &job.work {
         Work::Sql { sql, from, last, verify } => {
             let last = match last {
                 Some(columns) => {
-                    let schema = engine.session(input, Placement::Here)?.schema_of(columns).await?;
-                    Some((schema, rows_in(&kept(earlier.previous).await?)?))
+                    let schema =
+                        engine.session(input, Placement::Local)?.schema_of(columns).await?;
+                    Some((schema, rows_in(&carried_state(prior.previous).await?)?))
                 }
                 None => None,
             };
@@ -61,30 +62,45 @@ pub async fn compute(
             let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
             // A repeated run leaves out the lines that the original run has already published to the topic.
             let published =
-                kept(earlier.repeated.filter(|_| matches!(job.into, Target::Topic(_)))).await?;
+                carried_state(prior.repeated.filter(|_| matches!(job.into, Target::Topic(_))))
+                    .await?;
             let lines = without(&result.lines, &output::records(&published, false));
             let needs_lines = !result.dead.is_empty() && matches!(job.into, Target::Topic(_));
-            let kept = if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
+            let carried_state =
+                if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
             let (dead, retries) = (result.dead, result.retries);
-            Ok(Output { bytes: joined(&lines), rows: lines.len() as u64, kept, dead, retries })
+            Ok(RunOutput {
+                bytes: joined(&lines),
+                rows: lines.len() as u64,
+                carried_state,
+                dead,
+                retries,
+            })
         }
     }
 }
 
 /// The earlier commits that a run depends on. A commit is the stored result of one run of the job.
 #[derive(Clone, Copy)]
-pub struct Earlier<'a> {
+pub struct PriorCommits<'a> {
     /// The last commit of the job.
     pub previous: Option<&'a Commit>,
     /// Set if this run repeats an earlier run in which a program failed for some records. Holds that run's commit.
     pub repeated: Option<&'a Commit>,
 }
 
-async fn query(engine: &Engine, job: &Job, input: &Input<'_>, query: &Query<'_>) -> Result<Output> {
+async fn query(
+    engine: &Engine,
+    job: &Job,
+    input: &RunInput<'_>,
+    query: &Query<'_>,
+) -> Result<RunOutput> {
     let rows = engine.query(input, query).await?;
-    let (schema, mut bytes) = (rows.schema(), Limited::default());
+    let (schema, mut bytes) = (rows.schema(), LimitedBuffer::default());
     let mut last = match &query.last {
-        Some((schema, _)) => Some((StreamWriter::try_new(Limited::default(), schema)?, schema)),
+        Some((schema, _)) => {
+            Some((StreamWriter::try_new(LimitedBuffer::default(), schema)?, schema))
+        }
         None => None,
     };
     let rows = rows.map(|batch| {
@@ -96,14 +112,15 @@ async fn query(engine: &Engine, job: &Job, input: &Input<'_>, query: &Query<'_>)
     });
     let has_header = !matches!(job.into, Target::Topic(_));
     let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
-    let kept = last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
-    Ok(Output { bytes: bytes.0, rows, kept: kept.0, ..Output::default() })
+    let carried_state =
+        last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
+    Ok(RunOutput { bytes: bytes.0, rows, carried_state: carried_state.0, ..RunOutput::default() })
 }
 
 /// Casts result rows to the column types of the table `last`, through which the next run reads this result.
 fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
-    let (has, needs) = (batch.num_columns(), schema.fields().len());
-    ensure!(has == needs, "the query has {has} columns, but last has {needs}");
+    let (actual, expected) = (batch.num_columns(), schema.fields().len());
+    ensure!(actual == expected, "the query has {actual} columns, but last has {expected}");
     let exactly = CastOptions { safe: false, ..CastOptions::default() };
     let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
         let mismatch = || format!("the result does not fit the column {} of last", field.name());
@@ -125,10 +142,10 @@ fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
     Ok(StreamReader::try_new(bytes, None)?.collect::<Result<_, _>>()?)
 }
 
-/// Returns `lines` without those in `known`. Each item of `known` removes at most one line.
-fn without<'a>(lines: &'a [Vec<u8>], known: &[&[u8]]) -> Vec<&'a [u8]> {
+/// Returns `lines` without those in `excluded`. Each item of `excluded` removes at most one line.
+fn without<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
     let mut counts = HashMap::<&[u8], usize>::new();
-    known.iter().for_each(|line| *counts.entry(line).or_default() += 1);
+    excluded.iter().for_each(|line| *counts.entry(line).or_default() += 1);
     let is_new = |line: &&[u8]| match counts.get_mut(*line) {
         Some(count @ 1..) => {
             *count -= 1;
@@ -145,9 +162,9 @@ fn joined(lines: &[&[u8]]) -> Vec<u8> {
 
 /// A buffer that takes at most [`OUTPUT_BYTES_MAX`].
 #[derive(Default)]
-struct Limited(Vec<u8>);
+struct LimitedBuffer(Vec<u8>);
 
-impl Write for Limited {
+impl Write for LimitedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Only the write that crosses the limit returns an error. Later writes succeed, because the CSV writer panics
         // if a flush fails.

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use aklight_common::client::Backoff;
 use aklight_common::jobs::{
-    Commit, Format, Job, JobState, JournalError, Status, Target, Work, unsettled,
+    Commit, Format, Job, JobState, JournalError, Status, Target, Work, unretried,
 };
 use aklight_common::limits::LINE_BYTES_MAX;
 use anyhow::{Result, anyhow, ensure};
@@ -33,21 +33,22 @@ use object_store::ObjectStoreExt;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::engine::{self, Engine, Input};
+use crate::engine::{self, Engine, RunInput};
 use crate::log::Window;
 use crate::progress::Progress;
 use crate::{failure, output};
-use compute::{Earlier, compute};
+use compute::{PriorCommits, compute};
 
-/// The pauses before a run is repeated after a temporary failure.
-const PAUSES: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
+/// The backoff before a run is retried after a temporary failure.
+const RETRY_BACKOFF: Backoff =
+    Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(5) };
 
 /// A job that runs only once fails after this many temporary failures in a row. The pauses between these attempts add
 /// up to two minutes. A continuous job keeps trying.
 const FAILURES_MAX: u32 = 30;
 
 /// How often a run's progress is checked. If it has changed, the job's status is written to the log.
-const REPORT: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The maximum size in bytes of a row that is published to a topic. It is just under half of a protocol line, because
 /// escaping may double the row's size.
@@ -89,7 +90,7 @@ impl Runner {
         Self { engine, job, server, status: status.into(), has_ended: false.into() }
     }
 
-    /// Returns the present status.
+    /// Returns the current status.
     pub fn status(&self) -> Status {
         self.status.lock().clone()
     }
@@ -105,29 +106,29 @@ impl Runner {
         while self.status().state == JobState::Running {
             let runs = self.status().runs;
             // A panic is turned into an error. Otherwise the client would wait for the job for ever.
-            let worked = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
-            let worked = worked
+            let result = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
+            let result = result
                 .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
-            let error = worked.err().map(|error| failure::text(&error));
+            let error = result.err().map(|error| failure::error_text(&error));
             failures = if self.status().runs > runs { 1 } else { failures + 1 };
-            let is_repeated = error.as_deref().is_some_and(failure::is_temporary)
+            let should_retry = error.as_deref().is_some_and(failure::is_temporary)
                 && (failures < FAILURES_MAX || self.job.every_ms.is_some());
-            self.change(|status| {
+            self.update_status(|status| {
                 status.state = match &error {
                     None => JobState::Done,
-                    Some(_) if is_repeated => JobState::Running,
+                    Some(_) if should_retry => JobState::Running,
                     Some(_) => JobState::Failed,
                 };
-                status.retries += u64::from(is_repeated);
-                status.is_retrying &= is_repeated;
+                status.retries += u64::from(should_retry);
+                status.is_retrying &= should_retry;
                 status
                     .attempted_by
                     .retain(|it| Some(it) != self.server.as_ref().map(|it| &it.instance));
                 status.error = error.as_ref().map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
             });
-            if is_repeated {
-                tracing::warn!(job = self.job.id, error, "repeating a run");
-                sleep(PAUSES.ceiling(failures - 1)).await;
+            if should_retry {
+                tracing::warn!(job = self.job.id, error, "retrying a run");
+                sleep(RETRY_BACKOFF.ceiling(failures - 1)).await;
             }
         }
         let Status { state, error, .. } = self.status();
@@ -136,8 +137,8 @@ impl Runner {
         }
         let reported = loop {
             match self.report().await {
-                Err(error) if failure::is_temporary(&failure::text(&error)) => {
-                    sleep(PAUSES.max).await
+                Err(error) if failure::is_temporary(&failure::error_text(&error)) => {
+                    sleep(RETRY_BACKOFF.max).await
                 }
                 reported => break reported,
             }
@@ -146,7 +147,7 @@ impl Runner {
         reported
     }
 
-    fn change(&self, change: impl FnOnce(&mut Status)) {
+    fn update_status(&self, change: impl FnOnce(&mut Status)) {
         change(&mut self.status.lock());
     }
 
@@ -157,7 +158,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Carries out a step that may kill the server, unless too many servers have died during it.
+    /// Executes a step that may kill the server, unless too many servers have died during it.
     async fn attempt<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(server) = &self.server else { return step.await };
         let crashes = self.status().attempted_by.len();
@@ -170,10 +171,10 @@ impl Runner {
             0 => None,
             _ => timeout(ISOLATION_WAIT, server.isolation.lock()).await.ok(),
         };
-        self.change(|status| status.attempted_by.push(server.instance.clone()));
+        self.update_status(|status| status.attempted_by.push(server.instance.clone()));
         self.report().await?;
         let result = step.await?;
-        self.change(|status| status.attempted_by.clear());
+        self.update_status(|status| status.attempted_by.clear());
         Ok(result)
     }
 
@@ -199,24 +200,24 @@ impl Runner {
             _ => {}
         }
         if status.is_retrying {
-            last = self.repeat_dead(last).await?;
+            last = self.retry_dead_letters(last).await?;
         }
         // If a client has just started or retried the job, the first run starts at once, because the client is waiting
         // for the result.
-        let mut is_ordered =
+        let mut is_requested =
             status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
         loop {
             match (&last, self.job.every_ms) {
                 (Some(_), None) => return Ok(()),
-                (Some(last), Some(every_ms)) if !is_ordered => {
-                    let passed_ms = journal.pool.time_ms().await?.saturating_sub(last.ts);
-                    sleep(Duration::from_millis(every_ms.saturating_sub(passed_ms))).await;
+                (Some(last), Some(every_ms)) if !is_requested => {
+                    let elapsed_ms = journal.pool.time_ms().await?.saturating_sub(last.ts);
+                    sleep(Duration::from_millis(every_ms.saturating_sub(elapsed_ms))).await;
                 }
-                _ => is_ordered = false,
+                _ => is_requested = false,
             }
-            let earlier = Earlier { previous: last.as_ref(), repeated: None };
-            last = Some(self.attempt(self.run_once(earlier)).await?);
-            self.change(|status| status.is_retrying = false);
+            let prior = PriorCommits { previous: last.as_ref(), repeated: None };
+            last = Some(self.attempt(self.run_once(prior)).await?);
+            self.update_status(|status| status.is_retrying = false);
             if self.job.every_ms.is_some() {
                 self.report().await?;
             }
@@ -224,9 +225,9 @@ impl Runner {
     }
 
     /// Repeats the runs in which a program failed for some records (dead letters). Returns the last commit of the job.
-    async fn repeat_dead(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
+    async fn retry_dead_letters(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
         let journal = &self.engine.journal;
-        for repeated in unsettled(journal.commits(&self.job).await?) {
+        for repeated in unretried(journal.commits(&self.job).await?) {
             let starts = self.starts().await?;
             if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
                 // The run is not repeated, because retention has deleted a part of its input.
@@ -236,8 +237,8 @@ impl Runner {
                 );
                 continue;
             }
-            let earlier = Earlier { previous: last.as_ref(), repeated: Some(&repeated) };
-            last = Some(self.attempt(self.run_once(earlier)).await?);
+            let prior = PriorCommits { previous: last.as_ref(), repeated: Some(&repeated) };
+            last = Some(self.attempt(self.run_once(prior)).await?);
         }
         Ok(last)
     }
@@ -249,7 +250,7 @@ impl Runner {
 
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
     /// first, that process's commit is returned.
-    async fn run_once(&self, earlier: Earlier<'_>) -> Result<Commit> {
+    async fn run_once(&self, prior: PriorCommits<'_>) -> Result<Commit> {
         let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
         match &self.job.into {
             Target::File(location) => drop(self.engine.files.locate(&self.job.dir, location)?),
@@ -258,21 +259,21 @@ impl Runner {
             }
             Target::Client => {}
         }
-        let (ts, window) = (journal.pool.time_ms().await?, self.window(earlier).await?);
-        let reads_topics = matches!(&self.job.work, Work::Programs { from, .. } if matches!(Target::of(from), Target::Topic(_)));
+        let (ts, window) = (journal.pool.time_ms().await?, self.window(prior).await?);
+        let reads_topics = matches!(&self.job.work, Work::Programs { from, .. } if matches!(Target::from_location(from), Target::Topic(_)));
         let from = if reads_topics && window.from.is_empty() {
             self.starts().await?
         } else {
             window.from.clone()
         };
-        let input = Input { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
+        let input = RunInput { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
         let output = tokio::select! {
-            output = compute(&self.engine, &self.job, &input, earlier) => output?,
+            output = compute(&self.engine, &self.job, &input, prior) => output?,
             failed = self.report_progress(&progress) => return Err(failed),
         };
         let mut stages = progress.stages();
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
-        self.change(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
+        self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
         if matches!(self.job.into, Target::Topic(_)) {
             let longest =
                 self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
@@ -282,20 +283,20 @@ impl Runner {
             );
         }
         let to = input.window.to;
-        let previous = earlier.previous.cloned().unwrap_or_default();
-        let settled = earlier.repeated.map_or(0, |it| it.dead.len() as u64);
+        let previous = prior.previous.cloned().unwrap_or_default();
+        let resolved = prior.repeated.map_or(0, |it| it.dead.len() as u64);
         let commit = Commit {
             run: previous.run + 1,
             ts,
-            next: if earlier.repeated.is_some() { previous.next } else { to.clone() },
+            next: if prior.repeated.is_some() { previous.next } else { to.clone() },
             from,
             to,
-            repeats: earlier.repeated.map(|it| it.run),
+            repeats: prior.repeated.map(|it| it.run),
             output: journal.stage(&output.bytes).await?,
-            kept: journal.stage(&output.kept).await?,
+            retained: journal.stage(&output.carried_state).await?,
             rows: output.rows,
             rows_before: previous.rows_before + previous.rows,
-            dead_total: previous.dead_total.saturating_sub(settled) + output.dead.len() as u64,
+            dead_total: previous.dead_total.saturating_sub(resolved) + output.dead.len() as u64,
             dead: output.dead,
         };
         let winner = journal.commit(&self.job, &commit).await?;
@@ -304,18 +305,18 @@ impl Runner {
     }
 
     /// Fixes the offsets that a run reads.
-    async fn window(&self, earlier: Earlier<'_>) -> Result<Window> {
+    async fn window(&self, prior: PriorCommits<'_>) -> Result<Window> {
         let journal = &self.engine.journal;
-        let mut window = match earlier {
-            Earlier { repeated: Some(it), .. } => {
+        let mut window = match prior {
+            PriorCommits { repeated: Some(it), .. } => {
                 return Ok(Window { from: it.from.clone(), to: it.to.clone() });
             }
-            Earlier { previous: Some(it), .. } => {
+            PriorCommits { previous: Some(it), .. } => {
                 Window { from: it.next.clone(), to: journal.ends().await? }
             }
-            Earlier { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
+            PriorCommits { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
         };
-        // A retry skips the records that retention has deleted. The user has already been told of the loss.
+        // A retry skips the records that retention has deleted. The user has already been notified of the loss.
         if self.status().is_retrying {
             let starts = self.starts().await?;
             for (from, start) in window.from.iter_mut().zip(starts) {
@@ -329,10 +330,10 @@ impl Runner {
     async fn report_progress(&self, progress: &Progress) -> anyhow::Error {
         let mut reported = Vec::new();
         loop {
-            sleep(REPORT).await;
+            sleep(REPORT_INTERVAL).await;
             let stages = progress.stages();
             if stages != reported {
-                self.change(|status| status.stages.clone_from(&stages));
+                self.update_status(|status| status.stages.clone_from(&stages));
                 reported = stages;
                 if let Err(error) = self.report().await {
                     return error;
@@ -350,7 +351,7 @@ impl Runner {
     async fn publish(&self, commit: &Commit) -> Result<()> {
         let journal = &self.engine.journal;
         match &self.job.into {
-            Target::Client => self.change(|status| status.output.clone_from(&commit.output)),
+            Target::Client => self.update_status(|status| status.output.clone_from(&commit.output)),
             Target::Topic(topic) => {
                 let bytes = journal.staged(&commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
@@ -358,22 +359,28 @@ impl Runner {
                 let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
                 let (producer, first) =
                     (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
-                let place = (topic.as_str(), key.unwrap_or_default().as_bytes());
-                journal.pool.produce_once(&producer, first, place, &self.records(&bytes)).await?;
+                let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
+                journal
+                    .pool
+                    .produce_once(&producer, first, destination, &self.records(&bytes))
+                    .await?;
             }
             Target::File(location) => {
                 let url =
                     ListingTableUrl::parse(self.engine.files.locate(&self.job.dir, location)?)?;
-                ensure!(!url.is_collection(), "into must name a file, and {location} is a folder");
+                ensure!(
+                    !url.is_collection(),
+                    "into must name a file, and {location} is a directory"
+                );
                 let store = engine::runtime(journal.pool.clone(), Arc::default())
                     .build()?
                     .object_store(&url)?;
                 store.put(url.prefix(), journal.staged(&commit.output).await?.into()).await?;
             }
         }
-        self.change(|status| {
+        self.update_status(|status| {
             (status.runs, status.rows) = (commit.run, commit.rows_before + commit.rows);
-            (status.answer_ts, status.dead, status.error) =
+            (status.result_ts, status.dead, status.error) =
                 (Some(commit.ts), commit.dead_total, None);
         });
         Ok(())

@@ -1,7 +1,7 @@
 //! Decides which of several servers is active.
 //!
 //! The newest record of `jobs/server` is the lease. It names the active server, which renews it. Another server takes
-//! over when the lease was not renewed within its `valid_ms`. Two servers may be active for a moment, and the one that
+//! over when the lease was not renewed within its `valid_ms`. Two servers may be active briefly, and the one that
 //! wrote first then steps down. That only wastes work: commits, not the lease, keep a job from being published twice.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::Activity;
 
 /// How often a waiting server reads the lease, and how often the active server checks whether it has work.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time between two renewals of the lease while jobs run. An idle server renews less often (`RENEW_IDLE`), because
 /// each renewal writes to the brokers' disks.
@@ -24,7 +24,7 @@ const RENEW_IDLE: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_millis(1_000);
 
 /// Acquires, renews and releases the lease for one server. The lease says which jobs server is active.
-pub struct Keeper {
+pub struct LeaseManager {
     /// The client that reads and writes the lease records at the brokers.
     pub journal: Journal,
     /// The name of the server.
@@ -35,44 +35,44 @@ pub struct Keeper {
     pub activity: Activity,
 }
 
-impl Keeper {
+impl LeaseManager {
     /// Waits until the lease is free, and takes it. Returns the position of the new record, and the previous
     /// lease. `is_new` means that this process has never held the lease. If the holder has the same name,
     /// such a process takes the lease at once, because it is probably that server after a restart.
     pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<Lease>)> {
         let (mut seen, mut since) = (None, Instant::now());
         let previous = loop {
-            let asked = Instant::now();
-            let Some((offset, lease)) = self.journal.newest::<Lease>(SERVER).await?.pop() else {
+            let requested_at = Instant::now();
+            let Some((offset, lease)) = self.journal.latest::<Lease>(SERVER).await?.pop() else {
                 break None;
             };
-            // The wait restarts after a renewal. It also restarts after a slow answer, because slow brokers delay the
+            // The wait restarts after a renewal. It also restarts after a slow response, because slow brokers delay the
             // active server's renewals too.
-            if seen != Some(offset) || asked.elapsed() > MARGIN / 2 {
+            if seen != Some(offset) || requested_at.elapsed() > MARGIN / 2 {
                 (seen, since) = (Some(offset), Instant::now());
             }
             let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
-            let is_over = since.elapsed() >= Duration::from_millis(lease.valid_ms);
-            if is_own || is_over || !lease.is_live(self.journal.pool.time_ms().await?) {
+            let is_expired = since.elapsed() >= Duration::from_millis(lease.valid_ms);
+            if is_own || is_expired || !lease.is_live(self.journal.pool.time_ms().await?) {
                 break Some(lease);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         };
         Ok((self.write(RENEW_IDLE + MARGIN).await?, previous))
     }
 
     /// Renews the lease until another server has taken it. Returns that server's name.
-    pub async fn hold(&self) -> Result<String> {
+    pub async fn renew_until_lost(&self) -> Result<String> {
         loop {
-            let written = Instant::now();
-            let pause = || if self.activity.is_busy() { RENEW_BUSY } else { RENEW_IDLE };
+            let renewed_at = Instant::now();
+            let interval = || if self.activity.is_busy() { RENEW_BUSY } else { RENEW_IDLE };
             if let Some(other) = self.successor().await? {
                 return Ok(other);
             }
-            let promised = pause();
-            self.write(promised + MARGIN).await?;
-            while written.elapsed() < pause().min(promised) {
-                sleep(LOOK).await;
+            let renew_within = interval();
+            self.write(renew_within + MARGIN).await?;
+            while renewed_at.elapsed() < interval().min(renew_within) {
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -86,7 +86,7 @@ impl Keeper {
     }
 
     async fn successor(&self) -> Result<Option<String>> {
-        let newest = self.journal.newest::<Lease>(SERVER).await?.pop();
+        let newest = self.journal.latest::<Lease>(SERVER).await?.pop();
         Ok(newest.filter(|(_, it)| it.instance != self.instance).map(|(_, lease)| lease.server))
     }
 

@@ -1,15 +1,15 @@
 //! The jobs server. It keeps no state of its own: everything is in the log.
 //!
-//! Any number of servers may run. [`lease`] decides which one is active, and that one carries out [`orders`]. The lease
+//! Any number of servers may run. [`lease`] decides which one is active, and that one executes [`commands`]. The lease
 //! and the scheduler have a runtime of their own, so that a heavy query cannot delay a renewal or a heartbeat.
 
+pub mod commands;
 mod lease;
-pub mod orders;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::Pool;
+use aklight_common::client::ConnectionPool;
 use aklight_common::jobs::{Job, Journal};
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
@@ -18,12 +18,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::args::{ServerArgs, ending};
+use crate::args::{ServerArgs, shutdown_signal};
 use crate::engine::Engine;
 use crate::failure;
 use crate::runner::ServerProcess;
 use crate::workers::Scheduler;
-use lease::Keeper;
+use lease::LeaseManager;
 
 /// The maximum number of queries and one-time jobs that run at a time. Each may hold its whole output in memory.
 const RUNS_MAX: usize = 8;
@@ -32,7 +32,7 @@ const RUNS_MAX: usize = 8;
 #[derive(Clone)]
 pub struct Activity {
     scheduler: Option<Arc<Scheduler>>,
-    turns: Arc<Semaphore>,
+    run_permits: Arc<Semaphore>,
     /// Two reference counts that serve as counters. Each running query holds a clone of the first `Arc`, and each
     /// running job holds a clone of the second.
     running: Arc<[Arc<()>; 2]>,
@@ -52,90 +52,95 @@ impl Activity {
         self.running.iter().any(|count| Arc::strong_count(count) > 1)
     }
 
-    /// Waits up to `workers_wait` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
-    async fn turn(&self, workers_wait: Duration) -> Option<OwnedSemaphorePermit> {
-        if let Some(scheduler) = self.scheduler.as_ref().filter(|_| !workers_wait.is_zero()) {
+    /// Waits up to `worker_timeout` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
+    async fn acquire_permit(&self, worker_timeout: Duration) -> Option<OwnedSemaphorePermit> {
+        if let Some(scheduler) = self.scheduler.as_ref().filter(|_| !worker_timeout.is_zero()) {
             let joined = async {
                 while scheduler.slots().await.is_none() {
                     sleep(Duration::from_millis(50)).await;
                 }
             };
-            let _ = timeout(workers_wait, joined).await;
+            let _ = timeout(worker_timeout, joined).await;
         }
-        self.turns.clone().acquire_owned().await.ok()
+        self.run_permits.clone().acquire_owned().await.ok()
     }
 }
 
-/// Serves until the process is told to end. Jobs are computed on the runtime `compute`.
+/// Serves until the process receives a shutdown signal. Jobs are computed on the runtime `compute`.
 pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
-    let mut engine =
-        Engine::new(Pool::new(args.shared.config()), args.files(), args.shared.programs());
+    let mut engine = Engine::new(
+        ConnectionPool::new(args.shared.config()),
+        args.files(),
+        args.shared.programs(),
+    );
     if let Some(address) = args.listen {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
         let scheduler = Scheduler::start(listener, args.advertised(address), args.balance).await?;
         if !address.ip().is_loopback() {
-            tracing::warn!(%address, "this port asks for no login: only workers may be able to reach it");
+            tracing::warn!(%address, "this port has no authentication: make sure that only workers can reach it");
         }
         engine.scheduler = Some(Arc::new(scheduler));
     }
-    let (turns, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
-    let keeper = Keeper {
-        journal: Journal { pool: Pool::new(args.shared.config()) },
+    let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
+    let lease_manager = LeaseManager {
+        journal: Journal { pool: ConnectionPool::new(args.shared.config()) },
         name: args.shared.name(),
         instance: format!("{:016x}", rand::random::<u64>()),
-        activity: Activity { scheduler: engine.scheduler.clone(), turns, running },
+        activity: Activity { scheduler: engine.scheduler.clone(), run_permits, running },
     };
-    tracing::info!(name = keeper.name, "the jobs server has started, and waits for its turn");
+    tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
     let terms = async {
-        let (mut is_new, mut said) = (true, String::new());
+        let (mut is_new, mut last_error) = (true, String::new());
         loop {
-            match term(&keeper, &engine, compute, &mut is_new).await {
+            match term(&lease_manager, &engine, compute, &mut is_new).await {
                 Ok(other) => tracing::info!(server = other, "another jobs server has taken over"),
                 Err(error) => {
-                    let error = failure::text(&error);
-                    if error != said {
+                    let error = failure::error_text(&error);
+                    if error != last_error {
                         tracing::warn!(error, "cannot serve jobs: trying again");
                     }
                     // After a permanent error, such as a missing permission, the lease is released so that another
                     // server can take over.
-                    let is_lasting = !failure::is_temporary(&error);
-                    if is_lasting {
-                        let _ = keeper.release().await;
+                    let is_permanent = !failure::is_temporary(&error);
+                    if is_permanent {
+                        let _ = lease_manager.release().await;
                     }
-                    said = error;
-                    sleep(Duration::from_millis(if is_lasting { 10_000 } else { 500 })).await;
+                    last_error = error;
+                    sleep(Duration::from_millis(if is_permanent { 10_000 } else { 500 })).await;
                 }
             }
         }
     };
     tokio::select! {
-        ended = ending() => ended?,
+        result = shutdown_signal() => result?,
         () = terms => {}
     }
-    // A failure is ignored: if no broker answers, the lease simply expires.
-    let _ = timeout(Duration::from_secs(2), keeper.release()).await;
+    // A failure is ignored: if no broker responds, the lease simply expires.
+    let _ = timeout(Duration::from_secs(2), lease_manager.release()).await;
     Ok(())
 }
 
 /// Waits for the lease, and serves until the lease is lost. Returns the name of the server that has taken over.
 async fn term(
-    keeper: &Keeper,
+    lease_manager: &LeaseManager,
     engine: &Engine,
     compute: &Handle,
     is_new: &mut bool,
 ) -> Result<String> {
-    let (lease, previous) = keeper.acquire(*is_new).await?;
+    let (lease, previous) = lease_manager.acquire(*is_new).await?;
     *is_new = false;
-    tracing::info!("this jobs server is now the active one");
-    let (engine, activity, mut task) = (engine.clone(), keeper.activity.clone(), JoinSet::new());
-    let server = ServerProcess { instance: keeper.instance.clone(), isolation: Arc::default() };
+    tracing::info!("lease acquired; this jobs server is now active");
+    let (engine, activity, mut task) =
+        (engine.clone(), lease_manager.activity.clone(), JoinSet::new());
+    let server =
+        ServerProcess { instance: lease_manager.instance.clone(), isolation: Arc::default() };
     task.spawn_on(
-        async move { orders::serve(&engine, &activity, server, lease, previous).await },
+        async move { commands::serve(&engine, &activity, server, lease, previous).await },
         compute,
     );
     tokio::select! {
-        other = keeper.hold() => other,
-        Some(ended) = task.join_next() => match ended?? {},
+        other = lease_manager.renew_until_lost() => other,
+        Some(result) = task.join_next() => match result?? {},
     }
 }

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use super::{HEARTBEAT_S, LOST_AFTER_S, name_of};
 
 /// A worker's efficiency and reliability are moving averages over its tasks. The newest task has this weight.
-const NEWEST: f64 = 0.1;
+const EWMA_WEIGHT: f64 = 0.1;
 
 /// How the worker for a task is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -46,17 +46,17 @@ pub enum Balance {
 
 /// The statistics of one worker process.
 #[derive(Debug, Clone)]
-struct Record {
+struct WorkerStats {
     since_s: u64,
     done: u64,
     failed: u64,
     efficiency: f64,
     reliability: f64,
     /// The sequence number of the last task that this worker was given. The worker with the lowest has waited longest.
-    turn: u64,
+    last_assignment: u64,
 }
 
-impl Record {
+impl WorkerStats {
     fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
         let availability = (now_s.saturating_sub(self.since_s) as f64 / 60.0).min(1.0);
         let overdue_s = now_s.saturating_sub(heartbeat_s + HEARTBEAT_S);
@@ -68,18 +68,18 @@ impl Record {
 }
 
 #[derive(Default)]
-struct Ledger {
-    records: HashMap<String, Record>,
+struct BalancerState {
+    worker_stats: HashMap<String, WorkerStats>,
     /// The worker of each running task, by job, stage and task.
     running: HashMap<(JobId, usize, usize), String>,
-    turns: u64,
+    assignments: u64,
 }
 
 /// Chooses the worker for each task, on behalf of Ballista's scheduler.
 pub struct Balancer {
     balance: Balance,
     cluster: Arc<dyn ClusterState>,
-    ledger: Mutex<Ledger>,
+    state: Mutex<BalancerState>,
 }
 
 impl fmt::Debug for Balancer {
@@ -91,70 +91,70 @@ impl fmt::Debug for Balancer {
 impl Balancer {
     /// Creates a balancer for the workers of `cluster`.
     pub fn new(balance: Balance, cluster: Arc<dyn ClusterState>) -> Self {
-        Self { balance, cluster, ledger: Mutex::default() }
+        Self { balance, cluster, state: Mutex::default() }
     }
 
     /// Returns the connected workers. Each comes with Ballista's metadata and the sequence number of its last task.
     pub async fn workers(&self) -> Vec<(Worker, ExecutorMetadata, u64)> {
-        let present = self.cluster.registered_executor_metadata().await;
+        let connected = self.cluster.registered_executor_metadata().await;
         let now_s = SystemClock::new().wall_us() / 1_000_000;
-        let Ledger { records, running, .. } = &mut *self.ledger.lock();
-        records.retain(|id, _| present.iter().any(|worker| worker.id == *id));
-        let describe = |about: ExecutorMetadata| {
-            let heartbeat_s = self.cluster.get_executor_heartbeat(&about.id)?.timestamp;
-            let new = Record {
+        let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
+        worker_stats.retain(|id, _| connected.iter().any(|worker| worker.id == *id));
+        let describe = |metadata: ExecutorMetadata| {
+            let heartbeat_s = self.cluster.get_executor_heartbeat(&metadata.id)?.timestamp;
+            let new = WorkerStats {
                 since_s: now_s,
                 done: 0,
                 failed: 0,
                 efficiency: 1.0,
                 reliability: 1.0,
-                turn: 0,
+                last_assignment: 0,
             };
-            let record = records.entry(about.id.clone()).or_insert(new);
-            let busy = running.values().filter(|id| **id == about.id).count() as u32;
-            let slots = about.specification.vcores;
-            let score = record.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
-            let (name, score) = (name_of(&about.id).to_owned(), (100.0 * score).round() as u8);
+            let stats = worker_stats.entry(metadata.id.clone()).or_insert(new);
+            let busy = running.values().filter(|id| **id == metadata.id).count() as u32;
+            let slots = metadata.specification.vcores;
+            let score = stats.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
+            let (name, score) = (name_of(&metadata.id).to_owned(), (100.0 * score).round() as u8);
             let worker =
-                Worker { name, slots, busy, done: record.done, failed: record.failed, score };
-            Some((worker, about, record.turn))
+                Worker { name, slots, busy, done: stats.done, failed: stats.failed, score };
+            Some((worker, metadata, stats.last_assignment))
         };
-        let mut workers: Vec<_> = present.into_iter().filter_map(describe).collect();
+        let mut workers: Vec<_> = connected.into_iter().filter_map(describe).collect();
         workers.sort_by(|a, b| a.0.name.cmp(&b.0.name));
         workers
     }
 
-    /// Returns the ids of the present workers.
+    /// Returns the ids of the connected workers.
     pub async fn ids(&self) -> Vec<String> {
         self.cluster.registered_executor_metadata().await.into_iter().map(|it| it.id).collect()
     }
 
     /// Updates the workers' statistics for each of `tasks` that has ended. All `tasks` belong to the given stage.
-    pub fn settle(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
+    pub fn record_finished_tasks(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
         let time =
             |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
         let done = || tasks.iter().filter(|task| matches!(task.task_status, Status::Successful(_)));
         let mean = done().map(time).sum::<f64>() / done().count().max(1) as f64;
-        let Ledger { records, running, .. } = &mut *self.ledger.lock();
+        let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
         for task in tasks.iter().filter(|task| !matches!(task.task_status, Status::Running(_))) {
             let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else { continue };
             let has_succeeded = matches!(task.task_status, Status::Successful(_));
 
-            let Some(record) = records.get_mut(&id) else { continue };
-            record.reliability +=
-                NEWEST * (f64::from(u8::from(has_succeeded)) - record.reliability);
+            let Some(stats) = worker_stats.get_mut(&id) else { continue };
+            stats.reliability +=
+                EWMA_WEIGHT * (f64::from(u8::from(has_succeeded)) - stats.reliability);
             if has_succeeded {
-                record.done += 1;
-                record.efficiency += NEWEST * ((mean / time(task)).min(1.0) - record.efficiency);
+                stats.done += 1;
+                stats.efficiency += EWMA_WEIGHT * ((mean / time(task)).min(1.0) - stats.efficiency);
             } else {
-                record.failed += 1;
+                stats.failed += 1;
             }
         }
     }
 
     /// Forgets the tasks of a job that has ended.
     pub fn forget(&self, job: &JobId) {
-        self.ledger.lock().running.retain(|(of, ..), _| of != job);
+        self.state.lock().running.retain(|(task_job, ..), _| task_job != job);
     }
 }
 
@@ -193,20 +193,23 @@ impl DistributionPolicy for Balancer {
         slots.iter_mut().for_each(|it| it.vcores = 1);
         let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
         loop {
-            let free = self.workers().await.into_iter().filter_map(|(worker, about, turn)| {
-                let is_free = slots.iter().any(|it| it.executor_id == about.id)
-                    && busy.iter().filter(|id| **id == about.id).count() < worker.slots as usize;
-                let score = if self.balance == Balance::Score { worker.score } else { 0 };
-                is_free.then_some(((std::cmp::Reverse(score), turn), about))
-            });
+            let free = self.workers().await.into_iter().filter_map(
+                |(worker, metadata, last_assignment)| {
+                    let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
+                        && busy.iter().filter(|id| **id == metadata.id).count()
+                            < worker.slots as usize;
+                    let score = if self.balance == Balance::Score { worker.score } else { 0 };
+                    is_free.then_some(((std::cmp::Reverse(score), last_assignment), metadata))
+                },
+            );
             let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
             let task =
                 bind_one(worker, jobs.clone()).await.map_err(|error| error.into_datafusion())?;
             let Some((id, task)) = task else { break };
             busy.push(id.clone());
-            let Ledger { records, running, turns } = &mut *self.ledger.lock();
-            *turns += 1;
-            records.entry(id.clone()).and_modify(|record| record.turn = *turns);
+            let BalancerState { worker_stats, running, assignments } = &mut *self.state.lock();
+            *assignments += 1;
+            worker_stats.entry(id.clone()).and_modify(|stats| stats.last_assignment = *assignments);
             running
                 .insert((task.key.job_id.clone(), task.key.stage_id, task.key.task_id), id.clone());
             bound.push((id, task));
@@ -225,16 +228,22 @@ mod tests {
 
     #[test]
     fn each_part_of_the_score_has_its_weight() {
-        let best =
-            Record { since_s: 0, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, turn: 0 };
-        let percent = |record: &Record, heartbeat_s, busy| {
-            (100.0 * record.score(100, heartbeat_s, busy)).round()
+        let best = WorkerStats {
+            since_s: 0,
+            done: 0,
+            failed: 0,
+            efficiency: 1.0,
+            reliability: 1.0,
+            last_assignment: 0,
+        };
+        let percent = |stats: &WorkerStats, heartbeat_s, busy| {
+            (100.0 * stats.score(100, heartbeat_s, busy)).round()
         };
         assert_eq!(percent(&best, 99, 0.0), 100.0);
-        assert_eq!(percent(&Record { since_s: 100, ..best }, 99, 0.0), 70.0);
+        assert_eq!(percent(&WorkerStats { since_s: 100, ..best }, 99, 0.0), 70.0);
         assert_eq!(percent(&best, 97, 0.0), 75.0);
-        assert_eq!(percent(&Record { efficiency: 0.0, ..best }, 99, 0.0), 75.0);
-        assert_eq!(percent(&Record { reliability: 0.0, ..best }, 99, 0.0), 80.0);
+        assert_eq!(percent(&WorkerStats { efficiency: 0.0, ..best }, 99, 0.0), 75.0);
+        assert_eq!(percent(&WorkerStats { reliability: 0.0, ..best }, 99, 0.0), 80.0);
         assert_eq!(percent(&best, 99, 1.0), 50.0);
     }
 }

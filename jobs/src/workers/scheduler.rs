@@ -35,7 +35,7 @@ use crate::programs::{Codec, Programs};
 use crate::progress::Progress;
 
 /// The time between two checks of a running plan.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A waiting plan is given up if no worker has had a task for this long. The limit is needed because Ballista only logs
 /// some errors and then stalls.
@@ -46,11 +46,11 @@ const PLANNING_MAX: Duration = Duration::from_secs(300);
 
 /// Ballista keeps the rows and the state of a finished plan for this many seconds. That is enough, because the server
 /// reads them at once.
-const KEPT_S: u64 = 120;
+const RETENTION_S: u64 = 120;
 
 /// If an error from Ballista contains one of these phrases, a worker or the network has failed, and the plan is not at
 /// fault. The text must be searched, because Ballista reports errors only as text.
-const OF_WORKERS: [&str; 5] =
+const WORKER_FAILURE_MARKERS: [&str; 5] =
     ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
 
 /// Runs plans on the workers that are connected to this server.
@@ -75,9 +75,9 @@ impl Scheduler {
             expire_dead_executor_interval_seconds: 1,
             // The plan ends when the first task fails, so that the text of that task's error is kept.
             task_max_failures: 1,
-            finished_job_data_clean_up_interval_seconds: KEPT_S,
-            finished_job_state_clean_up_interval_seconds: KEPT_S,
-            override_physical_codec: Some(Codec::shared(Programs(None))),
+            finished_job_data_clean_up_interval_seconds: RETENTION_S,
+            finished_job_state_clean_up_interval_seconds: RETENTION_S,
+            override_physical_codec: Some(Codec::new_shared(Programs(None))),
             ..SchedulerConfig::default()
         };
         let cluster = BallistaCluster::new_from_config(&config).await?;
@@ -101,7 +101,7 @@ impl Scheduler {
             .set_str("ballista.client.io_retry_wait_time_ms", "100")
     }
 
-    /// Returns the present workers.
+    /// Returns the connected workers.
     pub async fn workers(&self) -> Vec<Worker> {
         self.balancer.workers().await.into_iter().map(|(worker, ..)| worker).collect()
     }
@@ -123,25 +123,29 @@ impl Scheduler {
             SubmitPlan::Physical(plan) => plan.schema(),
         };
         let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
-        let mut running = Running { scheduler: self.clone(), id, has_ended: false };
+        let mut running = RunningPlan { scheduler: self.clone(), id, has_ended: false };
         let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
         let locations = loop {
             let status = self.server.state.task_manager.get_job_status(&running.id).await?;
-            let (is_intact, present) =
-                (self.look(&running.id, progress).await?, self.balancer.ids().await);
-            workers.extend(present.iter().cloned());
-            let has_lost = present.is_empty() || present.len() < workers.len();
+            let (is_intact, connected) =
+                (self.poll_progress(&running.id, progress).await?, self.balancer.ids().await);
+            workers.extend(connected.iter().cloned());
+            let has_lost = connected.is_empty() || connected.len() < workers.len();
             ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
             let jobs = self.server.state.task_manager.get_running_job_cache();
-            idle = if running_tasks(&jobs).await.is_empty() { idle + LOOK } else { Duration::ZERO };
+            idle = if running_tasks(&jobs).await.is_empty() {
+                idle + POLL_INTERVAL
+            } else {
+                Duration::ZERO
+            };
             let idle_max = if is_intact.is_some() { IDLE_MAX } else { PLANNING_MAX };
-            ensure!(idle < idle_max, "the scheduler hands out no task ({TEMPORARY})");
+            ensure!(idle < idle_max, "the scheduler assigns no task ({TEMPORARY})");
             match status.and_then(|status| status.status) {
                 Some(job_status::Status::Successful(job)) if is_intact.is_some() => {
                     break Ok(job.partition_location);
                 }
-                Some(job_status::Status::Failed(job)) => break Err(of_workers(&job.error)),
-                _ => tokio::time::sleep(LOOK).await,
+                Some(job_status::Status::Failed(job)) => break Err(classify_error(&job.error)),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
         running.has_ended = true;
@@ -169,15 +173,19 @@ impl Scheduler {
 
     /// Updates the progress of a plan, and the statistics of its workers. Returns whether Ballista has run each
     /// task only once, or `None` if the plan has no stages yet.
-    async fn look(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
-        let note = |graph: &ExecutionGraphBox| {
+    async fn poll_progress(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
+        let inspect = |graph: &ExecutionGraphBox| {
             let mut stages: Vec<_> = graph.stages().iter().collect();
             stages.sort_by_key(|(number, _)| **number);
             for (number, stage) in &stages {
-                self.balancer.settle(id, **number, stage.task_infos().unwrap_or_default());
+                self.balancer.record_finished_tasks(
+                    id,
+                    **number,
+                    stage.task_infos().unwrap_or_default(),
+                );
             }
             progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
-            // The result is also true for a failed plan. The caller then reports the plan's own error, which is more
+            // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
             // precise than "a worker has failed".
             let has_failed =
                 |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
@@ -186,8 +194,8 @@ impl Scheduler {
                 || stages.iter().all(|(_, stage)| is_intact(stage))
         };
         Ok(match self.server.state.task_manager.get_running_job_cache().get(id) {
-            Some(job) => Some(note(&*job.execution_graph.read().await)),
-            None => self.jobs.get_execution_graph(id).await?.as_ref().map(note),
+            Some(job) => Some(inspect(&*job.execution_graph.read().await)),
+            None => self.jobs.get_execution_graph(id).await?.as_ref().map(inspect),
         })
     }
 }
@@ -223,9 +231,9 @@ fn progress_of(stage: &ExecutionStage) -> Stage {
     }
 }
 
-fn of_workers(error: &str) -> anyhow::Error {
+fn classify_error(error: &str) -> anyhow::Error {
     let text = failure::without_debug_format(error);
-    match OF_WORKERS.iter().any(|words| error.contains(words)) {
+    match WORKER_FAILURE_MARKERS.iter().any(|marker| error.contains(marker)) {
         true => anyhow!("{text} ({TEMPORARY})"),
         false => anyhow!("{text}"),
     }
@@ -250,13 +258,13 @@ async fn fetch(
 }
 
 /// A guard for a plan that runs on the workers. Dropping the guard cancels the plan unless the plan has ended.
-struct Running {
+struct RunningPlan {
     scheduler: Arc<Scheduler>,
     id: JobId,
     has_ended: bool,
 }
 
-impl Drop for Running {
+impl Drop for RunningPlan {
     fn drop(&mut self) {
         let (scheduler, id, has_ended) = (self.scheduler.clone(), self.id.clone(), self.has_ended);
         tokio::spawn(async move {

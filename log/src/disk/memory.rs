@@ -3,8 +3,8 @@
 //! Each file has two versions: the one that a process sees, and the durable one on the simulated disk. The unsynced
 //! changes between the two versions are kept too. File names are kept in the same way. [`MemoryDisk::crash`] returns
 //! the disk that the next start would find. Each 512-byte sector of an unsynced write may or may not survive the
-//! crash. A folder's unsynced name changes survive in order, up to a random point. Files that are open on the crashed
-//! disk keep working, but have no effect on the new disk.
+//! crash. A directory's unsynced name changes survive in order, up to a random point. Files that are open on the
+//! crashed disk keep working, but have no effect on the new disk.
 //!
 //! The result is deterministic: the caller's seed decides which changes reach the disk, and files are processed in the
 //! order of their names. The same history and the same seed give the same disk.
@@ -13,12 +13,12 @@
 //! is an exception, because it is stored in the file system's journal. If the journal fails, the file system accepts no
 //! more writes.)
 //!
-//! Not simulated: folders (every path's folder exists and is durable; it is listed once it holds a file), permissions,
-//! and damage other than flipped bits and truncated files.
+//! Not simulated: directories (every path's directory exists and is durable; it is listed once it holds a file),
+//! permissions, and corruption other than flipped bits and truncated files.
 
+mod block_sync;
 mod change;
 mod fault;
-mod hold;
 mod op;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,7 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Disk, DiskFile, DiskLock};
-use change::{Change, Dice, FileState, NameChange};
+use change::{DirEntryChange, FileChange, FileState, SeededRng};
 use fault::Faults;
 pub use op::DiskOp;
 
@@ -42,7 +42,7 @@ pub struct MemoryDisk {
 #[derive(Default)]
 struct Shared {
     inner: Mutex<Inner>,
-    gate: Condvar,
+    sync_condvar: Condvar,
 }
 
 /// The maximum number of disk operations in the trace. This is more than a log's writer performs at
@@ -56,14 +56,14 @@ struct Inner {
     next_id: u64,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
-    /// The changes to names since the last sync of their folder, by folder.
-    pending_names: BTreeMap<PathBuf, Vec<NameChange>>,
+    /// The changes to names since the last sync of their directory, by directory.
+    pending_names: BTreeMap<PathBuf, Vec<DirEntryChange>>,
     locks: BTreeSet<PathBuf>,
     trace: VecDeque<DiskOp>,
     faults: Faults,
     write_bytes_max: Option<usize>,
     capacity: Option<u64>,
-    syncs_held: bool,
+    syncs_blocked: bool,
     syncs_waiting: usize,
     /// Files that cannot be read.
     unreadable: BTreeSet<u64>,
@@ -87,35 +87,35 @@ impl MemoryDisk {
         std::mem::take(&mut self.shared.inner.lock().trace).into()
     }
 
-    /// Makes one operation fail. Only operations of the given `kind`, on files whose names contain `name_holds`, are
+    /// Makes one operation fail. Only operations of the given `kind`, on files whose names contain `name_contains`, are
     /// counted. The first `operations_before` of them succeed, and the next one fails. `kind` is the name of a
     /// [`DiskOp`]: `write`, `sync`, `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
     pub fn fail(
         &self,
         kind: &'static str,
-        name_holds: &str,
+        name_contains: &str,
         operations_before: usize,
         error: io::ErrorKind,
     ) {
         let mut inner = self.shared.inner.lock();
-        inner.faults.add_once(kind, name_holds, operations_before, error);
+        inner.faults.add_one_shot(kind, name_contains, operations_before, error);
     }
 
     /// Makes operations fail until [`Self::clear_faults`] is called. An operation fails if its kind is in
-    /// `kinds` and its path, which may be a folder, contains `path_holds`. If `kinds` is empty, all
+    /// `kinds` and its path, which may be a directory, contains `path_contains`. If `kinds` is empty, all
     /// operations that change something fail. The fault also survives a crash, because a broken disk stays
     /// broken.
     pub fn fail_always(
         &self,
         kinds: &'static [&'static str],
-        path_holds: &str,
+        path_contains: &str,
         error: io::ErrorKind,
     ) {
-        self.shared.inner.lock().faults.add_standing(kinds, path_holds, error);
+        self.shared.inner.lock().faults.add_permanent(kinds, path_contains, error);
     }
 
     /// Lets the given number of modifying operations succeed, and makes all later ones fail. A test can use this to
-    /// simulate a crash at every possible moment.
+    /// simulate a crash at every possible point.
     pub fn stop_after(&self, operations: usize) {
         self.shared.inner.lock().faults.stop_after(operations);
     }
@@ -132,12 +132,12 @@ impl MemoryDisk {
 
     /// Limits the size of the disk. If the existing files already exceed the limit, they are kept but cannot
     /// grow.
-    pub fn limit(&self, bytes: u64) {
+    pub fn set_capacity(&self, bytes: u64) {
         self.shared.inner.lock().capacity = Some(bytes);
     }
 
     /// Removes the size limit.
-    pub fn lift_limit(&self) {
+    pub fn clear_capacity(&self) {
         self.shared.inner.lock().capacity = None;
     }
 
@@ -145,7 +145,7 @@ impl MemoryDisk {
     #[must_use]
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let inner = self.shared.inner.lock();
-        let len = |id| inner.files.get(id).map_or(0, |file| file.now.len() as u64);
+        let len = |id| inner.files.get(id).map_or(0, |file| file.visible.len() as u64);
         inner.names.iter().map(|(path, id)| (path.clone(), len(id))).collect()
     }
 
@@ -154,7 +154,7 @@ impl MemoryDisk {
     pub fn contents(&self, path: &Path) -> Option<Vec<u8>> {
         let inner = self.shared.inner.lock();
         let id = inner.names.get(path)?;
-        inner.files.get(id).map(|file| file.now.clone())
+        inner.files.get(id).map(|file| file.visible.clone())
     }
 
     /// Makes a file unreadable, as if the disk had lost one of its sectors.
@@ -167,7 +167,7 @@ impl MemoryDisk {
         inner.unreadable.insert(id);
     }
 
-    /// Flips one bit of a file. The durable version of the file is changed too, so the damage survives a
+    /// Flips one bit of a file. The durable version of the file is changed too, so the corruption survives a
     /// crash. Does nothing if the bit is past the file's end.
     pub fn flip_bit(&self, path: &Path, bit: usize) {
         self.edit(path, |bytes| {
@@ -177,32 +177,32 @@ impl MemoryDisk {
         });
     }
 
-    /// Truncates a file. The durable version of the file is truncated too, so the damage survives a crash.
-    pub fn cut(&self, path: &Path, bytes_left: usize) {
+    /// Truncates a file. The durable version of the file is truncated too, so the corruption survives a crash.
+    pub fn truncate(&self, path: &Path, bytes_left: usize) {
         self.edit(path, |bytes| bytes.truncate(bytes_left));
     }
 
-    /// Damages a file. A later simulated crash may apply unsynced writes over the damage. To avoid this, damage the
-    /// disk right after a crash, when it has no unsynced writes.
+    /// Corrupts a file. A later simulated crash may apply unsynced writes over the corruption. To avoid this, corrupt
+    /// the disk right after a crash, when it has no unsynced writes.
     fn edit(&self, path: &Path, edit: impl Fn(&mut Vec<u8>)) {
         let mut inner = self.shared.inner.lock();
         let Some(id) = inner.names.get(path).copied() else { return };
         if let Some(file) = inner.files.get_mut(&id) {
-            edit(&mut file.now);
+            edit(&mut file.visible);
             edit(&mut file.durable);
         }
     }
 
-    /// Returns the disk that is found after a power loss at this moment. `seed` decides which unsynced changes have
+    /// Returns the disk that is found after a power loss at this point. `seed` decides which unsynced changes have
     /// reached the disk. The size limit and the permanent faults are kept.
     #[must_use]
     pub fn crash(&self, seed: u64) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         let inner = self.shared.inner.lock();
         let mut names = inner.durable_names.clone();
         for pending in inner.pending_names.values() {
-            let arrived = dice.below(pending.len() as u64 + 1);
-            for change in pending.iter().take(usize::try_from(arrived).unwrap_or(0)) {
+            let persisted = rng.below(pending.len() as u64 + 1);
+            for change in pending.iter().take(usize::try_from(persisted).unwrap_or(0)) {
                 change.apply(&mut names);
             }
         }
@@ -211,16 +211,16 @@ impl MemoryDisk {
             let Some(file) = inner.files.get(id) else { continue };
             let mut bytes = file.durable.clone();
             for change in &file.pending {
-                change.apply_in_part(&mut bytes, &mut dice);
+                change.apply_torn(&mut bytes, &mut rng);
             }
-            let settled = FileState {
+            let persisted_file = FileState {
                 path: file.path.clone(),
-                now: bytes.clone(),
+                visible: bytes.clone(),
                 durable: bytes,
                 pending: Vec::new(),
-                settled: 0,
+                synced_changes: 0,
             };
-            files.insert(*id, settled);
+            files.insert(*id, persisted_file);
         }
         let after = Inner {
             files,
@@ -229,10 +229,10 @@ impl MemoryDisk {
             names,
             ..inner.restarted()
         };
-        Self { shared: Arc::new(Shared { inner: Mutex::new(after), gate: Condvar::new() }) }
+        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
     }
 
-    /// Returns the disk that is found after a crash of the process alone. No written data is lost.
+    /// Returns the disk that is found after a crash of only the process. No written data is lost.
     #[must_use]
     pub fn kill(&self) -> Self {
         let inner = self.shared.inner.lock();
@@ -244,7 +244,7 @@ impl MemoryDisk {
             pending_names: inner.pending_names.clone(),
             ..inner.restarted()
         };
-        Self { shared: Arc::new(Shared { inner: Mutex::new(after), gate: Condvar::new() }) }
+        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
     }
 }
 
@@ -255,7 +255,7 @@ impl Inner {
     }
 
     /// Adds an operation to the trace, unless a fault makes it fail.
-    fn allow(&mut self, op: DiskOp, path: &Path) -> io::Result<()> {
+    fn check_and_trace(&mut self, op: DiskOp, path: &Path) -> io::Result<()> {
         self.faults.check(&op, path)?;
         if self.trace.len() == TRACE_OPS_MAX {
             self.trace.pop_front();
@@ -264,14 +264,18 @@ impl Inner {
         Ok(())
     }
 
-    fn rename_or_remove(&mut self, change: NameChange) {
+    fn rename_or_remove(&mut self, change: DirEntryChange) {
         change.apply(&mut self.names);
-        let folder = change.path().parent().unwrap_or(Path::new("")).to_owned();
-        self.pending_names.entry(folder).or_default().push(change);
+        let dir = change.path().parent().unwrap_or(Path::new("")).to_owned();
+        self.pending_names.entry(dir).or_default().push(change);
     }
 
     fn used(&self) -> u64 {
-        self.names.values().filter_map(|id| self.files.get(id)).map(|f| f.now.len() as u64).sum()
+        self.names
+            .values()
+            .filter_map(|id| self.files.get(id))
+            .map(|f| f.visible.len() as u64)
+            .sum()
     }
 
     fn check_capacity(&self, grows_by: usize) -> io::Result<()> {
@@ -312,12 +316,12 @@ impl Disk for MemoryDisk {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut inner = self.shared.inner.lock();
-        inner.allow(DiskOp::Create(name_of(path)), path)?;
+        inner.check_and_trace(DiskOp::Create(name_of(path)), path)?;
         // Emptying an existing file is simulated by replacing it with a new one.
         let id = inner.next_id;
         inner.next_id += 1;
         inner.files.insert(id, FileState { path: path.to_owned(), ..FileState::default() });
-        inner.rename_or_remove(NameChange::Set(path.to_owned(), id));
+        inner.rename_or_remove(DirEntryChange::Set(path.to_owned(), id));
         Ok(Arc::new(MemoryFile { shared: self.shared.clone(), id }))
     }
 
@@ -326,24 +330,24 @@ impl Disk for MemoryDisk {
         if !inner.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        inner.allow(DiskOp::Remove(name_of(path)), path)?;
-        inner.rename_or_remove(NameChange::Remove(path.to_owned()));
+        inner.check_and_trace(DiskOp::Remove(name_of(path)), path)?;
+        inner.rename_or_remove(DirEntryChange::Remove(path.to_owned()));
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
         let id = *inner.names.get(from).ok_or(io::ErrorKind::NotFound)?;
-        inner.allow(DiskOp::Rename(name_of(from), name_of(to)), from)?;
+        inner.check_and_trace(DiskOp::Rename(name_of(from), name_of(to)), from)?;
         inner.file(id)?.path = to.to_owned();
-        inner.rename_or_remove(NameChange::Set(to.to_owned(), id));
-        inner.rename_or_remove(NameChange::Remove(from.to_owned()));
+        inner.rename_or_remove(DirEntryChange::Set(to.to_owned(), id));
+        inner.rename_or_remove(DirEntryChange::Remove(from.to_owned()));
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
-        inner.allow(DiskOp::SyncDir, dir)?;
+        inner.check_and_trace(DiskOp::SyncDir, dir)?;
         for change in inner.pending_names.remove(dir).unwrap_or_default() {
             change.apply(&mut inner.durable_names);
         }
@@ -386,18 +390,18 @@ struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn change(&self, op: impl FnOnce(String) -> DiskOp, change: Change) -> io::Result<()> {
+    fn change(&self, op: impl FnOnce(String) -> DiskOp, change: FileChange) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
         let file = inner.file(self.id)?;
-        let (path, size) = (file.path.clone(), file.now.len());
-        inner.allow(op(name_of(&path)), &path)?;
+        let (path, size) = (file.path.clone(), file.visible.len());
+        inner.check_and_trace(op(name_of(&path)), &path)?;
         let size_after = match &change {
-            Change::Write(at, bytes) => at + bytes.len(),
-            Change::Size(size) => *size,
+            FileChange::Write(at, bytes) => at + bytes.len(),
+            FileChange::Size(size) => *size,
         };
         inner.check_capacity(size_after.saturating_sub(size))?;
         let file = inner.file(self.id)?;
-        change.apply(&mut file.now);
+        change.apply(&mut file.visible);
         file.pending.push(change);
         Ok(())
     }
@@ -405,7 +409,7 @@ impl MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.shared.inner.lock().file(self.id)?.now.len() as u64)
+        Ok(self.shared.inner.lock().file(self.id)?.visible.len() as u64)
     }
 
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
@@ -413,7 +417,7 @@ impl DiskFile for MemoryFile {
         if inner.unreadable.contains(&self.id) {
             return Err(io::Error::other("Input/output error"));
         }
-        let bytes = &inner.file(self.id)?.now;
+        let bytes = &inner.file(self.id)?.visible;
         let at = index(at)?.min(bytes.len());
         let read = buffer.len().min(bytes.len() - at);
         buffer[..read].copy_from_slice(&bytes[at..at + read]);
@@ -427,7 +431,7 @@ impl DiskFile for MemoryFile {
             bytes.truncate(max);
         }
         let written = bytes.len();
-        self.change(|name| DiskOp::Write(name, at, written), Change::Write(index(at)?, bytes))?;
+        self.change(|name| DiskOp::Write(name, at, written), FileChange::Write(index(at)?, bytes))?;
         Ok(written)
     }
 
@@ -436,18 +440,18 @@ impl DiskFile for MemoryFile {
         // This sync covers only the changes made so far, and not those made while it is blocked. A real disk
         // gives no guarantee for such later changes either.
         let file = inner.file(self.id)?;
-        let end = file.settled + file.pending.len();
-        self.shared.wait_while_held(&mut inner);
+        let end = file.synced_changes + file.pending.len();
+        self.shared.wait_while_blocked(&mut inner);
         let path = inner.file(self.id)?.path.clone();
-        let allowed = inner.allow(DiskOp::Sync(name_of(&path)), &path);
+        let allowed = inner.check_and_trace(DiskOp::Sync(name_of(&path)), &path);
         let file = inner.file(self.id)?;
-        let behind =
-            file.pending.split_off(end.saturating_sub(file.settled).min(file.pending.len()));
-        let mut pending = std::mem::replace(&mut file.pending, behind);
-        file.settled += pending.len();
+        let later =
+            file.pending.split_off(end.saturating_sub(file.synced_changes).min(file.pending.len()));
+        let mut pending = std::mem::replace(&mut file.pending, later);
+        file.synced_changes += pending.len();
         if let Err(error) = allowed {
-            pending.retain(|change| matches!(change, Change::Size(_)));
-            file.settled -= pending.len();
+            pending.retain(|change| matches!(change, FileChange::Size(_)));
+            file.synced_changes -= pending.len();
             pending.append(&mut file.pending);
             file.pending = pending;
             return Err(error);
@@ -459,12 +463,12 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {
-        self.change(|name| DiskOp::SetSize(name, bytes), Change::Size(index(bytes)?))
+        self.change(|name| DiskOp::SetSize(name, bytes), FileChange::Size(index(bytes)?))
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
         let size = index(from + bytes)?.max(index(self.size()?)?);
-        self.change(|name| DiskOp::Preallocate(name, from, bytes), Change::Size(size))
+        self.change(|name| DiskOp::Preallocate(name, from, bytes), FileChange::Size(size))
     }
 }
 
@@ -501,12 +505,12 @@ mod tests {
     fn a_name_that_was_not_synced_may_be_lost() {
         let disk = MemoryDisk::new();
         written(&disk, b"x").sync().expect("synced");
-        let kept = |seed| disk.crash(seed).contents(Path::new("/d/a")).is_some();
-        assert!((0..64).any(kept) && !(0..64).all(kept));
+        let survives = |seed| disk.crash(seed).contents(Path::new("/d/a")).is_some();
+        assert!((0..64).any(survives) && !(0..64).all(survives));
     }
 
     #[test]
-    fn what_a_failed_sync_did_not_save_no_later_sync_saves() {
+    fn data_of_a_failed_sync_is_not_saved_by_a_later_sync() {
         let disk = MemoryDisk::new();
         let file = written(&disk, b"x");
         disk.sync_dir(Path::new("/d")).expect("synced");
@@ -524,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_one_folder_are_not_saved_by_a_sync_of_another() {
+    fn syncing_one_directory_does_not_sync_another() {
         let disk = MemoryDisk::new();
         put(&disk, "/a/x", b"x").expect("written");
         put(&disk, "/b/x", b"x").expect("written");
@@ -535,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn one_history_and_one_seed_make_one_disk() {
+    fn the_same_history_and_seed_give_the_same_disk() {
         let history = || {
             let disk = MemoryDisk::new();
             for n in 0..20 {
@@ -559,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_folders_are_listed_in_order() {
+    fn files_and_directories_are_listed_in_order() {
         let disk = MemoryDisk::new();
         for (path, bytes) in [("/d/b", 3), ("/d/p_0/x", 1), ("/d/p_0/y", 2), ("/d/a", 0)] {
             put(&disk, path, &vec![0; bytes]).expect("written");
@@ -572,16 +576,16 @@ mod tests {
     }
 
     #[test]
-    fn a_standing_fault_stays_over_a_crash_until_it_is_cleared() {
+    fn a_permanent_fault_survives_a_crash_until_it_is_cleared() {
         let disk = MemoryDisk::new();
         disk.fail_always(&["write", "sync"], "/p_0/", io::ErrorKind::Other);
         for disk in [disk.clone(), disk.crash(1), disk.kill()] {
             for _ in 0..3 {
                 assert!(put(&disk, "/d/p_0/x", b"x").is_err());
             }
-            put(&disk, "/d/p_1/x", b"x").expect("another folder");
+            put(&disk, "/d/p_1/x", b"x").expect("another directory");
             disk.clear_faults();
-            put(&disk, "/d/p_0/x", b"x").expect("mended");
+            put(&disk, "/d/p_0/x", b"x").expect("fault cleared");
         }
         disk.fail_always(&[], "", io::ErrorKind::Other);
         assert!(disk.create(Path::new("/d/z")).is_err() && disk.sync_dir(Path::new("/d")).is_err());
@@ -589,18 +593,18 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_stays_full_over_a_crash_until_there_is_room() {
+    fn a_full_disk_stays_full_after_a_crash_until_it_grows() {
         let disk = MemoryDisk::new();
         put(&disk, "/d/a", &[1; 100]).expect("written");
         disk.sync_dir(Path::new("/d")).expect("synced");
-        disk.limit(120);
+        disk.set_capacity(120);
         let disk = disk.crash(1);
         let full = put(&disk, "/d/b", &[1; 21]).expect_err("full");
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
         put(&disk, "/d/b", &[1; 20]).expect("what fits");
-        disk.limit(200);
-        put(&disk, "/d/c", &[1; 80]).expect("room again");
-        disk.lift_limit();
-        put(&disk, "/d/e", &[1; 8000]).expect("room without end");
+        disk.set_capacity(200);
+        put(&disk, "/d/c", &[1; 80]).expect("space again");
+        disk.clear_capacity();
+        put(&disk, "/d/e", &[1; 8000]).expect("unlimited space");
     }
 }

@@ -1,4 +1,4 @@
-//! The machine's file system. No other file of this crate uses `std::fs`.
+//! The host's file system. No other file of this crate uses `std::fs`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -12,7 +12,7 @@ use nix::unistd::{Whence, lseek};
 
 use super::{Disk, DiskFile, DiskLock};
 
-/// The machine's file system.
+/// The host's file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
@@ -29,11 +29,11 @@ impl RealDisk {
 /// # Errors
 /// Returns the file system's error.
 pub fn disk_bytes(path: &Path) -> io::Result<u64> {
-    let above =
+    let ancestors =
         path.ancestors().map(|path| if path == Path::new("") { Path::new(".") } else { path });
-    let there = above.into_iter().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let stat = nix::sys::statvfs::statvfs(there)?;
-    #[expect(clippy::useless_conversion, reason = "the types differ between machines")]
+    let existing = ancestors.into_iter().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    let stat = nix::sys::statvfs::statvfs(existing)?;
+    #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
     Ok(u64::from(stat.blocks()).saturating_mul(u64::from(stat.fragment_size())))
 }
 
@@ -77,7 +77,7 @@ impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let stat = nix::sys::statvfs::statvfs(dir)?;
         // `c_ulong` is 32 bits wide on some targets.
-        #[expect(clippy::useless_conversion, reason = "the types differ between machines")]
+        #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
         Ok(u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
     }
 
@@ -107,17 +107,17 @@ impl DiskFile for RealFile {
         self.0.read_at(buffer, at)
     }
 
-    fn data_from(&self, at: u64) -> io::Result<Option<u64>> {
+    fn seek_data(&self, at: u64) -> io::Result<Option<u64>> {
         let from = i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge)?;
         match lseek(&self.0, from, Whence::SeekData) {
             Ok(data) => Ok(Some(u64::try_from(data).unwrap_or(at))),
             Err(Errno::ENXIO) => Ok(None),
-            // The file system cannot tell where data begins, so the caller must read from `at`.
+            // The file system cannot report where data begins, so the caller must read from `at`.
             Err(_) => Ok(Some(at)),
         }
     }
 
-    fn forget_cached(&self) {
+    fn evict_cache(&self) {
         // This is only a hint to the system. If it fails, the next read may be served from memory.
         let _ = posix_fadvise(&self.0, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
@@ -148,22 +148,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn space_that_was_taken_in_advance_is_passed_over_and_what_was_written_is_not() {
+    fn seek_data_skips_preallocated_space_but_not_written_data() {
         const MIB: u64 = 1 << 20;
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = RealDisk.create(&dir.path().join("file")).expect("created");
         file.write_at(&[IoSlice::new(b"begin")], 0).expect("written");
         if file.preallocate(5, 4 * MIB).is_err() {
             file.set_size(4 * MIB + 5).expect("longer");
         }
         let page = |at: Option<u64>| at.map(|at| at / 4096);
-        assert_eq!(page(file.data_from(0).expect("told")), Some(0));
-        // On a file system without sparse files, `data_from` returns the position that was passed in.
-        let behind = file.data_from(MIB).expect("told");
-        assert!(behind.is_none_or(|at| at == MIB), "{behind:?}");
+        assert_eq!(page(file.seek_data(0).expect("seek")), Some(0));
+        // On a file system without sparse files, `seek_data` returns the position that was passed in.
+        let next_data = file.seek_data(MIB).expect("seek");
+        assert!(next_data.is_none_or(|at| at == MIB), "{next_data:?}");
         file.write_at(&[IoSlice::new(b"x")], 3 * MIB).expect("written");
-        let found = file.data_from(MIB).expect("told").expect("there is something");
+        let found = file.seek_data(MIB).expect("seek").expect("there is something");
         assert!((MIB..=3 * MIB).contains(&found), "{found}");
-        assert_eq!(file.data_from(5 * MIB).expect("told"), None);
+        assert_eq!(file.seek_data(5 * MIB).expect("seek"), None);
     }
 }

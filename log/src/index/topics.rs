@@ -1,7 +1,7 @@
 //! The topics of a segment, and the blocks that hold each of them.
 //!
 //! There are two representations. A segment that is still written to uses a table. An index that was read from its
-//! file (the sidecar) keeps the file's bytes, together with the position of each topic in those bytes. No table is
+//! file keeps the file's bytes, together with the position of each topic in those bytes. No table is
 //! built in that case: a search through a day of segments uses each index only briefly, so building a table of a
 //! thousand topics would cost more than it saves.
 
@@ -12,18 +12,18 @@ use aklight_common::record::put_varint;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
-use super::{UNKNOWN_TOPIC, put_sized};
-use crate::varint::Varints;
+use super::{UNKNOWN_TOPIC, put_length_prefixed};
+use crate::varint::VarintReader;
 
 /// A search blocks the writer while it examines the topics of the segment being written. This many topics take about a
 /// millisecond. If the segment has more, the search skips the check and assumes that any block may match.
-pub(super) const GROWING_MAX: usize = 16 << 10;
+pub(super) const OPEN_TOPICS_MAX: usize = 16 << 10;
 
 /// The topics of a segment.
 #[derive(Debug, Clone)]
-pub(super) enum Topics {
-    Table(Table),
-    Stored(Stored),
+pub(super) enum TopicIndex {
+    Table(TopicTable),
+    Stored(EncodedTopics),
 }
 
 /// The index data of one topic: how many records it has, and which blocks of the segment hold them.
@@ -33,23 +33,23 @@ pub(super) struct Postings<'a> {
     last_block: usize,
     /// The block numbers in ascending order, as varints. Each number after the first is stored as the difference from
     /// the previous one.
-    steps: &'a [u8],
+    deltas: &'a [u8],
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Table(HashMap<Box<[u8]>, Growing, RandomState>);
+pub(super) struct TopicTable(HashMap<Box<[u8]>, PostingsBuf, RandomState>);
 
 #[derive(Debug, Clone, Default)]
-struct Growing {
+struct PostingsBuf {
     records: u64,
     last_block: usize,
-    steps: Vec<u8>,
+    deltas: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Stored {
+pub(super) struct EncodedTopics {
     bytes: Bytes,
-    places: Vec<TopicEntry>,
+    entries: Vec<TopicEntry>,
 }
 
 #[derive(Debug, Clone)]
@@ -57,12 +57,12 @@ struct TopicEntry {
     name: Range<usize>,
     records: u64,
     last_block: usize,
-    steps: Range<usize>,
+    deltas: Range<usize>,
 }
 
-impl Topics {
+impl TopicIndex {
     pub(super) fn new() -> Self {
-        Self::Table(Table::default())
+        Self::Table(TopicTable::default())
     }
 
     /// Adds `records` to the record count of `topic`, and notes that the topic occurs in `block`. `block` must be the
@@ -74,7 +74,7 @@ impl Topics {
         match self {
             Self::Table(table) => table.count(topic, block, records),
             Self::Stored(stored) => {
-                let mut table = Table::from(&*stored);
+                let mut table = TopicTable::from(&*stored);
                 table.count(topic, block, records);
                 *self = Self::Table(table);
             }
@@ -84,7 +84,7 @@ impl Topics {
     /// Returns how many records a topic has, and which blocks hold them.
     pub(super) fn get(&self, topic: &str) -> Option<Postings<'_>> {
         match self {
-            Self::Table(table) => table.0.get(topic.as_bytes()).map(Growing::postings),
+            Self::Table(table) => table.0.get(topic.as_bytes()).map(PostingsBuf::postings),
             Self::Stored(stored) => {
                 stored.iter().find(|(name, _)| *name == topic).map(|(_, postings)| postings)
             }
@@ -93,8 +93,8 @@ impl Topics {
 
     /// Whether the segment is still written to and has very many topics. A search skips the topic check for
     /// such a segment, because the writer would have to wait while all topics are examined.
-    pub(super) fn are_many_and_grow(&self) -> bool {
-        matches!(self, Self::Table(table) if table.0.len() > GROWING_MAX)
+    pub(super) fn is_too_large_to_search(&self) -> bool {
+        matches!(self, Self::Table(table) if table.0.len() > OPEN_TOPICS_MAX)
     }
 
     /// Returns all topics, in no particular order.
@@ -103,8 +103,8 @@ impl Topics {
             Self::Table(table) => (Some(table), None),
             Self::Stored(stored) => (None, Some(stored)),
         };
-        let of_table = table.into_iter().flat_map(Table::iter);
-        of_table.chain(stored.into_iter().flat_map(Stored::iter))
+        let from_table = table.into_iter().flat_map(TopicTable::iter);
+        from_table.chain(stored.into_iter().flat_map(EncodedTopics::iter))
     }
 
     /// Writes the topics in sorted order, so that the same segment always gets the same index file.
@@ -113,31 +113,36 @@ impl Topics {
         topics.sort_unstable_by_key(|(topic, _)| *topic);
         put_varint(bytes, topics.len() as u64);
         for (topic, postings) in topics {
-            put_sized(bytes, topic.as_bytes());
+            put_length_prefixed(bytes, topic.as_bytes());
             put_varint(bytes, postings.records);
             put_varint(bytes, postings.last_block as u64);
-            put_sized(bytes, postings.steps);
+            put_length_prefixed(bytes, postings.deltas);
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file (the sidecar). `numbers` must be a
+    /// Reads what [`Self::encode`] wrote. `bytes` is the whole index file. `numbers` must be a
     /// reader over a suffix of `bytes`, because the position of each topic is calculated from the number of
     /// bytes that remain in `numbers`.
-    pub(super) fn decode(bytes: &Bytes, numbers: &mut Varints<'_>) -> Option<Self> {
-        let behind = |numbers: &Varints<'_>, len: usize| {
-            let end = bytes.len() - numbers.left();
+    pub(super) fn decode(bytes: &Bytes, numbers: &mut VarintReader<'_>) -> Option<Self> {
+        let last_range = |numbers: &VarintReader<'_>, len: usize| {
+            let end = bytes.len() - numbers.remaining();
             end - len..end
         };
-        let mut places = Vec::new();
+        let mut entries = Vec::new();
         for _ in 0..numbers.next()? {
-            let len = numbers.text()?.len();
-            let name = behind(numbers, len);
+            let len = numbers.next_str()?.len();
+            let name = last_range(numbers, len);
             let records = numbers.next()?;
             let last_block = usize::try_from(numbers.next()?).ok()?;
-            let len = numbers.sized()?.len();
-            places.push(TopicEntry { name, records, last_block, steps: behind(numbers, len) });
+            let len = numbers.next_bytes()?.len();
+            entries.push(TopicEntry {
+                name,
+                records,
+                last_block,
+                deltas: last_range(numbers, len),
+            });
         }
-        Some(Self::Stored(Stored { bytes: bytes.clone(), places }))
+        Some(Self::Stored(EncodedTopics { bytes: bytes.clone(), entries }))
     }
 }
 
@@ -146,47 +151,47 @@ fn text(name: &[u8]) -> &str {
     std::str::from_utf8(name).unwrap_or(UNKNOWN_TOPIC)
 }
 
-impl Growing {
+impl PostingsBuf {
     fn postings(&self) -> Postings<'_> {
-        let Self { records, last_block, steps } = self;
-        Postings { records: *records, last_block: *last_block, steps }
+        let Self { records, last_block, deltas } = self;
+        Postings { records: *records, last_block: *last_block, deltas }
     }
 }
 
-impl Table {
+impl TopicTable {
     fn count(&mut self, topic: &[u8], block: usize, records: u64) {
         let postings = match self.0.get_mut(topic) {
             Some(postings) => postings,
             None => self.0.entry(text(topic).as_bytes().into()).or_default(),
         };
         postings.records += records;
-        if postings.steps.is_empty() || postings.last_block != block {
-            put_varint(&mut postings.steps, (block - postings.last_block) as u64);
+        if postings.deltas.is_empty() || postings.last_block != block {
+            put_varint(&mut postings.deltas, (block - postings.last_block) as u64);
             postings.last_block = block;
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.0.iter().map(|(topic, growing)| (text(topic), growing.postings()))
+        self.0.iter().map(|(topic, postings_buf)| (text(topic), postings_buf.postings()))
     }
 }
 
-impl From<&Stored> for Table {
-    fn from(stored: &Stored) -> Self {
-        let growing = |(topic, postings): (&str, Postings<'_>)| {
-            let Postings { records, last_block, steps } = postings;
-            (topic.as_bytes().into(), Growing { records, last_block, steps: steps.to_vec() })
+impl From<&EncodedTopics> for TopicTable {
+    fn from(stored: &EncodedTopics) -> Self {
+        let postings_buf = |(topic, postings): (&str, Postings<'_>)| {
+            let Postings { records, last_block, deltas } = postings;
+            (topic.as_bytes().into(), PostingsBuf { records, last_block, deltas: deltas.to_vec() })
         };
-        Self(stored.iter().map(growing).collect())
+        Self(stored.iter().map(postings_buf).collect())
     }
 }
 
-impl Stored {
+impl EncodedTopics {
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.places.iter().map(|TopicEntry { name, records, last_block, steps }| {
+        self.entries.iter().map(|TopicEntry { name, records, last_block, deltas }| {
             let name = text(&self.bytes[name.clone()]);
-            let steps = &self.bytes[steps.clone()];
-            (name, Postings { records: *records, last_block: *last_block, steps })
+            let deltas = &self.bytes[deltas.clone()];
+            (name, Postings { records: *records, last_block: *last_block, deltas })
         })
     }
 }
@@ -202,9 +207,9 @@ impl<'a> Postings<'a> {
 
     /// Returns the positions, in the segment's list of blocks, of the blocks that hold records of the topic.
     pub(super) fn blocks(self) -> impl Iterator<Item = usize> + use<'a> {
-        let mut steps = Varints::new(self.steps);
-        let steps = std::iter::from_fn(move || steps.next());
-        steps.scan(0_usize, |at, step| {
+        let mut deltas = VarintReader::new(self.deltas);
+        let deltas = std::iter::from_fn(move || deltas.next());
+        deltas.scan(0_usize, |at, step| {
             *at += usize::try_from(step).unwrap_or(usize::MAX);
             Some(*at)
         })

@@ -6,55 +6,55 @@ use std::sync::Arc;
 use aklight_common::{Offset, RaftIndex, Term};
 use crossbeam_channel::Sender;
 
-use crate::compressed::write::Made;
+use crate::compressed::write::StagedSegment;
 use crate::segment::Segment;
-use crate::state::Planned;
+use crate::state::PendingWrite;
 
 /// A callback that runs when an operation is done. Callbacks run in the order of the operations, except that the
 /// callback of a requested sync may run later. A callback runs in the thread that does the writing. This is usually the
 /// writer thread, but it may be the caller's thread for a short append. If the log has no writer thread, it is the
 /// thread that runs the writer instead. If the log has a writer thread, a callback must not call the log. Such a call
 /// could wait for the very thread that runs the callback, and deadlock.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type DoneCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.
-pub(crate) type Finished = (Done, io::Result<()>);
+pub(crate) type Completion = (DoneCallback, io::Result<()>);
 
 /// An operation for the writer.
-pub(crate) enum Op {
+pub(crate) enum WriterOp {
     Append {
-        writes: Vec<Planned>,
-        done: Done,
+        writes: Vec<PendingWrite>,
+        done: DoneCallback,
     },
     Vote {
         vote: Vec<u8>,
-        done: Done,
+        done: DoneCallback,
     },
-    /// Removes every entry after `last`. The writer drops `finished` to signal that the truncation is visible in the
+    /// Removes every entry after `last`. The writer drops `applied_tx` to signal that the truncation is visible in the
     /// log's state.
     Truncate {
         last: Option<RaftIndex>,
-        done: Done,
-        finished: Sender<()>,
+        done: DoneCallback,
+        applied_tx: Sender<()>,
     },
-    /// Removes every entry up to `upto`. The writer drops the sender `finished` to signal that the purge is visible in
-    /// the log's state.
+    /// Removes every entry up to `upto`. The writer drops the sender `applied_tx` to signal that the purge is visible
+    /// in the log's state.
     Purge {
         upto: RaftIndex,
         term: Option<Term>,
         end_offset: Option<Offset>,
-        done: Done,
-        finished: Option<Sender<()>>,
+        done: DoneCallback,
+        applied_tx: Option<Sender<()>>,
     },
     /// Makes all earlier operations durable, regardless of the log's fsync option.
     Sync {
-        done: Done,
+        done: DoneCallback,
     },
     /// Replaces a sealed segment by its compressed copy, which is already written under a temporary name.
-    PutCompressed {
+    SwapCompressed {
         segment: Arc<Segment>,
-        made: Made,
-        done: Done,
+        staged: StagedSegment,
+        done: DoneCallback,
     },
     /// Wakes the writer for work that is not in the queue, such as writing the position that was passed to
     /// `Log::save_committed`.
@@ -62,16 +62,16 @@ pub(crate) enum Op {
     Close,
 }
 
-impl Op {
-    /// Answers an operation with the error that the log is closed.
-    pub(crate) fn refuse(self) {
+impl WriterOp {
+    /// Completes an operation with the error that the log is closed.
+    pub(crate) fn fail_closed(self) {
         match self {
             Self::Append { done, .. }
             | Self::Vote { done, .. }
             | Self::Truncate { done, .. }
             | Self::Purge { done, .. }
             | Self::Sync { done }
-            | Self::PutCompressed { done, .. } => done(Err(io::Error::other("the log is closed"))),
+            | Self::SwapCompressed { done, .. } => done(Err(io::Error::other("the log is closed"))),
             Self::Wake | Self::Close => {}
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! If acknowledgements do not wait for a sync, appends do not wait for a slow disk either. Syncs are
 //! then made in the background, by a thread that does nothing else. While a sync is running, the writer
-//! continues to write for up to [`PATIENCE_US`]. At most one sync runs at a time, because if two threads
+//! continues to write for up to [`SYNC_STALL_US`]. At most one sync runs at a time, because if two threads
 //! sync a file, the system reports a failure to only one of them. So an operation that needs its own
 //! sync (a truncation, a purge, the end of a segment) first waits for the running one.
 //!
@@ -16,38 +16,38 @@ use std::time::Duration;
 
 use crossbeam_channel::TryRecvError;
 
-use super::syncer::{Told, gone};
-use super::{Done, Writer, copy_of};
+use super::syncer::{SyncResultReceiver, syncer_stopped};
+use super::{DoneCallback, LogWriter, clone_error};
 use crate::options::Fsync;
-use crate::recovery::write_again;
-use crate::state::Health;
+use crate::recovery::rewrite_range;
+use crate::state::LogHealth;
 
 /// How long the writer continues to write while a background sync is running. After this time, the writer waits for the
 /// sync to finish. Otherwise, if the disk hangs, the log would keep accepting data that is never stored.
-const PATIENCE_US: u64 = 2_000_000;
+const SYNC_STALL_US: u64 = 2_000_000;
 
 /// A sync that is running.
-pub(crate) struct Syncing {
+pub(crate) struct InFlightSync {
     /// The size of the open segment when this sync began. The sync makes that many bytes durable. The segment may
     /// safely be shortened or replaced during the sync, because those operations sync again afterwards.
     size: u64,
-    pub result: Told,
-    waiting: Vec<Done>,
+    pub result: SyncResultReceiver,
+    waiters: Vec<DoneCallback>,
 }
 
-impl Writer {
+impl LogWriter {
     /// Returns the time until the written batches must be synced. Returns `None` if there is nothing to
     /// sync, or if a sync is already running.
     pub(crate) fn sync_due(&self) -> Option<Duration> {
-        if self.syncing.is_some() {
+        if self.sync_in_flight.is_some() {
             return None;
         }
-        if !self.wanting.is_empty() {
+        if !self.sync_waiters.is_empty() {
             return Some(Duration::ZERO);
         }
         let Fsync::Interval(interval) = self.shared.options.fsync else { return None };
         // After a failure no more syncs are made.
-        if !self.is_dirty || self.shared.health() != Health::Writable {
+        if !self.is_dirty || self.shared.health() != LogHealth::Writable {
             return None;
         }
         let since = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
@@ -55,26 +55,26 @@ impl Writer {
     }
 
     /// Returns whether the running sync has taken too long. If so, nothing more is written until it is finished.
-    pub(super) fn is_sync_late(&self) -> bool {
+    pub(super) fn is_sync_stalled(&self) -> bool {
         let since_us = || self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
-        self.syncing.is_some() && since_us() >= PATIENCE_US
+        self.sync_in_flight.is_some() && since_us() >= SYNC_STALL_US
     }
 
     /// Makes everything that is written durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.settle_sync(true)?;
+        self.finish_sync(true)?;
         if !self.is_dirty {
             return Ok(());
         }
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
+        rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
         let began_us = self.shared.clock.monotonic_us();
         file.sync()?;
         self.is_dirty = false;
         self.synced = self.open.summary().size;
         self.last_sync_us = self.shared.clock.monotonic_us();
         let took_us = self.last_sync_us.saturating_sub(began_us);
-        self.sync_takes_us = Some(self.sync_takes_us.map_or(took_us, |us| (7 * us + took_us) / 8));
+        self.avg_sync_us = Some(self.avg_sync_us.map_or(took_us, |us| (7 * us + took_us) / 8));
         Ok(())
     }
 
@@ -82,15 +82,15 @@ impl Writer {
     pub(super) fn sync_when_due(&mut self) {
         // The error can be ignored here. Callers that waited for the sync have received it, and other callers
         // see it in the log's health status.
-        let _ = self.settle_sync(false);
+        let _ = self.finish_sync(false);
         if !self.sync_due().is_some_and(|wait| wait.is_zero()) {
             return;
         }
-        let begun = self.attempt("sync", Self::begin_sync);
-        let wanting = std::mem::take(&mut self.wanting);
-        match &mut self.syncing {
-            Some(syncing) => syncing.waiting = wanting,
-            None => self.answer_all(wanting, &begun),
+        let begun = self.try_or_fail("sync", Self::begin_sync);
+        let waiters = std::mem::take(&mut self.sync_waiters);
+        match &mut self.sync_in_flight {
+            Some(in_flight) => in_flight.waiters = waiters,
+            None => self.complete_all(waiters, &begun),
         }
     }
 
@@ -100,57 +100,59 @@ impl Writer {
             return self.sync();
         };
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        // The first `found` bytes were already in the file when the log was opened. They may not be durable, so they
-        // are written again before the sync. This is done here and not on the sync thread, where it could race with a
-        // truncation and bring back the truncated bytes.
-        write_again(&*file, self.synced, std::mem::take(&mut self.found))?;
+        // The first `recovered_bytes` bytes were already in the file when the log was opened. They may not be durable,
+        // so they are written again before the sync. This is done here and not on the sync thread, where it could race
+        // with a truncation and bring back the truncated bytes.
+        rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
         let began_us = self.shared.clock.monotonic_us();
         let result = syncer.sync(file)?;
         let size = self.open.summary().size;
-        self.syncing = Some(Syncing { size, result, waiting: Vec::new() });
+        self.sync_in_flight = Some(InFlightSync { size, result, waiters: Vec::new() });
         self.is_dirty = false;
         self.last_sync_us = began_us;
         Ok(())
     }
 
     /// Handles the result of the running sync. If the sync is not finished, waits for it only if `wait` is set.
-    pub(super) fn settle_sync(&mut self, wait: bool) -> io::Result<()> {
-        let Some(told) = self.told(wait) else { return Ok(()) };
-        let Some(Syncing { size, waiting, .. }) = self.syncing.take() else { return Ok(()) };
-        let settled = self.attempt("sync", |writer| {
-            told?;
+    pub(super) fn finish_sync(&mut self, wait: bool) -> io::Result<()> {
+        let Some(result) = self.poll_sync_result(wait) else { return Ok(()) };
+        let Some(InFlightSync { size, waiters, .. }) = self.sync_in_flight.take() else {
+            return Ok(());
+        };
+        let outcome = self.try_or_fail("sync", |writer| {
+            result?;
             writer.synced = size;
             Ok(())
         });
-        self.answer_all(waiting, &settled);
-        settled
+        self.complete_all(waiters, &outcome);
+        outcome
     }
 
-    fn told(&self, wait: bool) -> Option<io::Result<()>> {
-        let told = &self.syncing.as_ref()?.result;
-        match if wait { told.recv().map_err(Into::into) } else { told.try_recv() } {
+    fn poll_sync_result(&self, wait: bool) -> Option<io::Result<()>> {
+        let receiver = &self.sync_in_flight.as_ref()?.result;
+        match if wait { receiver.recv().map_err(Into::into) } else { receiver.try_recv() } {
             Ok(result) => Some(result),
             Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => Some(Err(gone())),
+            Err(TryRecvError::Disconnected) => Some(Err(syncer_stopped())),
         }
     }
 
-    fn answer_all(&mut self, waiting: Vec<Done>, result: &io::Result<()>) {
-        for done in waiting {
-            self.answer(done, result.as_ref().copied().map_err(copy_of));
+    fn complete_all(&mut self, waiters: Vec<DoneCallback>, result: &io::Result<()>) {
+        for done in waiters {
+            self.complete(done, result.as_ref().copied().map_err(clone_error));
         }
     }
 
-    /// Syncs one last time before the writer ends, and answers all callers that are still waiting for a sync.
-    pub(super) fn sync_last(&mut self) {
-        let _ = self.settle_sync(true);
-        let synced = self.attempt("sync", |writer| {
+    /// Syncs one last time before the writer ends, and completes all callers that are still waiting for a sync.
+    pub(super) fn final_sync(&mut self) {
+        let _ = self.finish_sync(true);
+        let synced = self.try_or_fail("sync", |writer| {
             writer.sync()?;
-            writer.hint_slots.sync()
+            writer.hint_file.sync()
         });
-        let wanting = std::mem::take(&mut self.wanting);
-        self.answer_all(wanting, &synced);
+        let waiters = std::mem::take(&mut self.sync_waiters);
+        self.complete_all(waiters, &synced);
     }
 }

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::{ManualClock, SystemClock};
-use aklight_common::record::{Body, BodyBuilder, Record};
+use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, BatchKind, Bounds, Disk, Log, LogOptions, MemoryDisk, OpenReport, ReadError,
+    Batch, BatchKind, Disk, Log, LogBounds, LogOptions, MemoryDisk, OpenReport, ReadError,
 };
 
 pub const DIR: &str = "/data/partition_0.log";
 
 /// The maximum time that a test waits before it fails. This is longer than any disk takes.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn dir() -> &'static Path {
     Path::new(DIR)
@@ -26,7 +26,7 @@ pub fn dir() -> &'static Path {
 
 /// Returns a batch of records on `topic`. Record `n` has the timestamp `index · 1000 + n`.
 pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usize) -> Batch {
-    let mut builder = BodyBuilder::new();
+    let mut builder = RecordBatchBuilder::new();
     for n in 0..u64::from(records) {
         let payload = vec![b'a' + ((index + n) % 26) as u8; payload];
         let time_us = index * 1000 + n;
@@ -42,7 +42,7 @@ pub fn records(index: u64, term: u64, records: u32, payload: usize) -> Batch {
 
 pub fn blank(index: u64, term: u64) -> Batch {
     let (index, term) = (RaftIndex(index), Term(term));
-    Batch::new(index, term, BatchKind::Blank, Body::default())
+    Batch::new(index, term, BatchKind::Blank, RecordBatch::default())
 }
 
 /// Returns options with segments that are small enough for a test to fill several. Batches that are
@@ -70,17 +70,17 @@ pub fn open_real(dir: &Path, options: LogOptions) -> (Log, OpenReport) {
 }
 
 /// Calls `work` with a callback, and waits for the result.
-pub fn wait(work: impl FnOnce(aklight_log::Done)) -> io::Result<()> {
+pub fn wait(work: impl FnOnce(aklight_log::DoneCallback)) -> io::Result<()> {
     let (sender, receiver) = crossbeam_channel::bounded(1);
     work(Box::new(move |result| sender.send(result).expect("the test waits")));
-    receiver.recv_timeout(PATIENCE).expect("answered in time")
+    receiver.recv_timeout(TIMEOUT).expect("completed in time")
 }
 
 pub fn append(log: &Log, batches: Vec<Batch>) -> io::Result<()> {
     let (sender, receiver) = crossbeam_channel::bounded(1);
     let done = move |result| sender.send(result).expect("the test waits");
     log.append(batches, Box::new(done)).map_err(io::Error::other)?;
-    receiver.recv_timeout(PATIENCE).expect("answered in time")
+    receiver.recv_timeout(TIMEOUT).expect("completed in time")
 }
 
 pub fn truncate(log: &Log, last: Option<u64>) -> io::Result<()> {
@@ -95,46 +95,46 @@ pub fn purge(log: &Log, upto: u64) -> io::Result<()> {
 /// segments.
 pub fn compress(log: &Log) -> io::Result<usize> {
     let mut count = 0;
-    while let Some(made) = log.compress_next(RaftIndex(u64::MAX - 1))? {
-        assert!(made.compressed_bytes < made.bytes && count < 1000, "endless: {made:?}");
+    while let Some(report) = log.compress_next(RaftIndex(u64::MAX - 1))? {
+        assert!(report.compressed_bytes < report.bytes && count < 1000, "endless: {report:?}");
         count += 1;
     }
     Ok(count)
 }
 
-pub fn first_index(bounds: &Bounds) -> RaftIndex {
+pub fn first_index(bounds: &LogBounds) -> RaftIndex {
     bounds.purged.map_or(RaftIndex(0), |purged| purged.1.next())
 }
 
-/// Returns every batch that can be read, and the damaged ranges between them.
+/// Returns every batch that can be read, and the corrupt ranges between them.
 pub fn read_all(log: &Log) -> (Vec<Batch>, Vec<(Offset, Offset)>) {
     let bounds = log.bounds();
     let mut at = first_index(&bounds);
     let end = bounds.last.map_or(RaftIndex(0), |last| last.1.next());
-    let (mut batches, mut damages) = (Vec::new(), Vec::new());
+    let (mut batches, mut corruptions) = (Vec::new(), Vec::new());
     while at < end {
         match log.read_indexes(at, end, 1000) {
             Ok(read) => {
                 let last = read.last().expect("at least one");
-                assert_eq!(read[0].header.index, at, "begins where it was asked to");
+                assert_eq!(read[0].header.index, at, "begins at the requested entry");
                 at = last.header.index.next();
                 batches.extend(read);
             }
-            Err(ReadError::Damaged { from, resume, resume_index, .. }) => {
-                assert!(resume_index > at, "damage ends behind its beginning");
-                damages.push((from, resume));
+            Err(ReadError::Corrupt { from, resume, resume_index, .. }) => {
+                assert!(resume_index > at, "the corrupt range is not empty");
+                corruptions.push((from, resume));
                 at = resume_index;
             }
             Err(error) => panic!("{error}"),
         }
     }
-    (batches, damages)
+    (batches, corruptions)
 }
 
-/// Returns the batches of a log that must be undamaged.
-pub fn read_good(log: &Log) -> Vec<Batch> {
-    let (batches, damages) = read_all(log);
-    assert_eq!(damages, [], "undamaged");
+/// Returns the batches of a log that must be intact.
+pub fn read_intact(log: &Log) -> Vec<Batch> {
+    let (batches, corruptions) = read_all(log);
+    assert_eq!(corruptions, [], "intact");
     batches
 }
 
@@ -152,6 +152,6 @@ pub fn segment_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
 
 /// Removes a file durably.
 pub fn remove_file(disk: &MemoryDisk, path: &Path) {
-    disk.shared().remove(path).expect("there");
+    disk.shared().remove(path).expect("exists");
     disk.shared().sync_dir(dir()).expect("synced");
 }

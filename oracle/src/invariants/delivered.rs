@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use super::Invariant;
-use crate::ledger::Offsets;
-use crate::violation::{Found, Rule};
+use crate::ledger::OffsetSet;
+use crate::violation::{Rule, Violations};
 use crate::{Event, History};
 
 #[derive(Default)]
@@ -19,11 +19,11 @@ pub(super) struct Delivered {
 struct Consumer {
     topics: Option<Vec<u16>>,
     begins: BTreeMap<PartitionId, Offset>,
-    delivered: BTreeMap<PartitionId, Offsets>,
+    delivered: BTreeMap<PartitionId, OffsetSet>,
 }
 
 impl Consumer {
-    fn wants(&self, history: &History, record: crate::RecordId) -> bool {
+    fn subscribes_to(&self, history: &History, record: crate::RecordId) -> bool {
         // A record that the test harness did not send need not be delivered. Its topic may begin with `$`, and the
         // pattern `#` does not match such a topic.
         let Some(sent) = history.record(record) else { return false };
@@ -32,7 +32,7 @@ impl Consumer {
 }
 
 impl Invariant for Delivered {
-    fn observe(&mut self, event: &Event, _history: &History, _found: &mut Found) {
+    fn observe(&mut self, event: &Event, _history: &History, _violations: &mut Violations) {
         match event {
             Event::Registered { consumer, topics, positions } => {
                 self.consumers.entry(*consumer).or_insert_with(|| Consumer {
@@ -43,17 +43,17 @@ impl Invariant for Delivered {
             }
             Event::Delivered { consumer, seen } => {
                 let delivered = &mut self.consumers.entry(*consumer).or_default().delivered;
-                delivered.entry(seen.partition).or_default().add(seen.offset);
+                delivered.entry(seen.partition).or_default().insert(seen.offset);
             }
             _ => {}
         }
     }
 
-    fn finish(&mut self, history: &History, found: &mut Found) {
-        let nothing = Offsets::default();
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        let empty = OffsetSet::default();
         for (name, consumer) in &self.consumers {
             for (partition, ledger) in history.ledgers() {
-                let delivered = consumer.delivered.get(&partition).unwrap_or(&nothing);
+                let delivered = consumer.delivered.get(&partition).unwrap_or(&empty);
                 let (Some(begin), Some(start), Some(end)) = (
                     consumer.begins.get(&partition),
                     history.start(partition),
@@ -63,14 +63,16 @@ impl Invariant for Delivered {
                 };
                 let mut missing = ledger.iter().filter(|(offset, record)| {
                     let is_due = offset >= begin && *offset >= start && *offset < end;
-                    is_due && consumer.wants(history, *record) && !delivered.has(*offset)
+                    is_due
+                        && consumer.subscribes_to(history, *record)
+                        && !delivered.contains(*offset)
                 });
                 if let Some((offset, record)) = missing.next() {
                     let more = missing.count();
                     let text = format!(
                         "consumer {name} was never sent {record} at offset {offset} of partition {partition}, nor {more} later ones there"
                     );
-                    found.add(Rule::Delivered, text);
+                    violations.add(Rule::Delivered, text);
                 }
             }
         }
@@ -79,21 +81,22 @@ impl Invariant for Delivered {
 
 #[cfg(test)]
 mod tests {
-    use super::super::story::{Story, expect};
+    use super::super::fixtures::{HistoryBuilder, expect};
     use crate::Rule;
 
     #[test]
     fn a_record_that_a_consumer_never_got_is_found() {
-        let story = || Story::new().sent(1).acked(0, 0).registered(1).sent(1).acked(1, 1);
-        expect(&[], story().delivered(1, 1).copies(&[0, 1]));
-        expect(&[Rule::Delivered], story().copies(&[0, 1]));
+        let history =
+            || HistoryBuilder::new().sent(1).acked(0, 0).registered(1).sent(1).acked(1, 1);
+        expect(&[], history().delivered(1, 1).replicas(&[0, 1]));
+        expect(&[Rule::Delivered], history().replicas(&[0, 1]));
     }
 
     #[test]
-    fn a_topic_that_it_did_not_ask_for_is_not_missed() {
-        let story = || Story::new().registered_for(&[5], 0).sent(1).acked(0, 0);
-        expect(&[], story().copies(&[0]));
-        let story = || Story::new().registered_for(&[0], 0).sent(1).acked(0, 0);
-        expect(&[Rule::Delivered], story().copies(&[0]));
+    fn an_unsubscribed_topic_is_not_missed() {
+        let history = || HistoryBuilder::new().registered_for(&[5], 0).sent(1).acked(0, 0);
+        expect(&[], history().replicas(&[0]));
+        let history = || HistoryBuilder::new().registered_for(&[0], 0).sent(1).acked(0, 0);
+        expect(&[Rule::Delivered], history().replicas(&[0]));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use aklight_common::{BrokerId, Offset, PartitionId};
 
 use super::Invariant;
-use crate::violation::{Found, Rule};
+use crate::violation::{Rule, Violations};
 use crate::{Event, History};
 
 #[derive(Default)]
@@ -17,35 +17,40 @@ pub(super) struct Dense {
 impl Dense {
     fn step(
         &mut self,
-        copy: (BrokerId, PartitionId),
-        shown: Offset,
-        what: &str,
-        found: &mut Found,
+        replica: (BrokerId, PartitionId),
+        actual: Offset,
+        description: &str,
+        violations: &mut Violations,
     ) {
-        let next = self.next.entry(copy).or_insert(shown);
-        if *next != shown {
+        let next = self.next.entry(replica).or_insert(actual);
+        if *next != actual {
             let text = format!(
-                "partition {} of broker {} {what} {shown}, but the next offset is {next}",
-                copy.1, copy.0
+                "partition {} of broker {} {description} {actual}, but the next offset is {next}",
+                replica.1, replica.0
             );
-            found.add(Rule::Dense, text);
+            violations.add(Rule::Dense, text);
         }
-        // The next expected offset follows `shown` even if `shown` was wrong, so that a gap is reported only once.
-        *next = shown.next();
+        // The next expected offset follows `actual` even if `actual` was wrong, so that a gap is reported only once.
+        *next = actual.next();
     }
 }
 
 impl Invariant for Dense {
-    fn observe(&mut self, event: &Event, _history: &History, found: &mut Found) {
+    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
         match event {
-            Event::CopyBegins { broker, partition, start } => {
+            Event::ReplicaStart { broker, partition, start } => {
                 self.next.insert((*broker, *partition), *start);
             }
             Event::Stored { broker, seen } => {
-                self.step((*broker, seen.partition), seen.offset, "has a record at offset", found);
+                self.step(
+                    (*broker, seen.partition),
+                    seen.offset,
+                    "has a record at offset",
+                    violations,
+                );
             }
-            Event::CopyEnds { broker, partition, end } => {
-                self.step((*broker, *partition), *end, "ends at offset", found);
+            Event::ReplicaEnd { broker, partition, end } => {
+                self.step((*broker, *partition), *end, "ends at offset", violations);
             }
             _ => {}
         }
@@ -54,25 +59,26 @@ impl Invariant for Dense {
 
 #[cfg(test)]
 mod tests {
-    use super::super::story::{Story, expect, seen};
+    use super::super::fixtures::{HistoryBuilder, expect, seen};
     use crate::{Event, Rule};
     use aklight_common::{BrokerId, Offset, PartitionId};
 
-    fn copy(offsets: &[u64], end: u64) -> Story {
+    fn replica(offsets: &[u64], end: u64) -> HistoryBuilder {
         let (broker, partition) = (BrokerId(1), PartitionId(0));
-        let mut story = Story::new().sent(1).unknown(0).sent(2).unknown(1).sent(3).unknown(2);
-        story = story.tell(Event::CopyBegins { broker, partition, start: Offset(5) });
+        let mut history =
+            HistoryBuilder::new().sent(1).unknown(0).sent(2).unknown(1).sent(3).unknown(2);
+        history = history.event(Event::ReplicaStart { broker, partition, start: Offset(5) });
         for (record, offset) in (0..).zip(offsets) {
-            story = story.tell(Event::Stored { broker, seen: seen(*offset, record) });
+            history = history.event(Event::Stored { broker, seen: seen(*offset, record) });
         }
-        story.tell(Event::CopyEnds { broker, partition, end: Offset(end) })
+        history.event(Event::ReplicaEnd { broker, partition, end: Offset(end) })
     }
 
     #[test]
-    fn a_hole_and_a_second_one_are_found() {
-        expect(&[], copy(&[5, 6, 7], 8));
-        expect(&[Rule::Dense], copy(&[5, 7, 8], 9));
-        expect(&[Rule::Dense], copy(&[6, 7, 8], 9));
-        expect(&[Rule::Dense], copy(&[5, 6, 7], 9));
+    fn gaps_are_found() {
+        expect(&[], replica(&[5, 6, 7], 8));
+        expect(&[Rule::Dense], replica(&[5, 7, 8], 9));
+        expect(&[Rule::Dense], replica(&[6, 7, 8], 9));
+        expect(&[Rule::Dense], replica(&[5, 6, 7], 9));
     }
 }

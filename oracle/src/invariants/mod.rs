@@ -4,31 +4,31 @@
 mod delivered;
 mod dense;
 mod durable;
-mod ends;
-mod honest;
-mod kept;
+mod high_watermark;
+mod immutability;
 mod key_order;
 mod leaders;
-mod newest;
-mod once;
+mod liveness;
+mod no_phantom_records;
 mod positions;
 mod queues;
+mod read_freshness;
 mod replicas;
-mod settles;
-mod unchanging;
+mod retention;
+mod stored_once;
 
 use crate::limits::Limits;
-use crate::violation::Found;
+use crate::violation::Violations;
 use crate::{Event, History};
 
-/// A promise that the oracle checks.
+/// A guarantee that the oracle checks.
 pub(crate) trait Invariant: Send {
     /// Checks the next event. `history` does not contain it yet.
-    fn observe(&mut self, event: &Event, history: &History, found: &mut Found);
+    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations);
 
     /// Checks the complete history after the last event.
-    fn finish(&mut self, history: &History, found: &mut Found) {
-        let _ = (history, found);
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        let _ = (history, violations);
     }
 }
 
@@ -36,18 +36,18 @@ pub(crate) trait Invariant: Send {
 pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
     let mut all: Vec<Box<dyn Invariant>> = vec![
         Box::new(durable::Durable),
-        Box::new(unchanging::Unchanging),
+        Box::new(immutability::Immutability),
         Box::new(dense::Dense::default()),
         Box::new(leaders::Leaders::default()),
-        Box::new(ends::Ends::default()),
-        Box::new(newest::Newest::default()),
+        Box::new(high_watermark::HighWatermarks::default()),
+        Box::new(read_freshness::ReadFreshness::default()),
         Box::new(key_order::KeyOrder),
-        Box::new(once::StoredOnce),
-        Box::new(honest::Honest),
+        Box::new(stored_once::StoredOnce),
+        Box::new(no_phantom_records::NoPhantomRecords),
         Box::new(positions::Positions::default()),
         Box::new(delivered::Delivered::default()),
-        Box::new(kept::Kept::new(limits)),
-        Box::new(settles::Settles::new(limits)),
+        Box::new(retention::RetentionHonored::new(limits)),
+        Box::new(liveness::Liveness::new(limits)),
         Box::new(replicas::Replicas::default()),
     ];
     all.extend(queues::all());
@@ -55,4 +55,4 @@ pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
 }
 
 #[cfg(test)]
-pub(crate) mod story;
+pub(crate) mod fixtures;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use super::Invariant;
-use crate::violation::{Found, Rule};
+use crate::violation::{Rule, Violations};
 use crate::{Event, History};
 
 type Key = (u32, PartitionId);
@@ -23,7 +23,7 @@ pub(super) struct Positions {
     /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
     /// acknowledgement, this is the consumer's starting position.
     acking: BTreeMap<Key, Offset>,
-    /// The cases in which a broker told a consumer to skip unacknowledged records, as (key, position given, first
+    /// The cases in which a broker instructed a consumer to skip unacknowledged records, as (key, position given, first
     /// unacknowledged offset). Skipping is allowed only if retention deleted the records. The cases are checked at the
     /// end of the run, when the deletions are known.
     ahead: Vec<(Key, Offset, Offset)>,
@@ -35,32 +35,32 @@ pub(super) struct Positions {
 const AHEAD_MAX: usize = 100;
 
 impl Positions {
-    fn registered(&mut self, key: Key, position: Offset, found: &mut Found) {
+    fn registered(&mut self, key: Key, position: Offset, violations: &mut Violations) {
         if let Some(confirmed) = self.confirmed.get(&key).filter(|next| position < **next) {
             let text = format!(
-                "consumer {} had confirmed partition {} up to {confirmed} (not included), but was told to continue at {position}",
+                "consumer {} had confirmed partition {} up to {confirmed} (not included), but was instructed to continue at {position}",
                 key.0, key.1
             );
-            found.add(Rule::Positions, text);
+            violations.add(Rule::Positions, text);
         }
-        let most = *self.acking.entry(key).or_insert(position);
-        if position > most && self.ahead.len() < AHEAD_MAX {
-            self.ahead.push((key, position, most));
+        let first_unacked = *self.acking.entry(key).or_insert(position);
+        if position > first_unacked && self.ahead.len() < AHEAD_MAX {
+            self.ahead.push((key, position, first_unacked));
         }
     }
 }
 
 impl Invariant for Positions {
-    fn observe(&mut self, event: &Event, _history: &History, found: &mut Found) {
+    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
         match event {
             Event::Registered { consumer, positions, .. } => {
                 for (partition, position) in positions {
-                    self.registered((*consumer, *partition), *position, found);
+                    self.registered((*consumer, *partition), *position, violations);
                 }
             }
             Event::Acking { consumer, partition, upto } => {
-                let most = self.acking.entry((*consumer, *partition)).or_default();
-                *most = (*most).max(upto.next());
+                let first_unacked = self.acking.entry((*consumer, *partition)).or_default();
+                *first_unacked = (*first_unacked).max(upto.next());
             }
             Event::Confirmed { consumer, partition, upto } => {
                 let next = self.confirmed.entry((*consumer, *partition)).or_default();
@@ -73,20 +73,20 @@ impl Invariant for Positions {
                         "consumer {consumer} was sent {} at offset {} of partition {} again, although it had confirmed it",
                         seen.record, seen.offset, seen.partition
                     );
-                    found.add(Rule::Positions, text);
+                    violations.add(Rule::Positions, text);
                 }
             }
             _ => {}
         }
     }
 
-    fn finish(&mut self, history: &History, found: &mut Found) {
-        for ((consumer, partition), position, most) in &self.ahead {
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        for ((consumer, partition), position, first_unacked) in &self.ahead {
             if history.start(*partition).is_none_or(|start| position > &start) {
                 let text = format!(
-                    "consumer {consumer} was told to continue at {position} of partition {partition}, but had acknowledged only up to {most} (not included)"
+                    "consumer {consumer} was instructed to continue at {position} of partition {partition}, but had acknowledged only up to {first_unacked} (not included)"
                 );
-                found.add(Rule::Positions, text);
+                violations.add(Rule::Positions, text);
             }
         }
     }
@@ -94,25 +94,25 @@ impl Invariant for Positions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::story::{Story, expect};
+    use super::super::fixtures::{HistoryBuilder, expect};
     use crate::Rule;
 
-    fn story() -> Story {
-        let story = Story::new().registered(0).sent(1).acked(0, 0).sent(1).acked(1, 1);
-        story.delivered(0, 0).delivered(1, 1)
+    fn history() -> HistoryBuilder {
+        let history = HistoryBuilder::new().registered(0).sent(1).acked(0, 0).sent(1).acked(1, 1);
+        history.delivered(0, 0).delivered(1, 1)
     }
 
     #[test]
     fn a_position_behind_what_was_confirmed_is_found() {
-        expect(&[], story().confirmed(0).registered(1).delivered(1, 1));
-        expect(&[Rule::Positions], story().confirmed(0).registered(0));
-        expect(&[Rule::Positions], story().confirmed(1).delivered(1, 1));
+        expect(&[], history().confirmed(0).registered(1).delivered(1, 1));
+        expect(&[Rule::Positions], history().confirmed(0).registered(0));
+        expect(&[Rule::Positions], history().confirmed(1).delivered(1, 1));
     }
 
     #[test]
     fn a_position_ahead_of_what_was_acknowledged_is_found() {
-        expect(&[], story().acking(1).registered(1));
-        expect(&[], story().acking(1).registered(2));
-        expect(&[Rule::Positions], story().acking(0).registered(2));
+        expect(&[], history().acking(1).registered(1));
+        expect(&[], history().acking(1).registered(2));
+        expect(&[Rule::Positions], history().acking(0).registered(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that all replicas apply the same entries, and that in the end all copies of a partition end at the same
+//! Checks that all replicas apply the same entries, and that in the end all replicas of a partition end at the same
 //! offset.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex};
 
 use super::Invariant;
-use crate::violation::{Found, Rule};
+use crate::violation::{Rule, Violations};
 use crate::{Event, History};
 
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(super) struct Replicas {
 }
 
 impl Invariant for Replicas {
-    fn observe(&mut self, event: &Event, _history: &History, found: &mut Found) {
+    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
         match event {
             Event::Applied { broker, group, index, digest } => {
                 let first = *self.entries.entry((*group, *index)).or_insert((*digest, *broker));
@@ -25,17 +25,17 @@ impl Invariant for Replicas {
                         "entry {index} of group {group} differs between broker {broker} and broker {}",
                         first.1
                     );
-                    found.add(Rule::Replicas, text);
+                    violations.add(Rule::Replicas, text);
                 }
             }
-            Event::CopyEnds { broker, partition, end } => {
+            Event::ReplicaEnd { broker, partition, end } => {
                 let first = *self.ends.entry(*partition).or_insert((*end, *broker));
                 if first.0 != *end {
                     let text = format!(
                         "partition {partition} ends at {} on broker {} and at {end} on broker {broker}",
                         first.0, first.1
                     );
-                    found.add(Rule::Replicas, text);
+                    violations.add(Rule::Replicas, text);
                 }
             }
             _ => {}
@@ -45,7 +45,7 @@ impl Invariant for Replicas {
 
 #[cfg(test)]
 mod tests {
-    use super::super::story::{Story, expect};
+    use super::super::fixtures::{HistoryBuilder, expect};
     use crate::{Event, Rule};
     use aklight_common::{BrokerId, RaftIndex};
 
@@ -57,14 +57,14 @@ mod tests {
             index: RaftIndex(8),
             digest,
         };
-        expect(&[], Story::new().tell(applied(1, 5)).tell(applied(2, 5)));
-        expect(&[Rule::Replicas], Story::new().tell(applied(1, 5)).tell(applied(2, 6)));
+        expect(&[], HistoryBuilder::new().event(applied(1, 5)).event(applied(2, 5)));
+        expect(&[Rule::Replicas], HistoryBuilder::new().event(applied(1, 5)).event(applied(2, 6)));
     }
 
     #[test]
-    fn copies_that_end_apart_are_found() {
-        let story = || Story::new().sent(1).unknown(0);
-        expect(&[], story().copy(1, &[0]).copy(2, &[0]));
-        expect(&[Rule::Replicas], story().copy(1, &[0]).copy(2, &[]));
+    fn replicas_with_different_end_offsets_are_found() {
+        let history = || HistoryBuilder::new().sent(1).unknown(0);
+        expect(&[], history().replica(1, &[0]).replica(2, &[0]));
+        expect(&[Rule::Replicas], history().replica(1, &[0]).replica(2, &[]));
     }
 }

@@ -3,12 +3,12 @@
 //!
 //! ```text
 //!  a task for each target ──┐
-//!  the task for StatsD ─────┴──lines──► Apps ──► pipe ──► parent
+//!  the task for StatsD ─────┴──lines──► AppCollector ──► pipe ──► parent
 //! ```
 //!
 //! The process `app_collector` handles `--scrape` and `--statsd`, and exists only if one of them is given. Containers
 //! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
-//! containers. That collector has its own instance of [`Apps`].
+//! containers. That collector has its own instance of [`AppCollector`].
 //!
 //! Invariant: lines reach the parent process at a limited rate. A burst would overflow the pipe, or its samples would
 //! have to wait for the broker and be marked as late.
@@ -33,50 +33,50 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
-use crate::pipe::Lines;
+use crate::pipe::PipeBuffer;
 use crate::record::Record;
-pub use target::{Given, LABEL, Target};
+pub use target::{SCRAPE_LABEL, ScrapeArg, ScrapeTarget};
 
-/// The maximum number of records that are sent to the parent process in each `PAUSE`. That is 20,000 a second.
-const RECORDS_AT_ONCE: usize = 1_000;
-const PAUSE: Duration = Duration::from_millis(50);
+/// The maximum number of records that are sent to the parent process in each `BATCH_PAUSE`. That is 20,000 a second.
+const BATCH_RECORDS_MAX: usize = 1_000;
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// The settings of `app_collector`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sources {
+pub struct AppsConfig {
     /// The producer's name.
     pub producer: String,
     /// The exporters to scrape.
-    pub targets: Vec<Target>,
+    pub targets: Vec<ScrapeTarget>,
     /// The time between two scrapes.
-    pub every: Duration,
+    pub interval: Duration,
     /// The UDP address on which StatsD metrics are received, if any.
     pub statsd: Option<SocketAddr>,
 }
 
 /// Runs one scraping task for each exporter, and receives the samples of these tasks and of the StatsD task.
-pub struct Apps {
-    outlet: Outlet,
+pub struct AppCollector {
+    sink: SampleSink,
     records: mpsc::Receiver<Vec<Record>>,
-    every: Duration,
+    interval: Duration,
     /// The HTTP client. It is created for the first target, so that a producer without targets loads no certificates.
     client: Option<reqwest::Client>,
     /// A guard for the scraping task of each target. Dropping the guard ends the task.
-    scrapes: HashMap<Target, DropGuard>,
+    scrapes: HashMap<ScrapeTarget, DropGuard>,
 }
 
-/// The rate-limited channel through which a task sends its samples to [`Apps`].
+/// The rate-limited channel through which a task sends its samples to [`AppCollector`].
 #[derive(Clone)]
-struct Outlet {
+struct SampleSink {
     sender: mpsc::Sender<Vec<Record>>,
     /// A lock that a task holds while it sends and then pauses, so that the rate limit applies to all tasks together.
-    turn: Arc<Mutex<()>>,
+    rate_lock: Arc<Mutex<()>>,
     clock: SharedClock,
 }
 
 /// Returns the name under which a label of an application's metric is stored. The labels `job` and `instance` get the
 /// prefix `exported_`, because the producer sets labels with these two names itself.
-fn exported(label: &str) -> &str {
+fn exported_label(label: &str) -> &str {
     match label {
         "job" => "exported_job",
         "instance" => "exported_instance",
@@ -84,16 +84,17 @@ fn exported(label: &str) -> &str {
     }
 }
 
-/// Returns the record of a sample that was measured at `ts_ms`, of a series that has one sample in each `every`.
-fn sample_record(series: &Series, value: Option<f64>, ts_ms: u64, every: Duration) -> Record {
-    let interval_ms = every.as_millis().try_into().unwrap_or(u64::MAX);
+/// Returns the record of a sample that was measured at `ts_ms`, of a series that has one sample in each `interval`.
+fn sample_record(series: &Series, value: Option<f64>, ts_ms: u64, interval: Duration) -> Record {
+    let interval_ms = interval.as_millis().try_into().unwrap_or(u64::MAX);
     Record { topic: series.topic().to_owned(), payload: series.payload(ts_ms, value, interval_ms) }
 }
 
-impl Outlet {
+impl SampleSink {
     /// Sends samples that were measured at `ts_ms`. Waits as long as the rate limit requires.
-    async fn send(&self, samples: &[(&Series, Option<f64>)], ts_ms: u64, every: Duration) {
-        let record = |&(series, value): &(&Series, _)| sample_record(series, value, ts_ms, every);
+    async fn send(&self, samples: &[(&Series, Option<f64>)], ts_ms: u64, interval: Duration) {
+        let record =
+            |&(series, value): &(&Series, _)| sample_record(series, value, ts_ms, interval);
         self.send_records(samples.iter().map(record).collect()).await;
     }
 
@@ -101,27 +102,27 @@ impl Outlet {
     async fn send_records(&self, records: Vec<Record>) {
         let mut records = records.into_iter();
         while records.len() > 0 {
-            let part: Vec<_> = records.by_ref().take(RECORDS_AT_ONCE).collect();
-            let pause = PAUSE.mul_f64(part.len() as f64 / RECORDS_AT_ONCE as f64);
-            let _turn = self.turn.lock().await;
+            let batch: Vec<_> = records.by_ref().take(BATCH_RECORDS_MAX).collect();
+            let pause = BATCH_PAUSE.mul_f64(batch.len() as f64 / BATCH_RECORDS_MAX as f64);
+            let _guard = self.rate_lock.lock().await;
             // The receiver is closed only when this process ends.
-            let _ = self.sender.send(part).await;
+            let _ = self.sender.send(batch).await;
             sleep(pause).await;
         }
     }
 }
 
-impl Apps {
-    /// Creates an instance without targets. `every` is the time between two scrapes of a target.
+impl AppCollector {
+    /// Creates an instance without targets. `interval` is the time between two scrapes of a target.
     #[must_use]
-    pub fn new(clock: &SharedClock, every: Duration) -> Self {
+    pub fn new(clock: &SharedClock, interval: Duration) -> Self {
         let (sender, records) = mpsc::channel(1);
-        let outlet = Outlet { sender, turn: Default::default(), clock: clock.clone() };
-        Self { outlet, records, every, client: None, scrapes: HashMap::new() }
+        let sink = SampleSink { sender, rate_lock: Default::default(), clock: clock.clone() };
+        Self { sink, records, interval, client: None, scrapes: HashMap::new() }
     }
 
     /// Replaces the set of scraped targets with `targets`. The series of a removed target are marked as ended.
-    pub fn scrape(&mut self, targets: Vec<Target>) {
+    pub fn set_targets(&mut self, targets: Vec<ScrapeTarget>) {
         self.scrapes.retain(|target, _| targets.contains(target));
         for target in targets {
             if self.scrapes.contains_key(&target) {
@@ -131,22 +132,22 @@ impl Apps {
                 Ok(client) => self.client.insert(client).clone(),
                 Err(error) => return warn!("no exporter can be scraped: {error}"),
             };
-            let ending = CancellationToken::new();
+            let cancel = CancellationToken::new();
             let scraping = scrape::run(
                 client,
                 target.clone(),
-                self.every,
-                self.outlet.clone(),
-                ending.clone(),
+                self.interval,
+                self.sink.clone(),
+                cancel.clone(),
             );
             tokio::spawn(scraping);
-            self.scrapes.insert(target, ending.drop_guard());
+            self.scrapes.insert(target, cancel.drop_guard());
         }
     }
 
     /// Waits for samples, and adds them to `lines`. This method is cancel safe.
-    pub async fn collect(&mut self, lines: &mut Lines) {
-        self.records.recv().await.iter().flatten().for_each(|record| lines.record(record));
+    pub async fn collect(&mut self, lines: &mut PipeBuffer) {
+        self.records.recv().await.iter().flatten().for_each(|record| lines.push_record(record));
     }
 }
 
@@ -154,12 +155,13 @@ impl Apps {
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] when the pipe has no reader; any other when the runtime cannot be created.
-pub fn run(sources: &Sources, clock: &SharedClock, pipe: &OwnedFd) -> io::Result<Infallible> {
+pub fn run(config: &AppsConfig, clock: &SharedClock, pipe: &OwnedFd) -> io::Result<Infallible> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut apps, mut lines) = (Apps::new(clock, sources.every), Lines::default());
-        apps.scrape(sources.targets.clone());
-        if let Some(address) = sources.statsd {
-            tokio::spawn(statsd::run(address, sources.producer.clone(), apps.outlet.clone()));
+        let (mut apps, mut lines) =
+            (AppCollector::new(clock, config.interval), PipeBuffer::default());
+        apps.set_targets(config.targets.clone());
+        if let Some(address) = config.statsd {
+            tokio::spawn(statsd::run(address, config.producer.clone(), apps.sink.clone()));
         }
         loop {
             apps.collect(&mut lines).await;

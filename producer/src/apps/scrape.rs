@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, Series, parts};
+use aklight_common::series::{MetricFamily, MetricType, PER_SOURCE_MAX, Series, parts};
 use reqwest::Client;
 use reqwest::header::ACCEPT;
 use serde_json::json;
@@ -15,38 +15,38 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::exposition::{Line, parse};
-use super::{Outlet, Target, exported, sample_record};
+use super::exposition::{SampleLine, parse};
+use super::{SampleSink, ScrapeTarget, exported_label, sample_record};
 use crate::record::Record;
 
 /// The maximum time of a scrape. It is the default of Prometheus.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum size of an exporter's answer, in bytes. An answer with [`PER_SOURCE_MAX`] series usually has a fifth of
-/// this size.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// The maximum size of an exporter's response, in bytes. A response with [`PER_SOURCE_MAX`] series usually has a fifth
+/// of this size.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum number of lines that are parsed from an answer. There is a limit because parsing runs on the same thread
-/// as the measurement of containers, and delays that measurement.
+/// The maximum number of lines that are parsed from a response. There is a limit because parsing runs on the same
+/// thread as the measurement of containers, and delays that measurement.
 const LINES_MAX: usize = 2 * PER_SOURCE_MAX;
 
 /// How long after its last sample a series still counts towards the limit [`PER_SOURCE_MAX`]. Without this period, an
-/// exporter that invents new labels for each scrape would fill the brokers with topics.
-const REMEMBERED_MS: u64 = 86_400_000;
+/// exporter that generates new labels for each scrape would fill the brokers with topics.
+const SERIES_TTL_MS: u64 = 86_400_000;
 
-/// What is remembered about one exporter from one scrape to the next.
+/// The state of one exporter from one scrape to the next.
 struct Scraper {
-    target: Target,
+    target: ScrapeTarget,
     /// The series by their topic.
-    known: HashMap<String, Known>,
-    /// What went wrong in the previous scrape, if anything. It is kept so that a lasting problem is logged only once.
-    problem: Option<String>,
+    series: HashMap<String, SeriesState>,
+    /// The error of the previous scrape, if anything. It is kept so that a lasting problem is logged only once.
+    last_error: Option<String>,
 }
 
-struct Known {
+struct SeriesState {
     series: Series,
     seen_ms: u64,
-    /// The value in the current scrape. `was_present` says whether the series had a value in the previous scrape.
+    /// The value in the current scrape. `was_present` shows whether the series had a value in the previous scrape.
     value: Option<f64>,
     was_present: bool,
 }
@@ -55,104 +55,119 @@ struct Known {
 /// address.
 pub fn client() -> reqwest::Result<Client> {
     let builder = || Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
-    // Building the client may fail on a machine without root certificates. It is then built without any, so that plain
+    // Building the client may fail on a host without root certificates. It is then built without any, so that plain
     // HTTP still works.
     builder().build().or_else(|_| builder().tls_certs_only([]).build())
 }
 
-/// Scrapes the target until `ending` is cancelled.
+/// Scrapes the target until `cancel` is cancelled.
 pub async fn run(
     client: Client,
-    target: Target,
-    every: Duration,
-    outlet: Outlet,
-    ending: CancellationToken,
+    target: ScrapeTarget,
+    scrape_interval: Duration,
+    sink: SampleSink,
+    cancel: CancellationToken,
 ) {
-    let mut scraper = Scraper { target, known: HashMap::new(), problem: None };
-    let mut ticks = interval(every);
+    let mut scraper = Scraper { target, series: HashMap::new(), last_error: None };
+    let mut ticks = interval(scrape_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    while ending.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (ts_ms, began_us) = (outlet.clock.wall_ms(), outlet.clock.monotonic_us());
-        let fetching = fetch(&client, &scraper.target, every.min(WAIT_MAX));
-        let Some(answer) = ending.run_until_cancelled(fetching).await else { break };
-        let seconds = (outlet.clock.monotonic_us() - began_us) as f64 / 1e6;
-        scraper.take(answer, seconds, began_us / 1000);
-        outlet.send_records(scraper.records(ts_ms, every)).await;
+    while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
+        let (ts_ms, began_us) = (sink.clock.wall_ms(), sink.clock.monotonic_us());
+        let fetching = fetch(&client, &scraper.target, scrape_interval.min(SCRAPE_TIMEOUT));
+        let Some(response) = cancel.run_until_cancelled(fetching).await else { break };
+        let seconds = (sink.clock.monotonic_us() - began_us) as f64 / 1e6;
+        scraper.ingest(response, seconds, began_us / 1000);
+        sink.send_records(scraper.records(ts_ms, scrape_interval)).await;
     }
-    outlet.send(&scraper.samples(), outlet.clock.wall_ms(), every).await;
+    sink.send(&scraper.samples(), sink.clock.wall_ms(), scrape_interval).await;
 }
 
-async fn fetch(client: &Client, target: &Target, wait: Duration) -> Result<String, String> {
+async fn fetch(
+    client: &Client,
+    target: &ScrapeTarget,
+    timeout: Duration,
+) -> Result<String, String> {
     // The address is left out of errors, because it may contain a password.
-    let explain = |error: reqwest::Error| {
+    let describe_error = |error: reqwest::Error| {
         let hint = target.network_hint.filter(|_| error.is_timeout());
         let error = anyhow::Error::from(error.without_url());
         format!("{}{}", error.root_cause(), hint.unwrap_or_default())
     };
     let request =
         client.get(target.url.clone()).header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1");
-    let mut answer = request.timeout(wait).send().await.map_err(explain)?;
-    if !answer.status().is_success() {
-        return Err(format!("it answers with {}", answer.status()));
+    let mut response = request.timeout(timeout).send().await.map_err(describe_error)?;
+    if !response.status().is_success() {
+        return Err(format!("server returned HTTP status {}", response.status()));
     }
     let mut body = Vec::new();
-    while let Some(piece) = answer.chunk().await.map_err(explain)? {
-        if body.len() + piece.len() > ANSWER_BYTES_MAX {
-            return Err(format!("its answer is longer than {ANSWER_BYTES_MAX} bytes"));
+    while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
         }
-        body.extend_from_slice(&piece);
+        body.extend_from_slice(&chunk);
     }
-    String::from_utf8(body).map_err(|_| "its answer is not UTF-8 text".to_owned())
+    String::from_utf8(body).map_err(|_| "the response is not valid UTF-8".to_owned())
 }
 
 impl Scraper {
-    /// Parses the answer to a scrape, and stores its values until `samples` is called.
-    fn take(&mut self, answer: Result<String, String>, seconds: f64, now_ms: u64) {
-        self.known.retain(|_, known| known.was_present || now_ms - known.seen_ms < REMEMBERED_MS);
-        let (mut scraped, mut refused, mut problem) = (0, 0, answer.as_ref().err().cloned());
-        for line in parse(answer.as_deref().unwrap_or_default()).take(LINES_MAX) {
+    /// Parses the response to a scrape, and stores its values until `samples` is called.
+    fn ingest(&mut self, response: Result<String, String>, seconds: f64, now_ms: u64) {
+        self.series.retain(|_, state| state.was_present || now_ms - state.seen_ms < SERIES_TTL_MS);
+        let (mut scraped, mut refused, mut last_error) = (0, 0, response.as_ref().err().cloned());
+        for line in parse(response.as_deref().unwrap_or_default()).take(LINES_MAX) {
             let line = line
                 .map_err(|number| format!("line {number} is not in the text format of Prometheus"));
-            match line.and_then(|line| self.note(&line, now_ms, PER_SOURCE_MAX)) {
+            match line.and_then(|line| self.update_series(&line, now_ms, PER_SOURCE_MAX)) {
                 Ok(()) => scraped += 1,
-                Err(why) => (refused, problem) = (refused + 1, problem.or(Some(why))),
+                Err(reason) => (refused, last_error) = (refused + 1, last_error.or(Some(reason))),
             }
         }
-        let is_up = answer.is_ok() && (scraped > 0 || refused == 0);
+        let is_up = response.is_ok() && (scraped > 0 || refused == 0);
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
             ("scrape_samples_scraped", scraped.into()),
             ("scrape_samples_refused", refused.into()),
         ] {
-            let line = Line { name, kind: Kind::Gauge, labels: Vec::new(), value };
-            problem = problem.or(self.note(&line, now_ms, usize::MAX).err());
+            let line = SampleLine { name, kind: MetricType::Gauge, labels: Vec::new(), value };
+            last_error = last_error.or(self.update_series(&line, now_ms, usize::MAX).err());
         }
-        let Target { job, instance, .. } = &self.target;
-        match (&self.problem, &problem) {
-            (None, Some(why)) if is_up => {
-                warn!("samples of {job} at {instance} are left out: {why}")
+        let ScrapeTarget { job, instance, .. } = &self.target;
+        match (&self.last_error, &last_error) {
+            (None, Some(reason)) if is_up => {
+                warn!("samples of {job} at {instance} are dropped: {reason}")
             }
-            (None, Some(why)) => warn!("{job} at {instance} cannot be scraped: {why}"),
+            (None, Some(reason)) => warn!("{job} at {instance} cannot be scraped: {reason}"),
             (Some(_), None) => info!("{job} at {instance} is scraped completely again"),
             _ => {}
         }
-        self.problem = problem;
+        self.last_error = last_error;
     }
 
-    fn note(&mut self, line: &Line<'_>, now_ms: u64, series_max: usize) -> Result<(), String> {
-        let own = line.labels.iter().map(|(name, value)| (exported(name), &**value));
+    fn update_series(
+        &mut self,
+        line: &SampleLine<'_>,
+        now_ms: u64,
+        series_max: usize,
+    ) -> Result<(), String> {
+        let own = line.labels.iter().map(|(name, value)| (exported_label(name), &**value));
         let labels =
             own.chain([("job", self.target.job.as_str()), ("instance", &self.target.instance)]);
-        let series =
-            Series::new(Family { name: line.name, kind: line.kind, unit: "" }, labels.collect());
+        let series = Series::new(
+            MetricFamily { name: line.name, kind: line.kind, unit: "" },
+            labels.collect(),
+        );
         let series = series.map_err(|error| format!("{error}: {:.100}", line.name))?;
-        if let Some(known) = self.known.get_mut(series.topic()) {
-            (known.seen_ms, known.value) = (now_ms, Some(line.value));
-        } else if self.known.len() < series_max {
-            let known =
-                Known { series, seen_ms: now_ms, value: Some(line.value), was_present: false };
-            self.known.insert(known.series.topic().to_owned(), known);
+        if let Some(state) = self.series.get_mut(series.topic()) {
+            (state.seen_ms, state.value) = (now_ms, Some(line.value));
+        } else if self.series.len() < series_max {
+            let state = SeriesState {
+                series,
+                seen_ms: now_ms,
+                value: Some(line.value),
+                was_present: false,
+            };
+            self.series.insert(state.series.topic().to_owned(), state);
         } else {
             return Err(format!(
                 "it has had {series_max} series within a day, and {} is new",
@@ -163,10 +178,10 @@ impl Scraper {
     }
 
     /// Takes the values of the current scrape as records.
-    fn records(&mut self, ts_ms: u64, every: Duration) -> Vec<Record> {
-        let error = self.problem.clone();
+    fn records(&mut self, ts_ms: u64, scrape_interval: Duration) -> Vec<Record> {
+        let error = self.last_error.clone();
         let record = |(series, value): (&Series, Option<f64>)| {
-            let mut record = sample_record(series, value, ts_ms, every);
+            let mut record = sample_record(series, value, ts_ms, scrape_interval);
             let is_up_series = || parts(series.topic()).is_some_and(|[_, _, name, _]| name == "up");
             if let Some(error) = error.as_deref().filter(|_| value == Some(0.0) && is_up_series()) {
                 // The field replaces the closing brace of the JSON object.
@@ -181,10 +196,10 @@ impl Scraper {
     /// Takes the values of the current scrape. A series that has vanished since the previous scrape gets `None`.
     fn samples(&mut self) -> Vec<(&Series, Option<f64>)> {
         let mut samples = Vec::new();
-        for known in self.known.values_mut() {
-            let value = known.value.take();
-            if std::mem::replace(&mut known.was_present, value.is_some()) || value.is_some() {
-                samples.push((&known.series, value));
+        for state in self.series.values_mut() {
+            let value = state.value.take();
+            if std::mem::replace(&mut state.was_present, value.is_some()) || value.is_some() {
+                samples.push((&state.series, value));
             }
         }
         // Sorting puts the series of one metric next to each other in the broker's log, so a query reads less data.
@@ -195,19 +210,19 @@ impl Scraper {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::series::Description;
+    use aklight_common::series::SeriesDescription;
 
     use super::*;
-    use crate::apps::Given;
+    use crate::apps::ScrapeArg;
 
     fn scraper() -> Scraper {
-        let target = "http://a:1".parse::<Given>().expect("valid").target("p");
-        Scraper { target, known: HashMap::new(), problem: None }
+        let target = "http://a:1".parse::<ScrapeArg>().expect("valid").into_target("p");
+        Scraper { target, series: HashMap::new(), last_error: None }
     }
 
     /// Returns the name and the value of each sample of a scrape, except for the `scrape_…` samples.
-    fn scrape(scraper: &mut Scraper, answer: Result<&str, &str>, now_ms: u64) -> Vec<String> {
-        scraper.take(answer.map(str::to_owned).map_err(str::to_owned), 0.0, now_ms);
+    fn scrape(scraper: &mut Scraper, response: Result<&str, &str>, now_ms: u64) -> Vec<String> {
+        scraper.ingest(response.map(str::to_owned).map_err(str::to_owned), 0.0, now_ms);
         let show = |(series, value): (&Series, _)| {
             format!("{} {value:?}", parts(series.topic()).expect("a series")[2])
         };
@@ -215,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_series_ends_once_and_a_failure_is_down() {
+    fn a_missing_series_goes_stale_once_and_a_failure_is_down() {
         let scraper = &mut scraper();
         assert_eq!(
             scrape(scraper, Ok("a 1\nb 2"), 0),
@@ -229,34 +244,34 @@ mod tests {
     #[test]
     fn a_target_that_is_down_has_the_reason_in_its_sample() {
         let mut scraper = scraper();
-        let mut errors = |answer: Result<&str, &str>| {
-            scraper.take(answer.map(str::to_owned).map_err(str::to_owned), 0.0, 0);
+        let mut errors = |response: Result<&str, &str>| {
+            scraper.ingest(response.map(str::to_owned).map_err(str::to_owned), 0.0, 0);
             let error = |record: Record| {
                 let payload: serde_json::Value =
                     serde_json::from_slice(&record.payload).expect("JSON");
                 Some(format!("{} {}", payload["metric"], payload.get("error")?))
             };
-            scraper.records(0, WAIT_MAX).into_iter().filter_map(error).collect::<Vec<_>>()
+            scraper.records(0, SCRAPE_TIMEOUT).into_iter().filter_map(error).collect::<Vec<_>>()
         };
         assert_eq!(errors(Err("connection refused")), [r#""up" "connection refused""#]);
         assert_eq!(errors(Ok("a 0")), [""; 0]);
     }
 
     #[test]
-    fn invented_series_are_refused_until_the_old_ones_are_forgotten() {
+    fn new_series_are_refused_until_the_old_ones_expire() {
         let scraper = &mut scraper();
         let many: String = (0..PER_SOURCE_MAX + 5).map(|n| format!("a{{n=\"{n}\"}} 1\n")).collect();
         assert_eq!(scrape(scraper, Ok(&many), 0).len(), PER_SOURCE_MAX + 1);
         assert!(!scrape(scraper, Ok("b 1"), 1).contains(&"b Some(1.0)".to_owned()));
-        assert_eq!(scrape(scraper, Ok("b 1"), REMEMBERED_MS), ["b Some(1.0)", "up Some(1.0)"]);
+        assert_eq!(scrape(scraper, Ok("b 1"), SERIES_TTL_MS), ["b Some(1.0)", "up Some(1.0)"]);
     }
 
     #[test]
     fn an_exporter_cannot_choose_its_source() {
         let mut scraper = scraper();
-        scraper.take(Ok("a{job=\"other\"} 1".to_owned()), 0.0, 0);
+        scraper.ingest(Ok("a{job=\"other\"} 1".to_owned()), 0.0, 0);
         let payload = scraper.samples()[0].0.payload(1, None, 1);
-        let Description { labels, .. } = serde_json::from_slice(&payload).expect("JSON");
+        let SeriesDescription { labels, .. } = serde_json::from_slice(&payload).expect("JSON");
         assert_eq!((&*labels["job"], &*labels["exported_job"]), ("exporter", "other"));
     }
 }

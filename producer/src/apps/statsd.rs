@@ -21,16 +21,18 @@ use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use aklight_common::series::{Family, Kind, PER_SOURCE_MAX, REPEATED, Series, sanitized, set_flag};
+use aklight_common::series::{
+    MetricFamily, MetricType, PER_SOURCE_MAX, REPEATED, Series, sanitized, set_flag,
+};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use super::{Outlet, exported, sample_record};
+use super::{SampleSink, exported_label, sample_record};
 
-const FLUSH: Duration = Duration::from_secs(1);
-const FLUSHES_FOR_ALL: u32 = 15;
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+const FULL_FLUSH_EVERY: u32 = 15;
 
 /// A series ends if it is not updated for this many flushes. A flush sends the changed series once a second, so this is
 /// one day.
@@ -52,16 +54,16 @@ const TAGS_MAX: usize = 64;
 /// Series with their values, and whether no line has arrived since the previous sample. `None` ends a series.
 type Samples = Vec<(Series, Option<f64>, bool)>;
 
-struct Table {
+struct StatsdAggregator {
     producer: String,
-    cells: BTreeMap<String, Cell>,
+    series: BTreeMap<String, SeriesState>,
     /// The members that StatsD sets have received since the last flush. Each is a hash of the topic and the value.
     members: HashSet<u64>,
     flushes: u32,
     refused: u64,
 }
 
-struct Cell {
+struct SeriesState {
     series: Series,
     value: f64,
     is_set: bool,
@@ -71,8 +73,8 @@ struct Cell {
     idle: u32,
 }
 
-/// Receives StatsD packets at `address` and sends their samples to `outlet`. Never returns.
-pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
+/// Receives StatsD packets at `address` and sends their samples to `sink`. Never returns.
+pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
     let socket = loop {
         match UdpSocket::bind(address).await {
             Ok(socket) => break socket,
@@ -83,67 +85,68 @@ pub async fn run(address: SocketAddr, producer: String, outlet: Outlet) {
     info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
     let (flushed, mut to_send) = mpsc::channel::<[(u64, Samples); 2]>(1);
-    let clock = outlet.clock.clone();
+    let clock = sink.clock.clone();
     tokio::spawn(async move {
         while let Some(batches) = to_send.recv().await {
             for (ts_ms, samples) in batches {
                 let records = samples.iter().map(|(series, value, is_repeat)| {
-                    let mut record = sample_record(series, *value, ts_ms, FLUSH * FLUSHES_FOR_ALL);
+                    let mut record =
+                        sample_record(series, *value, ts_ms, FLUSH_INTERVAL * FULL_FLUSH_EVERY);
                     if *is_repeat {
                         set_flag(&mut record.payload, 0, REPEATED);
                     }
                     record
                 });
-                outlet.send_records(records.collect()).await;
+                sink.send_records(records.collect()).await;
             }
         }
     });
-    let (mut table, mut packet, mut ticks) =
-        (Table::new(producer), vec![0; 1 << 16], interval(FLUSH));
+    let (mut aggregator, mut packet, mut ticks) =
+        (StatsdAggregator::new(producer), vec![0; 1 << 16], interval(FLUSH_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut flushed_ms = clock.wall_ms();
     loop {
         tokio::select! {
-            received = socket.recv(&mut packet) => table.take(&packet[..received.unwrap_or_default()]),
-            _ = ticks.tick() => if let Ok(place) = flushed.try_reserve() {
+            received = socket.recv(&mut packet) => aggregator.ingest(&packet[..received.unwrap_or_default()]),
+            _ = ticks.tick() => if let Ok(permit) = flushed.try_reserve() {
                 // The previous flush may have ended the same series, so the 0 is dated just after it.
                 let now_ms = clock.wall_ms();
                 let zero_ms = (flushed_ms + 1).min(now_ms.saturating_sub(1));
-                place.send([(zero_ms, table.take_zeros()), (now_ms, table.flush())]);
+                permit.send([(zero_ms, aggregator.take_zeros()), (now_ms, aggregator.flush())]);
                 flushed_ms = now_ms;
             },
         }
     }
 }
 
-impl Table {
+impl StatsdAggregator {
     fn new(producer: String) -> Self {
-        Self { producer, cells: BTreeMap::new(), members: HashSet::new(), flushes: 0, refused: 0 }
+        Self { producer, series: BTreeMap::new(), members: HashSet::new(), flushes: 0, refused: 0 }
     }
 
-    fn take(&mut self, packet: &[u8]) {
+    fn ingest(&mut self, packet: &[u8]) {
         for line in
             String::from_utf8_lossy(packet).lines().map(str::trim).filter(|line| !line.is_empty())
         {
-            if self.line(line).is_some() {
+            if self.ingest_line(line).is_some() {
                 continue;
             }
             self.refused += 1;
             if self.refused.is_power_of_two() {
                 let (count, line) = (self.refused, line.chars().take(100).collect::<String>());
                 warn!(
-                    "a line of StatsD is not valid, or is beyond {PER_SOURCE_MAX} series ({count} so far): {line:?}"
+                    "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
             }
-            if let Some(cell) =
-                self.cell("statsd_refused_lines_total", Kind::Counter, &[], usize::MAX)
+            if let Some(state) =
+                self.series_mut("statsd_refused_lines_total", MetricType::Counter, &[], usize::MAX)
             {
-                cell.value += 1.0;
+                state.value += 1.0;
             }
         }
     }
 
-    fn line(&mut self, line: &str) -> Option<()> {
+    fn ingest_line(&mut self, line: &str) -> Option<()> {
         let (name, rest) = line.split_once(':')?;
         let mut parts = rest.split('|');
         let (name, text, kind) = (sanitized(name), parts.next()?, parts.next()?);
@@ -164,22 +167,22 @@ impl Table {
                     .map(|(name, text)| (sanitized(name), text)),
             );
         }
-        let tags: Vec<_> = tags.iter().map(|(name, text)| (exported(name), *text)).collect();
+        let tags: Vec<_> = tags.iter().map(|(name, text)| (exported_label(name), *text)).collect();
         if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
             return None;
         }
         if kind == "s" {
             let member = self.members.hasher().hash_one((&name, &tags, text));
             let is_new = self.members.len() < MEMBERS_MAX && self.members.insert(member);
-            let cell = self.cell(&name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
-            (cell.is_set, cell.value) = (true, cell.value + f64::from(is_new));
+            let state = self.series_mut(&name, MetricType::Gauge, &tags, PER_SOURCE_MAX)?;
+            (state.is_set, state.value) = (true, state.value + f64::from(is_new));
             return Some(());
         }
-        self.numbers(&name, kind, text, weight, tags)
+        self.ingest_values(&name, kind, text, weight, tags)
     }
 
     /// Adds the numbers of a line. DogStatsD packs several into one line, and each series is looked up once for all.
-    fn numbers(
+    fn ingest_values(
         &mut self,
         name: &str,
         kind: &str,
@@ -192,34 +195,36 @@ impl Table {
         if !sum.is_finite() {
             return None;
         }
-        let mut add = |ending: &str, kind, tags: &[(&str, &str)], amount: f64| {
-            let name = [name.strip_suffix(ending).unwrap_or(name), ending].concat();
-            self.cell(&name, kind, tags, PER_SOURCE_MAX).map(|cell| cell.value += amount)
+        let mut add = |suffix: &str, kind, tags: &[(&str, &str)], amount: f64| {
+            let name = [name.strip_suffix(suffix).unwrap_or(name), suffix].concat();
+            self.series_mut(&name, kind, tags, PER_SOURCE_MAX).map(|state| state.value += amount)
         };
         match kind {
-            "c" if values.iter().all(|it| *it >= 0.0) => add("_total", Kind::Counter, &tags, sum),
+            "c" if values.iter().all(|it| *it >= 0.0) => {
+                add("_total", MetricType::Counter, &tags, sum)
+            }
             "g" => {
-                let cell = self.cell(name, Kind::Gauge, &tags, PER_SOURCE_MAX)?;
+                let state = self.series_mut(name, MetricType::Gauge, &tags, PER_SOURCE_MAX)?;
                 for (text, value) in text.split(':').zip(values) {
-                    cell.value =
-                        value + if text.starts_with(['+', '-']) { cell.value } else { 0.0 };
+                    state.value =
+                        value + if text.starts_with(['+', '-']) { state.value } else { 0.0 };
                 }
                 Some(())
             }
-            "h" | "d" => add("_count", Kind::Summary, &tags, count).and(add(
+            "h" | "d" => add("_count", MetricType::Summary, &tags, count).and(add(
                 "_sum",
-                Kind::Summary,
+                MetricType::Summary,
                 &tags,
                 sum,
             )),
             "ms" => {
-                add("_seconds_count", Kind::Histogram, &tags, count)?;
-                add("_seconds_sum", Kind::Histogram, &tags, sum / 1000.0)?;
+                add("_seconds_count", MetricType::Histogram, &tags, count)?;
+                add("_seconds_sum", MetricType::Histogram, &tags, sum / 1000.0)?;
                 BOUNDS.into_iter().try_for_each(|bound| {
                     tags.push(("le", bound));
                     let bound: f64 = bound.parse().ok()?;
                     let within = values.iter().filter(|ms| **ms / 1000.0 <= bound).count();
-                    add("_seconds_bucket", Kind::Histogram, &tags, within as f64 * weight)?;
+                    add("_seconds_bucket", MetricType::Histogram, &tags, within as f64 * weight)?;
                     tags.pop().map(drop)
                 })
             }
@@ -228,46 +233,52 @@ impl Table {
     }
 
     /// Returns the state of a series, which is created if necessary, and marks the series as changed.
-    fn cell(
+    fn series_mut(
         &mut self,
         name: &str,
-        kind: Kind,
+        kind: MetricType,
         tags: &[(&str, &str)],
-        cells_max: usize,
-    ) -> Option<&mut Cell> {
+        series_max: usize,
+    ) -> Option<&mut SeriesState> {
         let labels = [tags, &[("job", "statsd"), ("instance", &self.producer)]].concat();
-        let series = Series::new(Family { name, kind, unit: "" }, labels).ok()?;
-        if self.cells.len() >= cells_max && !self.cells.contains_key(series.topic()) {
+        let series = Series::new(MetricFamily { name, kind, unit: "" }, labels).ok()?;
+        if self.series.len() >= series_max && !self.series.contains_key(series.topic()) {
             return None;
         }
-        let cell = self.cells.entry(series.topic().to_owned());
-        let needs_zero = kind != Kind::Gauge;
-        let cell = cell.or_insert(Cell { series, value: 0.0, is_set: false, needs_zero, idle: 0 });
-        cell.idle = 0;
-        Some(cell)
+        let state = self.series.entry(series.topic().to_owned());
+        let needs_zero = kind != MetricType::Gauge;
+        let state =
+            state.or_insert(SeriesState { series, value: 0.0, is_set: false, needs_zero, idle: 0 });
+        state.idle = 0;
+        Some(state)
     }
 
     /// Returns the initial samples of the totals that were created since the last call.
     fn take_zeros(&mut self) -> Samples {
-        let zero = |cell: &mut Cell| {
-            std::mem::take(&mut cell.needs_zero).then(|| (cell.series.clone(), Some(0.0), false))
+        let zero = |state: &mut SeriesState| {
+            std::mem::take(&mut state.needs_zero).then(|| (state.series.clone(), Some(0.0), false))
         };
-        self.cells.values_mut().filter_map(zero).collect()
+        self.series.values_mut().filter_map(zero).collect()
     }
 
     /// Returns the samples to send now: the series that have changed or ended, or all series at every 15th call.
     fn flush(&mut self) -> Samples {
         self.flushes = self.flushes.wrapping_add(1);
-        let (is_for_all, mut samples) = (self.flushes.is_multiple_of(FLUSHES_FOR_ALL), Vec::new());
+        let (is_full_flush, mut samples) =
+            (self.flushes.is_multiple_of(FULL_FLUSH_EVERY), Vec::new());
         self.members.clear();
-        self.cells.retain(|_, cell| {
-            let goes_on = cell.idle < IDLE_FLUSHES_MAX;
-            if is_for_all || !goes_on || cell.idle <= u32::from(cell.is_set) {
-                samples.push((cell.series.clone(), goes_on.then_some(cell.value), cell.idle > 0));
+        self.series.retain(|_, state| {
+            let is_active = state.idle < IDLE_FLUSHES_MAX;
+            if is_full_flush || !is_active || state.idle <= u32::from(state.is_set) {
+                samples.push((
+                    state.series.clone(),
+                    is_active.then_some(state.value),
+                    state.idle > 0,
+                ));
             }
-            cell.idle += 1;
-            cell.value = if cell.is_set { 0.0 } else { cell.value };
-            goes_on
+            state.idle += 1;
+            state.value = if state.is_set { 0.0 } else { state.value };
+            is_active
         });
         samples
     }
@@ -275,29 +286,31 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::series::Description;
+    use aklight_common::series::SeriesDescription;
 
     use super::*;
 
-    fn flushed(table: &mut Table, packet: &str) -> Vec<String> {
-        table.take(packet.as_bytes());
+    fn flushed(aggregator: &mut StatsdAggregator, packet: &str) -> Vec<String> {
+        aggregator.ingest(packet.as_bytes());
         let show = |(series, value, _): (Series, Option<f64>, bool)| {
-            let mut read: Description =
+            let mut read: SeriesDescription =
                 serde_json::from_slice(&series.payload(1, None, 1)).expect("JSON");
             read.labels.retain(|name, _| name != "job" && name != "instance");
             format!("{}{:?} {}", read.metric, read.labels, value.unwrap_or(f64::NAN))
         };
-        table.flush().into_iter().map(show).collect()
+        aggregator.flush().into_iter().map(show).collect()
     }
 
     #[test]
     fn each_type_becomes_series_and_only_changes_are_sent() {
-        let table = &mut Table::new("p".to_owned());
-        let first =
-            flushed(table, "a.b:1|c|#t:x\na.b:2|c|@0.5|#t:x\ng:5|g\ng:-2|g\nu:1|s\nu:1|s\nu:2|s");
+        let aggregator = &mut StatsdAggregator::new("p".to_owned());
+        let first = flushed(
+            aggregator,
+            "a.b:1|c|#t:x\na.b:2|c|@0.5|#t:x\ng:5|g\ng:-2|g\nu:1|s\nu:1|s\nu:2|s",
+        );
         assert_eq!(first, [r#"a_b_total{"t": "x"} 5"#, "g{} 3", "u{} 2"]);
-        assert_eq!(flushed(table, "a.b:1:2|c|#t:x"), [r#"a_b_total{"t": "x"} 8"#, "u{} 0"]);
-        let timer = flushed(table, "t:300|ms");
+        assert_eq!(flushed(aggregator, "a.b:1:2|c|#t:x"), [r#"a_b_total{"t": "x"} 8"#, "u{} 0"]);
+        let timer = flushed(aggregator, "t:300|ms");
         for line in [
             r#"t_seconds_bucket{"le": "0.25"} 0"#,
             r#"t_seconds_bucket{"le": "0.5"} 1"#,
@@ -305,32 +318,32 @@ mod tests {
         ] {
             assert!(timer.contains(&line.to_owned()), "{timer:?}");
         }
-        let wrong = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
-        assert_eq!(flushed(table, wrong), ["statsd_refused_lines_total{} 7"]);
+        let invalid = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
+        assert_eq!(flushed(aggregator, invalid), ["statsd_refused_lines_total{} 7"]);
     }
 
     #[test]
     fn a_line_with_too_many_tags_is_refused() {
         let line = format!("x:1|ms|#{}", ":,".repeat(TAGS_MAX + 1));
         assert_eq!(
-            flushed(&mut Table::new("p".to_owned()), &line),
+            flushed(&mut StatsdAggregator::new("p".to_owned()), &line),
             ["statsd_refused_lines_total{} 1"]
         );
     }
 
     #[test]
     fn only_a_sample_without_a_new_line_is_a_repeat() {
-        let mut table = Table::new("p".to_owned());
-        table.take(b"beat:1|c");
-        let samples = (0..FLUSHES_FOR_ALL).flat_map(|_| table.flush());
+        let mut aggregator = StatsdAggregator::new("p".to_owned());
+        aggregator.ingest(b"beat:1|c");
+        let samples = (0..FULL_FLUSH_EVERY).flat_map(|_| aggregator.flush());
         assert_eq!(samples.map(|(.., is_repeat)| is_repeat).collect::<Vec<_>>(), [false, true]);
     }
 
     #[test]
-    fn invented_series_are_refused() {
-        let table = &mut Table::new("p".to_owned());
+    fn series_beyond_the_limit_are_refused() {
+        let aggregator = &mut StatsdAggregator::new("p".to_owned());
         let packet: String = (0..PER_SOURCE_MAX + 9).map(|n| format!("m{n}:1|c\n")).collect();
-        let samples = flushed(table, &packet);
+        let samples = flushed(aggregator, &packet);
         assert_eq!(
             (samples.len(), &*samples[PER_SOURCE_MAX]),
             (PER_SOURCE_MAX + 1, "statsd_refused_lines_total{} 9")

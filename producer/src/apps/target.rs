@@ -7,19 +7,19 @@ use std::str::FromStr;
 use reqwest::Url;
 
 /// The label that marks a container for scraping. Its value is a port, optionally followed by a path: `9100/metrics`.
-pub const LABEL: &str = "aklight.scrape";
+pub const SCRAPE_LABEL: &str = "aklight.scrape";
 
 /// The value of the label `job` if `--scrape` gives only a URL.
-const JOB: &str = "exporter";
+const DEFAULT_JOB: &str = "exporter";
 
-/// Follows the error of a container that does not answer. Docker drops the packets between two of its networks, so a
+/// Follows the error of a container that does not respond. Docker drops the packets between two of its networks, so a
 /// missing common network shows as a timeout.
 const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
 file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
 /// An exporter, and the labels that its series get.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Target {
+pub struct ScrapeTarget {
     pub(super) url: Url,
     pub(super) job: String,
     pub(super) instance: String,
@@ -27,19 +27,19 @@ pub struct Target {
     pub(super) network_hint: Option<&'static str>,
 }
 
-/// The value of `--scrape`: `URL` or `JOB=URL`.
+/// The value of `--scrape`: `URL` or `DEFAULT_JOB=URL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given {
+pub struct ScrapeArg {
     job: String,
     url: Url,
 }
 
-impl FromStr for Given {
+impl FromStr for ScrapeArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let named = text.split_once('=').filter(|(job, _)| !job.is_empty() && !job.contains("://"));
-        let (job, url) = named.unwrap_or((JOB, text));
+        let (job, url) = named.unwrap_or((DEFAULT_JOB, text));
         let url = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or(
             "write http://HOST:PORT/metrics, or JOB=http://HOST:PORT/metrics, with %2C for a comma",
@@ -51,41 +51,41 @@ impl FromStr for Given {
     }
 }
 
-impl Given {
-    /// Converts this `--scrape` value into a `Target`. If the URL names the local machine, the label `instance`
-    /// contains the producer's name instead of the host, because `localhost` would be the same on every machine.
+impl ScrapeArg {
+    /// Converts this `--scrape` value into a `ScrapeTarget`. If the URL names the local host, the label `instance`
+    /// contains the producer's name instead of the hostname, because `localhost` would be the same on every host.
     #[must_use]
-    pub fn target(self, producer: &str) -> Target {
+    pub fn into_target(self, producer: &str) -> ScrapeTarget {
         let Self { job, url } = self;
         let host = url.host_str().unwrap_or_default();
         let is_local = matches!(host, "localhost" | "host.docker.internal")
             || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let port = url.port_or_known_default().unwrap_or_default();
         let instance = format!("{}:{port}", if is_local { producer } else { host });
-        Target { url, job, instance, network_hint: None }
+        ScrapeTarget { url, job, instance, network_hint: None }
     }
 }
 
-impl Target {
+impl ScrapeTarget {
     /// If two of the targets have the same labels `job` and `instance`, returns these labels as a text for an error.
     #[must_use]
-    pub fn ambiguous(targets: &[Self]) -> Option<String> {
+    pub fn find_duplicate(targets: &[Self]) -> Option<String> {
         let mut sources = HashSet::new();
-        let twice = targets.iter().find(|it| !sources.insert((&it.job, &it.instance)))?;
-        Some(format!("{} at {}", twice.job, twice.instance))
+        let duplicate = targets.iter().find(|it| !sources.insert((&it.job, &it.instance)))?;
+        Some(format!("{} at {}", duplicate.job, duplicate.instance))
     }
 
-    /// Parses the value of [`LABEL`].
+    /// Parses the value of [`SCRAPE_LABEL`].
     #[must_use]
     pub fn port_and_path(label: &str) -> Option<(u16, &str)> {
         let (port, path) = label.split_once('/').unwrap_or((label, "metrics"));
         Some((port.parse().ok()?, path))
     }
 
-    /// Returns the target for the container at `address`. `label` is the value of the container's [`LABEL`]. Returns
-    /// `None` if that value is invalid.
+    /// Returns the target for the container at `address`. `label` is the value of the container's [`SCRAPE_LABEL`].
+    /// Returns `None` if that value is invalid.
     #[must_use]
-    pub fn of_container(
+    pub fn from_container(
         label: &str,
         address: IpAddr,
         job: &str,
@@ -109,22 +109,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_of_different_machines_have_different_instances() {
-        let shown = |Target { url, job, instance, .. }| format!("{url} {job} {instance}");
-        let given = |text: &str| text.parse::<Given>().map(|given| shown(given.target("nas")));
+    fn targets_of_different_hosts_have_different_instances() {
+        let format_target =
+            |ScrapeTarget { url, job, instance, .. }| format!("{url} {job} {instance}");
+        let arg =
+            |text: &str| text.parse::<ScrapeArg>().map(|arg| format_target(arg.into_target("nas")));
         assert_eq!(
-            given("http://127.0.0.1:9100").as_deref(),
+            arg("http://127.0.0.1:9100").as_deref(),
             Ok("http://127.0.0.1:9100/metrics exporter nas:9100")
         );
-        assert_eq!(given("db=https://db1/m?a=b").as_deref(), Ok("https://db1/m?a=b db db1:443"));
+        assert_eq!(arg("db=https://db1/m?a=b").as_deref(), Ok("https://db1/m?a=b db db1:443"));
         assert_eq!(
-            given("http://[::1]:1/m?a=b").as_deref(),
+            arg("http://[::1]:1/m?a=b").as_deref(),
             Ok("http://[::1]:1/m?a=b exporter nas:1")
         );
-        assert!(given("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
-        assert!(given("localhost:9100").is_err());
+        assert!(arg("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
+        assert!(arg("localhost:9100").is_err());
         let labelled = |label| {
-            Target::of_container(label, [10, 0, 0, 2].into(), "shop", "web", "nas").map(shown)
+            ScrapeTarget::from_container(label, [10, 0, 0, 2].into(), "shop", "web", "nas")
+                .map(format_target)
         };
         assert_eq!(labelled("80/a/b").as_deref(), Some("http://10.0.0.2/a/b shop web@nas:80"));
         assert_eq!(labelled("80@other.example"), None);

@@ -7,15 +7,15 @@ use aklight_common::text::shorten;
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use super::output::last_lines;
-use super::shapes::{Health, HostConfig, Inspected};
+use super::api_types::{ContainerInspect, Health, HostConfig};
+use super::logs::last_lines;
 use crate::sample::Sample;
 
 /// If a signal ends a program, the exit code is this number plus the signal's number.
-pub const BY_SIGNAL: i64 = 128;
+pub const SIGNAL_EXIT_BASE: i64 = 128;
 
 /// The exit code of a program that was ended by SIGKILL.
-pub const KILLED: i64 = BY_SIGNAL + 9;
+pub const EXIT_CODE_SIGKILL: i64 = SIGNAL_EXIT_BASE + 9;
 
 /// Stands for an exit code that the container engine no longer knows. Podman uses the same value. It is left out of
 /// records.
@@ -26,12 +26,12 @@ pub const EXIT_CODE_UNKNOWN: i64 = -1;
 const HEALTH_OUTPUT_CHARS_MAX: usize = 200;
 
 /// The exit codes of normal ends: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
-const NORMAL_ENDS: [i64; 3] = [0, 130, 143];
+const NORMAL_EXIT_CODES: [i64; 3] = [0, 130, 143];
 
 /// The container engine's name for the state of a running container.
 pub const RUNNING: &str = "running";
 
-/// Podman's name for the state of a container that was asked to end and has not ended yet.
+/// Podman's name for the state of a container that is being stopped.
 const STOPPING: &str = "stopping";
 
 /// The number of digits of a container's id that are shown, as in `docker ps`.
@@ -47,7 +47,7 @@ const CPU_PERIOD_US: i64 = 100_000;
 
 /// A container as the container engine describes it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Details {
+pub struct ContainerDetails {
     /// The container's id: 64 hexadecimal digits.
     pub id: String,
     /// The name, without the leading slash.
@@ -80,32 +80,32 @@ pub struct Details {
     pub oom_killed: bool,
     /// Whether the container's last exit was requested (as by `docker stop`), or such a stop is in progress. `None` if
     /// this is not known.
-    pub on_purpose: Option<bool>,
+    pub stop_requested: Option<bool>,
     /// Whether the container was started with an interactive terminal (`docker run -it`).
     pub is_interactive: bool,
     /// The number of the signal that stops the container.
     pub stop_signal: i64,
     /// How often the container engine has restarted the container.
     pub restarts: u64,
-    /// The CPU limit in processors; 0 for no limit.
+    /// The CPU limit in CPUs; 0 for no limit.
     pub limit_cpus: f64,
     /// The memory limit in bytes; 0 for no limit.
     pub limit_bytes: u64,
     /// The network that was requested for the container, as the container engine names it: `bridge`, `host`,
     /// `container:ID`.
     pub network_mode: String,
-    /// The address at which the machine reaches the container, if it has one.
+    /// The address at which the host reaches the container, if it has one.
     pub address: Option<IpAddr>,
     /// The last lines that the container printed before it most recently ended. Empty if the lines were not
     /// requested.
-    pub last_output: String,
+    pub last_logs: String,
 }
 
-impl Details {
+impl ContainerDetails {
     /// Converts the container engine's reply.
     #[must_use]
-    pub fn new(inspected: Inspected) -> Self {
-        let Inspected {
+    pub fn new(inspected: ContainerInspect) -> Self {
+        let ContainerInspect {
             id,
             name,
             created,
@@ -118,7 +118,9 @@ impl Details {
         let networks = network_settings.networks.values();
         let address = match host_config.network_mode.as_str() {
             "host" => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => nearest(networks.filter_map(|network| network.address.parse().ok()).collect()),
+            _ => nearest_address(
+                networks.filter_map(|network| network.address.parse().ok()).collect(),
+            ),
         };
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
         let checked = state.health.filter(|_| state.status == RUNNING);
@@ -134,7 +136,7 @@ impl Details {
             started_ms: unix_ms(&state.started_at),
             finished_ms: unix_ms(&state.finished_at),
             pid: Some(state.pid).filter(|pid| *pid > 0),
-            on_purpose: is_stopping.then_some(true),
+            stop_requested: is_stopping.then_some(true),
             is_interactive: config.tty && config.attach_stdin,
             stop_signal: signal_number(&config.stop_signal),
             state: if is_stopping { RUNNING.to_owned() } else { state.status },
@@ -148,7 +150,7 @@ impl Details {
             limit_bytes: u64::try_from(host_config.memory).unwrap_or(0),
             network_mode: host_config.network_mode,
             address,
-            last_output: String::new(),
+            last_logs: String::new(),
             id,
         }
     }
@@ -184,33 +186,37 @@ impl Details {
         self.network_mode.strip_prefix("container:")
     }
 
-    /// Whether the container ended abnormally. The result does not depend on whether someone asked the container to
-    /// stop.
+    /// Whether the container exited abnormally, regardless of whether a stop was requested.
     #[must_use]
-    pub fn ended_badly(&self) -> bool {
+    pub fn exited_abnormally(&self) -> bool {
         // An interactive shell exits with the code of its last command, which does not mean that the container failed.
-        let is_left = self.is_interactive && self.exit_code < BY_SIGNAL;
-        let is_normal = is_left || NORMAL_ENDS.contains(&self.exit_code);
+        let is_shell_exit = self.is_interactive && self.exit_code < SIGNAL_EXIT_BASE;
+        let is_normal = is_shell_exit || NORMAL_EXIT_CODES.contains(&self.exit_code);
         self.state == "exited" && (self.oom_killed || !is_normal)
     }
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
-    /// nobody asked it to stop. If it is unknown whether a stop was requested, an exited container counts as failed
+    /// no stop was requested. If it is unknown whether a stop was requested, an exited container counts as failed
     /// only after an out-of-memory kill. Any other abnormal exit is more likely a requested stop than a crash.
     #[must_use]
     pub fn is_failed(&self) -> bool {
         match self.state.as_str() {
             "dead" => true,
-            "restarting" => self.on_purpose != Some(true),
-            _ => self.ended_badly() && !self.on_purpose.unwrap_or(!self.oom_killed),
+            "restarting" => self.stop_requested != Some(true),
+            _ => self.exited_abnormally() && !self.stop_requested.unwrap_or(!self.oom_killed),
         }
     }
 
     /// Returns the details of this container as they were right after it ended, even if its state has changed since.
     #[must_use]
-    pub fn ended(&self, exit_code: i64, oom_killed: bool, on_purpose: Option<bool>) -> Self {
+    pub fn as_exited(
+        &self,
+        exit_code: i64,
+        oom_killed: bool,
+        stop_requested: Option<bool>,
+    ) -> Self {
         let (state, health) = ("exited".to_owned(), "none".to_owned());
-        Self { state, health, exit_code, oom_killed, on_purpose, ..self.clone() }
+        Self { state, health, exit_code, oom_killed, stop_requested, ..self.clone() }
     }
 
     /// Returns a sample of the container's current state.
@@ -225,7 +231,7 @@ impl Details {
             .with("failed", self.is_failed())
     }
 
-    /// Returns the `info` record, which describes the container and says whether it is present.
+    /// Returns the `info` record, which describes the container and reports whether it is present.
     #[must_use]
     pub fn info(&self, wall_ms: u64, present: bool) -> Sample {
         let mut info = presence(&self.id, wall_ms, present)
@@ -235,7 +241,7 @@ impl Details {
             .with("limit_cpus", self.limit_cpus)
             .with("limit_bytes", self.limit_bytes);
         let mut left = LABEL_BYTES_MAX;
-        for (name, value) in self.labels.iter().filter(|(name, _)| is_told(name)) {
+        for (name, value) in self.labels.iter().filter(|(name, _)| is_reported_label(name)) {
             // The size limit applies to the length after JSON escaping, because in rare cases escaping turns one
             // byte into six (`\u0001`).
             let escaped = serde_json::Value::from(value.as_str()).to_string().len();
@@ -250,13 +256,13 @@ impl Details {
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
     #[must_use]
-    pub fn tells_more_than(&self, before: &Self) -> bool {
-        let told = |details: &Self| details.info(0, true).to_json();
-        told(self) != told(before)
+    pub fn info_differs_from(&self, before: &Self) -> bool {
+        let info_json = |details: &Self| details.info(0, true).to_json();
+        info_json(self) != info_json(before)
     }
 }
 
-/// Returns a record that says whether the container with this id is present.
+/// Returns a record that reports whether the container with this id is present.
 #[must_use]
 pub fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
     let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
@@ -271,7 +277,7 @@ fn signal_number(signal: &str) -> i64 {
     signal.parse().or_else(by_name).unwrap_or(Signal::SIGTERM as i64)
 }
 
-fn is_told(label: &str) -> bool {
+fn is_reported_label(label: &str) -> bool {
     label.starts_with("aklight.")
         || label == "com.docker.compose.project"
         || label == "com.docker.compose.service"
@@ -300,7 +306,7 @@ fn unix_ms(text: &str) -> Option<u64> {
 
 /// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
 /// networks of a container engine cannot be reached from a container.
-fn nearest(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
+fn nearest_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
     // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
     let differing_bits = |address: &Ipv4Addr| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -317,29 +323,29 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns the details of a running container, which a test may change.
-    pub(crate) fn running(id: &str, name: &str) -> Details {
+    pub(crate) fn running(id: &str, name: &str) -> ContainerDetails {
         let inspected = serde_json::from_value(serde_json::json!({
             "Id": id, "Name": format!("/{name}"), "Created": "2026-11-26T01:20:36.185443259Z",
             "State": {"Status": "running", "Pid": 42, "StartedAt": "2026-11-26T01:20:36.4667Z"},
             "Config": {"Image": "nginx:1"},
         }));
-        Details::new(inspected.expect("an answer"))
+        ContainerDetails::new(inspected.expect("a response"))
     }
 
     #[test]
-    fn what_docker_and_podman_say_is_understood() {
+    fn docker_and_podman_responses_are_parsed() {
         let docker = running("ab", "web");
         assert_eq!((docker.name.as_str(), docker.health.as_str()), ("web", "none"));
         assert_eq!(docker.started_ms, Some(1_795_656_036_466));
         assert_eq!(docker.pid, Some(42));
-        let podman: Inspected = serde_json::from_value(serde_json::json!({
+        let podman: ContainerInspect = serde_json::from_value(serde_json::json!({
             "Id": "cd", "Name": "db", "Created": "2026-11-26T02:20:36.1+01:00",
             "State": {"Status": "exited", "Pid": 0, "ExitCode": 137, "OOMKilled": true,
                 "StartedAt": "0001-01-01T00:00:00Z", "Health": {"Status": ""}},
             "HostConfig": {"CpuQuota": 150_000, "NetworkMode": "host"},
         }))
-        .expect("an answer");
-        let podman = Details::new(podman);
+        .expect("a response");
+        let podman = ContainerDetails::new(podman);
         assert_eq!(podman.created_ms, 1_795_656_036_100);
         assert_eq!((podman.started_ms, podman.pid), (None, None));
         assert_eq!(podman.health, "none");
@@ -348,11 +354,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn health_is_of_those_that_run() {
+    fn only_running_containers_have_health() {
         let health = |state: &str, health: &str| {
             let inspected =
                 serde_json::json!({"State": {"Status": state, "Health": {"Status": health}}});
-            Details::new(serde_json::from_value(inspected).expect("an answer")).health
+            ContainerDetails::new(serde_json::from_value(inspected).expect("a response")).health
         };
         assert_eq!(health("running", "unhealthy"), "unhealthy");
         assert_eq!(health("paused", "unhealthy"), "none");
@@ -360,9 +366,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_end_is_a_failure_unless_it_is_normal_or_was_asked_for() {
+    fn an_exit_is_a_failure_unless_normal_or_requested() {
         let details = running("ab", "web");
-        for (code, oom_killed, on_purpose, expect) in [
+        for (code, oom_killed, stop_requested, expect) in [
             (0, false, Some(false), false),
             (130, false, Some(false), false),
             (143, false, Some(false), false),
@@ -374,14 +380,14 @@ pub(super) mod tests {
             (1, false, None, false),
             (137, true, None, true),
         ] {
-            let end = details.ended(code, oom_killed, on_purpose);
-            assert_eq!(end.is_failed(), expect, "{code} {oom_killed} {on_purpose:?}");
+            let end = details.as_exited(code, oom_killed, stop_requested);
+            assert_eq!(end.is_failed(), expect, "{code} {oom_killed} {stop_requested:?}");
         }
         let mut details = details;
         details.is_interactive = true;
         for (code, expect) in [(1, false), (127, false), (137, true)] {
             assert_eq!(
-                details.ended(code, false, Some(false)).is_failed(),
+                details.as_exited(code, false, Some(false)).is_failed(),
                 expect,
                 "a shell: {code}"
             );
@@ -394,10 +400,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_that_podman_stops_runs_until_it_has_ended() {
+    fn a_stopping_podman_container_counts_as_running() {
         let inspected = serde_json::json!({"State": {"Status": "stopping"}});
-        let details = Details::new(serde_json::from_value(inspected).expect("an answer"));
-        assert!(details.is_running() && details.on_purpose == Some(true));
+        let details = ContainerDetails::new(serde_json::from_value(inspected).expect("a response"));
+        assert!(details.is_running() && details.stop_requested == Some(true));
     }
 
     #[test]
@@ -408,7 +414,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn info_tells_our_labels_and_compose_names_and_stays_a_line() {
+    fn info_has_aklight_and_compose_labels_and_fits_a_line() {
         let mut details = running(&"ab".repeat(32), "web");
         for (name, value) in [
             ("aklight.alert.memory", "> 90 for 2m"),
@@ -435,12 +441,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_change_of_what_is_told_is_seen() {
+    fn a_change_of_the_info_record_is_detected() {
         let before = running("ab", "web");
         let mut after = before.clone();
         "exited".clone_into(&mut after.state);
-        assert!(!after.tells_more_than(&before));
+        assert!(!after.info_differs_from(&before));
         after.labels.insert("aklight.alert.cpu".to_owned(), "> 1".to_owned());
-        assert!(after.tells_more_than(&before));
+        assert!(after.info_differs_from(&before));
     }
 }

@@ -3,24 +3,24 @@
 
 use std::collections::VecDeque;
 
-use super::details::Details;
-use super::shapes::Event;
-use crate::sample::{Sample, Value};
+use super::api_types::EventMessage;
+use super::details::ContainerDetails;
+use crate::sample::{FieldValue, Sample};
 
 /// The maximum number of samples that are kept for a container: one minute at one sample a second.
-const LAST_SAMPLES_MAX: usize = 60;
+const RECENT_SAMPLES_MAX: usize = 60;
 
 /// The maximum age of the recent samples that are included in the record of a container's event.
-const LAST_MS_MAX: u64 = 61_000;
+const RECENT_MS_MAX: u64 = 61_000;
 
 /// The filter that selects the container engine's events. It lists each event under both its Docker name and its Podman
 /// name. Docker treats `health_status` as a prefix, which matches all events whose names begin with it. The main
 /// purpose of the filter is to exclude `exec_…` events, because every health check causes three of them.
-pub const FILTERS: &str = r#"{"type":["container"],"event":["create","start","kill","stop","die","died","oom","restart","destroy","remove","rename","update","pause","unpause","health_status"]}"#;
+pub const EVENT_FILTERS: &str = r#"{"type":["container"],"event":["create","start","kill","stop","die","died","oom","restart","destroy","remove","rename","update","pause","unpause","health_status"]}"#;
 
 /// The kind of a container's event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum EventAction {
     /// The container was started.
     Start,
     /// The given signal was sent to the container; `None` if the container engine does not name the signal.
@@ -43,41 +43,41 @@ pub enum Action {
 
 /// An event of a container, and its time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Happening {
+pub struct ContainerEvent {
     /// The kind of the event.
-    pub action: Action,
+    pub action: EventAction,
     /// Unix time in milliseconds.
     pub ts_ms: u64,
 }
 
-impl Happening {
+impl ContainerEvent {
     /// Converts an event of the container engine.
     #[must_use]
-    pub fn new(event: &Event) -> Self {
+    pub fn new(event: &EventMessage) -> Self {
         let attribute = |name| event.actor.attributes.get(name);
         let number = |name| attribute(name)?.parse().ok();
         let action = match event.action.as_str() {
-            "start" => Action::Start,
-            "kill" => Action::Kill(number("signal")),
-            "stop" => Action::Stop,
-            "die" | "died" => Action::Die(number("exitCode")),
-            "oom" => Action::Oom,
-            "restart" => Action::Restart,
-            "destroy" | "remove" => Action::Destroy,
-            words => match words.split_once("health_status") {
+            "start" => EventAction::Start,
+            "kill" => EventAction::Kill(number("signal")),
+            "stop" => EventAction::Stop,
+            "die" | "died" => EventAction::Die(number("exitCode")),
+            "oom" => EventAction::Oom,
+            "restart" => EventAction::Restart,
+            "destroy" | "remove" => EventAction::Destroy,
+            action => match action.split_once("health_status") {
                 // Docker writes `health_status: unhealthy`. Podman has the status in a separate attribute.
-                Some((_, word)) if !word.is_empty() => {
-                    Action::Health(Some(word.trim_start_matches([':', ' ']).to_owned()))
+                Some((_, status)) if !status.is_empty() => {
+                    EventAction::Health(Some(status.trim_start_matches([':', ' ']).to_owned()))
                 }
-                Some(_) => Action::Health(attribute("health_status").cloned()),
-                None => Action::Change,
+                Some(_) => EventAction::Health(attribute("health_status").cloned()),
+                None => EventAction::Change,
             },
         };
         Self { action, ts_ms: event.nanos() / 1_000_000 }
     }
 }
 
-impl Event {
+impl EventMessage {
     /// Returns the time of the event in nanoseconds. It is a whole second if the container engine gives no exact time.
     #[must_use]
     pub fn nanos(&self) -> u64 {
@@ -87,7 +87,7 @@ impl Event {
 
 /// The kinds of event that the producer reports on a container's `events` topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told<'a> {
+pub enum EventKind<'a> {
     /// The container was started.
     Start,
     /// The container was stopped.
@@ -105,7 +105,7 @@ pub enum Told<'a> {
     Health(&'a str),
 }
 
-impl Told<'_> {
+impl EventKind<'_> {
     fn name(self) -> &'static str {
         match self {
             Self::Start => "start",
@@ -120,28 +120,28 @@ impl Told<'_> {
 
     /// Returns the event as a record.
     #[must_use]
-    pub fn record(self, ts_ms: u64, container: &Details, last: &LastMinute) -> Sample {
+    pub fn record(self, ts_ms: u64, container: &ContainerDetails, recent: &RecentUsage) -> Sample {
         let event = Sample::new(ts_ms, 1_u64, "event")
             .with("event", self.name())
             .with("image", container.image.as_str())
             .with("restarts", container.restarts);
         match self {
             Self::Die => {
-                let output = container.last_output.as_str();
+                let output = container.last_logs.as_str();
                 let end = event
                     .with_some("exit_code", container.known_exit_code())
                     .with("oom_killed", container.oom_killed)
                     .with("failed", container.is_failed())
                     .with_some("last_output", Some(output).filter(|output| !output.is_empty()));
-                last.add_to(end, ts_ms)
+                recent.add_to(end, ts_ms)
             }
-            Self::Oom | Self::Restart => last.add_to(event, ts_ms),
+            Self::Oom | Self::Restart => recent.add_to(event, ts_ms),
             Self::Health(health) => {
                 let event = event.with("health", health);
                 if health != "unhealthy" {
                     return event;
                 }
-                last.add_to(event.with_some("health_output", container.failed_check()), ts_ms)
+                recent.add_to(event.with_some("health_output", container.failed_check()), ts_ms)
             }
             Self::Start | Self::Stop | Self::Destroy => event,
         }
@@ -150,42 +150,49 @@ impl Told<'_> {
 
 /// The CPU and memory use of a container in the last minute.
 #[derive(Debug, Default)]
-pub struct LastMinute {
-    samples: VecDeque<Last>,
+pub struct RecentUsage {
+    samples: VecDeque<UsageSample>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Last {
+struct UsageSample {
     ts_ms: u64,
     cpu: f64,
     memory: f64,
     bytes: f64,
 }
 
-impl LastMinute {
+impl RecentUsage {
     /// Adds a measurement of CPU and memory. Drops the oldest one if the list is full.
-    pub fn note(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
-        if self.samples.len() == LAST_SAMPLES_MAX {
+    pub fn push(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
+        if self.samples.len() == RECENT_SAMPLES_MAX {
             self.samples.pop_front();
         }
         let bytes = memory.field("bytes").unwrap_or(0.0);
-        self.samples.push_back(Last { ts_ms, cpu: cpu.value(), memory: memory.value(), bytes });
+        self.samples.push_back(UsageSample {
+            ts_ms,
+            cpu: cpu.value(),
+            memory: memory.value(),
+            bytes,
+        });
     }
 
     /// Returns the last measured memory use, in percent of the limit.
     #[must_use]
     pub fn memory(&self) -> Option<f64> {
-        self.samples.back().map(|last| last.memory)
+        self.samples.back().map(|sample| sample.memory)
     }
 
     fn add_to(&self, event: Sample, ts_ms: u64) -> Sample {
-        let recent = || self.samples.iter().filter(|last| ts_ms < last.ts_ms + LAST_MS_MAX);
-        let list = |of: fn(&Last) -> f64| Value::List(recent().map(|l| of(l).into()).collect());
+        let recent = || self.samples.iter().filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX);
+        let list = |field: fn(&UsageSample) -> f64| {
+            FieldValue::List(recent().map(|l| field(l).into()).collect())
+        };
         event
-            .with("last_cpu", list(|last| last.cpu))
-            .with("last_memory", list(|last| last.memory))
-            .with("last_memory_bytes", list(|last| last.bytes))
-            .with_some("last_ts", recent().next_back().map(|last| last.ts_ms))
+            .with("last_cpu", list(|sample| sample.cpu))
+            .with("last_memory", list(|sample| sample.memory))
+            .with("last_memory_bytes", list(|sample| sample.bytes))
+            .with_some("last_ts", recent().next_back().map(|sample| sample.ts_ms))
     }
 }
 
@@ -194,55 +201,55 @@ mod tests {
     use super::super::details::tests::running;
     use super::*;
 
-    fn event(json: serde_json::Value) -> Happening {
-        Happening::new(&serde_json::from_value(json).expect("an event"))
+    fn event(json: serde_json::Value) -> ContainerEvent {
+        ContainerEvent::new(&serde_json::from_value(json).expect("an event"))
     }
 
     #[test]
-    fn dockers_and_podmans_words_are_understood() {
+    fn docker_and_podman_actions_are_parsed() {
         let die = event(serde_json::json!({
             "Type": "container", "Action": "die", "scope": "local", "time": 5,
             "timeNano": 5_000_000_123_u64,
             "Actor": {"ID": "ab", "Attributes": {"exitCode": "137", "name": "web"}},
         }));
-        assert_eq!(die, Happening { action: Action::Die(Some(137)), ts_ms: 5000 });
-        let action = |word: &str| event(serde_json::json!({"Action": word, "time": 7})).action;
-        assert_eq!(action("died"), Action::Die(None));
-        assert_eq!(action("remove"), Action::Destroy);
-        assert_eq!(action("kill"), Action::Kill(None));
+        assert_eq!(die, ContainerEvent { action: EventAction::Die(Some(137)), ts_ms: 5000 });
+        let action = |status: &str| event(serde_json::json!({"Action": status, "time": 7})).action;
+        assert_eq!(action("died"), EventAction::Die(None));
+        assert_eq!(action("remove"), EventAction::Destroy);
+        assert_eq!(action("kill"), EventAction::Kill(None));
         let kill = serde_json::json!({"Action": "kill", "Actor": {"Attributes": {"signal": "1"}}});
-        assert_eq!(event(kill).action, Action::Kill(Some(1)));
+        assert_eq!(event(kill).action, EventAction::Kill(Some(1)));
         assert_eq!(
             action("health_status: unhealthy"),
-            Action::Health(Some("unhealthy".to_owned()))
+            EventAction::Health(Some("unhealthy".to_owned()))
         );
-        assert_eq!(action("health_status"), Action::Health(None));
+        assert_eq!(action("health_status"), EventAction::Health(None));
         let podman = serde_json::json!({"Action": "health_status", "time": 7,
             "Actor": {"Attributes": {"health_status": "healthy"}}});
-        assert_eq!(event(podman).action, Action::Health(Some("healthy".to_owned())));
-        assert_eq!(action("rename"), Action::Change);
+        assert_eq!(event(podman).action, EventAction::Health(Some("healthy".to_owned())));
+        assert_eq!(action("rename"), EventAction::Change);
         assert_eq!(event(serde_json::json!({"Action": "oom", "time": 7})).ts_ms, 7000);
     }
 
-    fn killed() -> Details {
-        running("ab", "web").ended(137, true, Some(false))
+    fn killed() -> ContainerDetails {
+        running("ab", "web").as_exited(137, true, Some(false))
     }
 
     #[test]
     fn the_filters_are_json() {
-        assert!(serde_json::from_str::<serde_json::Value>(FILTERS).is_ok());
+        assert!(serde_json::from_str::<serde_json::Value>(EVENT_FILTERS).is_ok());
     }
 
     #[test]
-    fn an_end_is_told_with_the_last_minute_and_nothing_older() {
-        let mut last = LastMinute::default();
+    fn an_exit_is_reported_with_the_last_minute_only() {
+        let mut recent = RecentUsage::default();
         for second in 0..100_u64 {
             let cpu = Sample::new(0, second, "percent");
             let memory = Sample::new(0, 2_u64, "percent").with("bytes", 7_u64);
-            last.note(second * 1000, &cpu, &memory);
+            recent.push(second * 1000, &cpu, &memory);
         }
         let die = |ts_ms| -> serde_json::Value {
-            let record = Told::Die.record(ts_ms, &killed(), &last);
+            let record = EventKind::Die.record(ts_ms, &killed(), &recent);
             serde_json::from_str(&record.to_json()).expect("JSON")
         };
         let full = die(99_500);
@@ -260,14 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_end_is_one_write_into_a_pipe() {
-        let mut last = LastMinute::default();
+    fn the_longest_exit_record_fits_one_pipe_write() {
+        let mut recent = RecentUsage::default();
         for second in 0..60 {
             let cpu = Sample::new(0, 12_345.67, "percent");
             let memory = Sample::new(0, 99.99, "percent").with("bytes", 1_u64 << 42);
-            last.note(second, &cpu, &memory);
+            recent.push(second, &cpu, &memory);
         }
-        let record = Told::Die.record(1, &killed(), &last).to_json();
+        let record = EventKind::Die.record(1, &killed(), &recent).to_json();
         assert!(record.len() < 3000, "{}", record.len());
     }
 }

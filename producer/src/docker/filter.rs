@@ -11,11 +11,11 @@ use std::str::FromStr;
 
 /// The name of the label with which a container opts out. A container is not watched if this label is
 /// `false`.
-const ENABLE: &str = "aklight.enable";
+const ENABLE_LABEL: &str = "aklight.enable";
 
 /// A pattern that a container may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Pattern {
+pub enum ContainerPattern {
     /// Matches the container's name.
     Name(String),
     /// Matches the name of the container's image.
@@ -24,7 +24,7 @@ pub enum Pattern {
     Label(String, Option<String>),
 }
 
-impl FromStr for Pattern {
+impl FromStr for ContainerPattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -54,41 +54,43 @@ impl FromStr for Pattern {
 
 /// The patterns that select the containers to watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct ContainerFilter {
     /// A container must match at least one of these patterns, unless the list is empty.
-    pub include: Vec<Pattern>,
+    pub include: Vec<ContainerPattern>,
     /// A container is not watched if it matches any of these patterns.
-    pub exclude: Vec<Pattern>,
+    pub exclude: Vec<ContainerPattern>,
 }
 
-impl Filter {
+impl ContainerFilter {
     /// Whether a container is watched.
     #[must_use]
-    pub fn takes(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
-        let fits = |pattern: &Pattern| match pattern {
-            Pattern::Name(glob) => fits(glob, name),
-            Pattern::Image(glob) => fits(glob, image),
-            Pattern::Label(key, value) => labels.iter().any(|(name, says)| {
-                fits(key, name) && value.as_ref().is_none_or(|glob| fits(glob, says))
+    pub fn matches(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
+        let is_match = |pattern: &ContainerPattern| match pattern {
+            ContainerPattern::Name(glob) => glob_matches(glob, name),
+            ContainerPattern::Image(glob) => glob_matches(glob, image),
+            ContainerPattern::Label(key, value) => labels.iter().any(|(name, label_value)| {
+                glob_matches(key, name)
+                    && value.as_ref().is_none_or(|glob| glob_matches(glob, label_value))
             }),
         };
-        let opted_out =
-            labels.get(ENABLE).is_some_and(|says| says.trim().eq_ignore_ascii_case("false"));
-        let included = self.include.is_empty() || self.include.iter().any(fits);
-        included && !opted_out && !self.exclude.iter().any(fits)
+        let opted_out = labels
+            .get(ENABLE_LABEL)
+            .is_some_and(|label_value| label_value.trim().eq_ignore_ascii_case("false"));
+        let included = self.include.is_empty() || self.include.iter().any(is_match);
+        included && !opted_out && !self.exclude.iter().any(is_match)
     }
 }
 
 /// Whether a text matches a glob. The parts between the stars must occur in the text in the same order, the first one
 /// at the beginning and the last one at the end.
 #[must_use]
-pub fn fits(glob: &str, text: &str) -> bool {
+pub fn glob_matches(glob: &str, text: &str) -> bool {
     let Some((first, rest)) = glob.split_once('*') else { return glob == text };
     let Some(mut text) = text.strip_prefix(first) else { return false };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     for part in middle.split('*') {
-        let Some((_, behind)) = text.split_once(part) else { return false };
-        text = behind;
+        let Some((_, remainder)) = text.split_once(part) else { return false };
+        text = remainder;
     }
     text.ends_with(last)
 }
@@ -99,14 +101,14 @@ mod tests {
 
     fn check(include: &[&str], exclude: &[&str], labels: &[(&str, &str)], expect: bool) {
         let parse = |list: &[&str]| list.iter().map(|p| p.parse().expect("a pattern")).collect();
-        let filter = Filter { include: parse(include), exclude: parse(exclude) };
+        let filter = ContainerFilter { include: parse(include), exclude: parse(exclude) };
         let labels = labels.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        let takes = filter.takes("web-1", "nginx:1.27", &labels);
-        assert_eq!(takes, expect, "{include:?} but {exclude:?} with {labels:?}");
+        let is_watched = filter.matches("web-1", "nginx:1.27", &labels);
+        assert_eq!(is_watched, expect, "{include:?} but {exclude:?} with {labels:?}");
     }
 
     #[test]
-    fn all_are_watched_but_those_that_are_left_out() {
+    fn all_but_excluded_containers_are_watched() {
         check(&[], &[], &[], true);
         check(&["web-*"], &[], &[], true);
         check(&["web"], &[], &[], false);
@@ -137,15 +139,15 @@ mod tests {
             ("a**c", "ac", true),
             ("abc", "abcd", false),
         ] {
-            assert_eq!(fits(glob, text), expect, "{glob} {text}");
+            assert_eq!(glob_matches(glob, text), expect, "{glob} {text}");
         }
     }
 
     #[test]
-    fn what_is_no_pattern_is_told_how_to_be_one() {
-        let error = "colour=red".parse::<Pattern>().expect_err("no pattern");
+    fn an_invalid_pattern_error_shows_the_syntax() {
+        let error = "colour=red".parse::<ContainerPattern>().expect_err("no pattern");
         assert!(error.contains("name=…, image=… or label=KEY[=VALUE]"), "{error}");
-        assert!("".parse::<Pattern>().is_err());
-        assert!("label=".parse::<Pattern>().is_err());
+        assert!("".parse::<ContainerPattern>().is_err());
+        assert!("label=".parse::<ContainerPattern>().is_err());
     }
 }

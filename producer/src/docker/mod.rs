@@ -2,15 +2,15 @@
 //! Podman). It sends its records to its parent through one pipe.
 //!
 //! ```text
-//!  engine ──replies, events──► watcher ──news──► containers ──lines──► pipe ──► parent
-//!                                                    ▲
-//!  cgroup files, /proc ───────── each tick ──────────┘
+//!  engine ──replies, events──► watcher ──updates──► containers ──lines──► pipe ──► parent
+//!                                                       ▲
+//!  cgroup files, /proc ───────── each tick ─────────────┘
 //! ```
 //!
-//! The engine's API provides the descriptions and the events of containers ([`engine`], [`watcher`]).
-//! The resource use of a container is read from the kernel's own files ([`group`], [`reading`]), because
-//! getting the same values through the engine is many times more expensive. The engine is asked for
-//! these values only if the files are not available (an engine on another machine). [`containers`]
+//! The engine's API provides the descriptions and the events of containers ([`client`], [`watcher`]).
+//! The resource use of a container is read from the kernel's own files ([`cgroup`], [`reading`]), because
+//! getting the same values through the engine is many times more expensive. The engine is queried for
+//! these values only if the files are not available (an engine on another host). [`containers`]
 //! combines both sources and decides which records to write. [`crate::pipe`] writes them.
 //!
 //! This process has an async runtime, as `app_collector` does. The runtime is needed by the HTTP
@@ -18,23 +18,23 @@
 //! created after the fork and has one thread, and this process never forks. The parent has no runtime,
 //! because a process that forks must have no other threads.
 //!
-//! Invariants: the engine is never changed ([`engine`] can send only GET requests); a measurement never waits for a
+//! Invariants: the engine is never changed ([`client`] can send only GET requests); a measurement never waits for a
 //! reply; when the engine is not available, measurements continue and the collector tries to connect again.
 
+pub mod api_types;
+pub mod cgroup;
+pub mod client;
 pub mod container;
 pub mod containers;
 pub mod details;
-pub mod engine;
 pub mod events;
 pub mod filter;
-pub mod group;
+mod logs;
 pub mod networks;
-mod output;
-pub mod question;
 pub mod reading;
-pub mod requests;
-pub mod roster;
-pub mod shapes;
+pub mod request;
+pub mod state_file;
+pub mod stop_reason;
 pub mod topics;
 pub mod watcher;
 
@@ -51,43 +51,43 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::apps::Apps;
-use crate::pipe::Lines;
-use crate::readings::{Moment, Root};
-use crate::record::{Tally, tally_line};
+use crate::apps::AppCollector;
+use crate::host::{ClockReading, FsRoot};
+use crate::pipe::PipeBuffer;
+use crate::record::{CollectorStats, stats_line};
 use crate::ticker::Ticker;
-use containers::{Containers, News};
-use engine::Address;
-use filter::Filter;
-use group::Hierarchies;
-use watcher::{Asked, Watcher};
+use cgroup::CgroupHierarchies;
+use client::EngineAddress;
+use containers::{ContainerRegistry, DockerUpdate};
+use filter::ContainerFilter;
+use watcher::{EngineWatcher, StatsTargets};
 
 /// The maximum number of messages from the container engine that wait to be processed. The queue is normally emptied
 /// before this many arrive. If it is full, the task that receives the messages ([`watcher`]) waits before it passes on
 /// the next one.
-const NEWS_MAX: usize = 64;
+const UPDATES_MAX: usize = 64;
 
 /// How often this process sends its statistics, such as the number of containers, to its parent process. It sends them
 /// twice as often as the parent reports them to the broker.
-const TALLY_EVERY_US: u64 = 5_000_000;
+const STATS_INTERVAL_US: u64 = 5_000_000;
 
 /// The settings of the container collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Watch {
+pub struct DockerConfig {
     /// The producer's name, which is a part of every topic.
     pub producer: String,
     /// The address of the container engine, if it was configured.
-    pub address: Option<Address>,
+    pub address: Option<EngineAddress>,
     /// The filter that selects containers.
-    pub filter: Filter,
+    pub filter: ContainerFilter,
     /// Where the host's `/proc` and `/sys/fs/cgroup` are.
-    pub host: Root,
-    /// The folder in which the known containers are saved for the next producer process (see `roster`).
-    pub folder: PathBuf,
+    pub host: FsRoot,
+    /// The directory in which the known containers are saved for the next producer process (see `state_file`).
+    pub state_dir: PathBuf,
     /// Whether to report the last output of a container that ended abnormally.
-    pub output: bool,
+    pub send_logs: bool,
     /// The time between two scrapes of a container with the label `aklight.scrape`.
-    pub scrape_every: Duration,
+    pub scrape_interval: Duration,
 }
 
 /// Runs the container collector until its parent process ends.
@@ -95,19 +95,19 @@ pub struct Watch {
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] when the pipe has no reader; any other when the runtime cannot be created.
 pub fn run(
-    watch: &Watch,
+    config: &DockerConfig,
     clock: &SharedClock,
     interval_us: u64,
     pipe: &OwnedFd,
 ) -> io::Result<Infallible> {
-    allow_open_files();
+    raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(collect(watch, clock, interval_us, pipe))?)
+    Ok(runtime.block_on(collect(config, clock, interval_us, pipe))?)
 }
 
 /// Raises the limit on open files of this process as far as the administrator allows. About a dozen files are kept open
 /// for each container, and the usual limit is 1,024. The raised limit is usually enough for any number of containers.
-fn allow_open_files() {
+fn raise_open_file_limit() {
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
@@ -116,49 +116,49 @@ fn allow_open_files() {
 /// Watches and measures containers until the parent dies. The pipe then has no reader, and the function
 /// returns the resulting error.
 async fn collect(
-    watch: &Watch,
+    config: &DockerConfig,
     clock: &SharedClock,
     interval_us: u64,
     pipe: &OwnedFd,
 ) -> Result<Infallible, Errno> {
-    let now = || Moment { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
-    let hierarchies = Hierarchies::find(watch.host.clone());
-    let mut containers = Containers::new(watch, hierarchies, interval_us);
-    let mut lines = Lines::default();
-    let mut apps = Apps::new(clock, watch.scrape_every);
-    let (sender, mut news) = mpsc::channel(NEWS_MAX);
-    let asked = Asked::default();
+    let now = || ClockReading { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
+    let hierarchies = CgroupHierarchies::find(config.host.clone());
+    let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
+    let mut lines = PipeBuffer::default();
+    let mut apps = AppCollector::new(clock, config.scrape_interval);
+    let (sender, mut update) = mpsc::channel(UPDATES_MAX);
+    let stats_targets = StatsTargets::default();
     let interval = Duration::from_micros(interval_us);
-    let watcher = Watcher::new(watch, clock, interval, sender, asked.clone());
+    let watcher = EngineWatcher::new(config, clock, interval, sender, stats_targets.clone());
     let mut watching = pin!(watcher.run());
     let mut ticker = Ticker::new(clock.monotonic_us() + interval_us, interval_us);
-    let mut tallies = Ticker::new(clock.monotonic_us(), TALLY_EVERY_US);
+    let mut stats_ticker = Ticker::new(clock.monotonic_us(), STATS_INTERVAL_US);
     loop {
         let wait = Duration::from_millis(ticker.wait_ms(clock.monotonic_us()));
         tokio::select! {
             biased;
-            Some(news) = news.recv() => {
-                let is_change = !matches!(news, News::Measured(..));
-                containers.take(news, now(), &mut lines);
+            Some(update) = update.recv() => {
+                let is_change = !matches!(update, DockerUpdate::Stats(..));
+                containers.apply(update, now(), &mut lines);
                 if is_change {
-                    apps.scrape(containers.targets().collect());
+                    apps.set_targets(containers.targets().collect());
                 }
-                *asked.borrow_mut() = containers.without_files().cloned().collect();
+                *stats_targets.borrow_mut() = containers.stats_targets().cloned().collect();
             }
             never = &mut watching => match never {},
             () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }
-        if ticker.due(clock.monotonic_us()) {
+        if ticker.is_due(clock.monotonic_us()) {
             containers.tick(now(), &mut lines);
         }
-        if tallies.due(clock.monotonic_us()) {
-            let tally = Tally {
+        if stats_ticker.is_due(clock.monotonic_us()) {
+            let stats = CollectorStats {
                 containers: containers.count() as u64,
                 dropped: lines.dropped(),
                 engine_error: containers.engine_error().to_owned(),
             };
-            lines.count(&tally_line(&tally));
+            lines.push_stats(&stats_line(&stats));
         }
         lines.write(pipe.as_fd(), clock)?;
     }

@@ -1,20 +1,20 @@
-//! Determines whose network a container uses: its own, the machine's, or another container's.
+//! Determines whose network a container uses: its own, the host's, or another container's.
 //!
-//! All processes of a network name space see the same counters. The traffic of the machine's own name space is not
-//! counted for any container. If several containers share a name space (a pod, `--network container:web`), their
+//! All processes of a network namespace see the same counters. The traffic of the host's own namespace is not
+//! counted for any container. If several containers share a namespace (a pod, `--network container:web`), their
 //! traffic is counted for only one of them, so that a sum includes it once.
 //!
 //! The configuration of a container is not enough to find its network, for two reasons. First, with
-//! `container:web`, the container `web` may itself use the machine's network. Second, a restarted
+//! `container:web`, the container `web` may itself use the host's network. Second, a restarted
 //! container gets a new network, but the containers that had joined its old network do not join the new
-//! one. So this module compares name spaces. It identifies them by the inode of `/proc/PID/net/dev`,
-//! which is the same for all processes of a name space. Every process may read that file, whereas
+//! one. So this module compares namespaces. It identifies them by the inode of `/proc/PID/net/dev`,
+//! which is the same for all processes of a namespace. Every process may read that file, whereas
 //! `/proc/PID/ns/net` needs privileges. If the processes are not visible (a container engine on another
-//! machine), only the configuration is used.
+//! host), only the configuration is used.
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::container::{Container, Network};
+use super::container::{Container, NetworkMode};
 
 /// A container may join the network of a second container, which joins the network of a third, and so on. At most this
 /// many steps of such a chain are followed.
@@ -22,50 +22,53 @@ const JOINS_MAX: usize = 8;
 
 /// Returns the network of each running container. The keys of the map are container ids.
 #[must_use]
-pub fn networks(known: &BTreeMap<String, Container>) -> HashMap<String, Network> {
-    let running = || known.iter().filter(|(_, container)| container.details.is_running());
+pub fn networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
+    let running = || containers.iter().filter(|(_, container)| container.details.is_running());
     // One container is chosen as the owner of each network, and the network's traffic is counted only for
     // the owner. Containers that were not configured to join another container's network are preferred.
     // Among equal candidates, the container that started first is the owner.
     let mut owners: HashMap<String, (bool, Option<u64>, &str)> = HashMap::new();
     for (id, container) in running() {
-        if let Some(space) = name_space(known, id, container) {
+        if let Some(ns) = namespace(containers, id, container) {
             let details = &container.details;
-            let claim = (details.joined_network().is_some(), details.started_ms, id.as_str());
-            let owner = owners.entry(space).or_insert(claim);
-            *owner = claim.min(*owner);
+            let candidate = (details.joined_network().is_some(), details.started_ms, id.as_str());
+            let owner = owners.entry(ns).or_insert(candidate);
+            *owner = candidate.min(*owner);
         }
     }
     let network = |id: &String, container: &Container| {
-        let Some(space) = name_space(known, id, container) else { return Network::Machine };
-        match owners.get(&space) {
+        let Some(ns) = namespace(containers, id, container) else { return NetworkMode::Host };
+        match owners.get(&ns) {
             Some((_, _, owner)) if owner != id => {
-                Network::Of(known[*owner].topics.name().to_owned())
+                NetworkMode::Container(containers[*owner].topics.name().to_owned())
             }
-            _ => Network::Own,
+            _ => NetworkMode::Own,
         }
     };
     running().map(|(id, container)| (id.clone(), network(id, container))).collect()
 }
 
-/// Returns an identifier of the container's network name space, or `None` if the container uses the host's network.
-fn name_space(
-    known: &BTreeMap<String, Container>,
+/// Returns an identifier of the container's network namespace, or `None` if the container uses the host's network.
+fn namespace(
+    containers: &BTreeMap<String, Container>,
     id: &str,
     container: &Container,
 ) -> Option<String> {
     match container.network_inodes() {
-        Some((own, machine)) => (own != machine).then(|| own.to_string()),
-        None => requested(known, id).map(str::to_owned),
+        Some((own, host)) => (own != host).then(|| own.to_string()),
+        None => configured_owner(containers, id).map(str::to_owned),
     }
 }
 
 /// Returns the id of the container whose network the container `id` is configured to use. This is `id` itself unless it
 /// joins another container's network. Returns `None` if it uses the host's network.
-fn requested<'a>(known: &'a BTreeMap<String, Container>, id: &'a str) -> Option<&'a str> {
+fn configured_owner<'a>(
+    containers: &'a BTreeMap<String, Container>,
+    id: &'a str,
+) -> Option<&'a str> {
     let mut id = id;
     for _ in 0..JOINS_MAX {
-        let Some(container) = known.get(id) else { break };
+        let Some(container) = containers.get(id) else { break };
         if container.details.network_mode == "host" {
             return None;
         }

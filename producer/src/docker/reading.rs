@@ -1,51 +1,51 @@
 //! Readings of one container, and the samples that are computed from two of them.
 //!
-//! A [`Reading`] holds the values from the kernel's files, or from the container engine's reply, at one moment. Most of
-//! them are counters. [`Gauges`] keeps the last value of each counter and computes samples from the changes, with the
-//! same formulas as for the producer's own metrics. A value that cannot be read gives no sample.
+//! A [`ContainerReading`] holds the values from the kernel's files, or from the container engine's reply, at one time.
+//! Most of them are counters. [`ContainerSampler`] keeps the last value of each counter and computes samples from the
+//! changes, with the same formulas as for the producer's own metrics. A value that cannot be read gives no sample.
 
 use aklight_common::metrics::Metric;
 use std::collections::HashMap;
 
-use super::shapes::{CpuStats, InterfaceStats, Stats};
-use crate::readings::counters::Counters;
-use crate::readings::cpu::{CpuCounter, Times};
-use crate::readings::disk::{self, Devices, READ, WRITTEN};
-use crate::readings::memory::{Use, without};
-use crate::readings::network::{self, Interfaces};
-use crate::readings::{Moment, percent, value_of};
+use super::api_types::{ContainerStats, CpuStats, InterfaceStats};
+use crate::host::counters::DeviceCounters;
+use crate::host::cpu::{CpuCounter, CpuTimes};
+use crate::host::disk::{self, DeviceBytes, READ, WRITTEN};
+use crate::host::memory::{MemoryUsage, working_set};
+use crate::host::network::{self, InterfaceCounters};
+use crate::host::{ClockReading, parse_value, percent};
 use crate::sample::Sample;
 
 /// The limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub struct Limits {
-    /// The CPU limit in processors, if there is one.
+pub struct ContainerLimits {
+    /// The CPU limit in CPUs, if there is one.
     pub cpus: Option<f64>,
-    /// The memory limit in bytes, or the machine's memory if there is no limit.
+    /// The memory limit in bytes, or the host's memory if there is no limit.
     pub bytes: u64,
     /// The maximum number of processes and threads, if there is a limit.
     pub pids: Option<u64>,
 }
 
-/// The values of a container that were read at one moment.
+/// The values of a container that were read at one time.
 #[derive(Debug)]
-pub struct Reading {
+pub struct ContainerReading {
     /// The time of the reading.
-    pub moment: Moment,
+    pub time: ClockReading,
     /// The CPU time used so far.
-    pub cpu: Option<Times>,
+    pub cpu: Option<CpuTimes>,
     /// The container's limits.
-    pub limits: Limits,
+    pub limits: ContainerLimits,
     /// The current memory use.
-    pub memory: Option<Use>,
+    pub memory: Option<MemoryUsage>,
     /// The bytes read from and written to disks so far.
-    pub disk: Option<Devices>,
+    pub disk: Option<DeviceBytes>,
     /// The bytes received and sent over networks so far.
-    pub network: Option<Interfaces>,
+    pub network: Option<InterfaceCounters>,
     /// The current number of processes and threads.
     pub pids: Option<u64>,
     /// How often and for how long the container was throttled by its CPU quota.
-    pub throttled: Option<Throttled>,
+    pub throttled: Option<ThrottlingCounters>,
     /// The pressure values for CPU, memory and disks. Each is the percentage of the last ten seconds in
     /// which a task waited for that resource.
     pub pressure: [Option<f64>; 3],
@@ -57,22 +57,22 @@ pub struct Reading {
 
 /// Counts how often and how long a container was paused because it had used up its CPU quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Throttled {
+pub struct ThrottlingCounters {
     periods: u64,
     throttled: u64,
     throttled_us: u64,
 }
 
-impl Throttled {
+impl ThrottlingCounters {
     /// Parses a `cpu.stat` file. Version 1 of control groups counts nanoseconds, version 2 microseconds. Returns `None`
     /// if the file does not contain the counters of a quota.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let v1 = || value_of(text, "throttled_time").map(|ns| ns / 1000);
+        let v1 = || parse_value(text, "throttled_time").map(|ns| ns / 1000);
         Some(Self {
-            periods: value_of(text, "nr_periods")?,
-            throttled: value_of(text, "nr_throttled")?,
-            throttled_us: value_of(text, "throttled_usec").or_else(v1)?,
+            periods: parse_value(text, "nr_periods")?,
+            throttled: parse_value(text, "nr_throttled")?,
+            throttled_us: parse_value(text, "throttled_usec").or_else(v1)?,
         })
     }
 
@@ -82,18 +82,21 @@ impl Throttled {
     }
 }
 
-impl Reading {
+impl ContainerReading {
     /// Converts the container engine's reply to `/containers/ID/stats`.
     #[must_use]
-    pub fn of_stats(stats: Stats, moment: Moment, limit_cpus: Option<f64>) -> Self {
-        let Stats { cpu_stats, memory_stats, pids_stats, blkio_stats, networks } = stats;
+    pub fn from_stats(stats: ContainerStats, time: ClockReading, limit_cpus: Option<f64>) -> Self {
+        let ContainerStats { cpu_stats, memory_stats, pids_stats, blkio_stats, networks } = stats;
         let stat = |name| memory_stats.stats.get(name).copied();
-        let memory = memory_stats.usage.map(|usage| Use {
-            bytes: without(usage, stat("total_inactive_file").or_else(|| stat("inactive_file"))),
+        let memory = memory_stats.usage.map(|usage| MemoryUsage {
+            bytes: working_set(
+                usage,
+                stat("total_inactive_file").or_else(|| stat("inactive_file")),
+            ),
             limit_bytes: memory_stats.limit,
             rss_bytes: stat("total_rss").or_else(|| stat("anon")),
         });
-        let mut devices = Devices::new();
+        let mut devices = DeviceBytes::new();
         for entry in blkio_stats.io_service_bytes_recursive {
             let counter = match entry.op.to_ascii_lowercase().as_str() {
                 "read" => READ,
@@ -105,31 +108,31 @@ impl Reading {
             *counted = counted.wrapping_add(entry.value);
         }
         let CpuStats { cpu_usage, online_cpus, throttling_data } = cpu_stats;
-        // Container engines from before 2017 do not give the number of processors, but they list the use of each one.
+        // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
         let listed = u32::try_from(cpu_usage.percpu_usage.len()).unwrap_or_default();
         let cpus = if online_cpus > 0 { online_cpus } else { listed.max(1) };
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
         // time of all control groups.
-        let passed_ns = moment.monotonic_us * 1000;
-        let times = Times {
+        let elapsed_ns = time.monotonic_us * 1000;
+        let times = CpuTimes {
             used: cpu_usage.total_usage,
-            whole: passed_ns.wrapping_mul(u64::from(cpus)),
+            total: elapsed_ns.wrapping_mul(u64::from(cpus)),
             cpus,
         };
         // Podman sets the throttling counters to 0, whether or not the container has a CPU quota. So counters with 0
         // periods are treated as missing.
         let throttling_data = throttling_data.filter(|data| data.periods > 0);
-        let throttled = throttling_data.map(|data| Throttled {
+        let throttled = throttling_data.map(|data| ThrottlingCounters {
             periods: data.periods,
             throttled: data.throttled_periods,
             throttled_us: data.throttled_time / 1000,
         });
         let pids = Some(pids_stats.limit).filter(|limit| !matches!(limit, 0 | &u64::MAX));
         Self {
-            moment,
+            time,
             // Every running container has used some CPU time, so 0 means that the value is missing.
             cpu: Some(times).filter(|times| times.used > 0),
-            limits: Limits { cpus: limit_cpus, bytes: memory_stats.limit, pids },
+            limits: ContainerLimits { cpus: limit_cpus, bytes: memory_stats.limit, pids },
             memory,
             disk: Some(devices),
             network: networks.map(interfaces),
@@ -143,7 +146,7 @@ impl Reading {
     }
 }
 
-fn interfaces(stats: HashMap<String, InterfaceStats>) -> Interfaces {
+fn interfaces(stats: HashMap<String, InterfaceStats>) -> InterfaceCounters {
     let in_order = |s: InterfaceStats| {
         [s.rx_bytes, s.tx_bytes, s.rx_errors, s.tx_errors, s.rx_dropped, s.tx_dropped]
     };
@@ -152,19 +155,19 @@ fn interfaces(stats: HashMap<String, InterfaceStats>) -> Interfaces {
 
 /// The last values of a container's counters, from which the next samples are computed.
 #[derive(Debug, Default)]
-pub struct Gauges {
+pub struct ContainerSampler {
     cpu: CpuCounter,
-    disk: Counters<2>,
-    network: Counters<{ network::FIELDS.len() }>,
-    throttled: Option<Throttled>,
+    disk: DeviceCounters<2>,
+    network: DeviceCounters<{ network::FIELDS.len() }>,
+    throttled: Option<ThrottlingCounters>,
 }
 
-impl Gauges {
+impl ContainerSampler {
     /// Returns the samples for a reading. Counters, such as CPU time, are reported as rates since the previous reading.
     /// Other values, such as memory use, are reported as they are now.
-    pub fn samples(&mut self, reading: Reading) -> Vec<(Metric, Sample)> {
-        let now = reading.moment;
-        let Limits { cpus: limit_cpus, pids: limit_pids, .. } = reading.limits;
+    pub fn samples(&mut self, reading: ContainerReading) -> Vec<(Metric, Sample)> {
+        let now = reading.time;
+        let ContainerLimits { cpus: limit_cpus, pids: limit_pids, .. } = reading.limits;
         let cpu = reading.cpu.and_then(|times| self.cpu.update(now.wall_ms, times, limit_cpus));
         let memory = reading.memory.map(|used| used.sample(now.wall_ms));
         let disk = reading.disk.and_then(|devices| self.disk.update(now, devices));
@@ -194,7 +197,7 @@ impl Gauges {
     }
 }
 
-fn pressure(now: Moment, waited: [Option<f64>; 3]) -> Option<Sample> {
+fn pressure(now: ClockReading, waited: [Option<f64>; 3]) -> Option<Sample> {
     let worst = waited.into_iter().flatten().reduce(f64::max)?;
     let sample = Sample::new(now.wall_ms, worst, "percent");
     let fields = ["cpu", "memory", "io"].into_iter().zip(waited);
@@ -205,12 +208,12 @@ fn pressure(now: Moment, waited: [Option<f64>; 3]) -> Option<Sample> {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Moment {
-        Moment { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
     }
 
-    /// Returns an answer of Docker on a machine with version 1 or version 2 of control groups.
-    fn stats(v1: bool, cpu_s: u64) -> Stats {
+    /// Returns a response of Docker on a host with version 1 or version 2 of control groups.
+    fn stats(v1: bool, cpu_s: u64) -> ContainerStats {
         let (inactive, rss, read) = if v1 {
             ("total_inactive_file", "total_rss", "Read")
         } else {
@@ -234,12 +237,12 @@ mod tests {
     }
 
     #[test]
-    fn the_engines_numbers_make_the_same_samples_in_both_versions() {
+    fn engine_stats_give_the_same_samples_in_both_cgroup_versions() {
         for v1 in [true, false] {
-            let mut gauges = Gauges::default();
-            gauges.samples(Reading::of_stats(stats(v1, 1), at(1), Some(0.5)));
-            let samples: HashMap<Metric, Sample> = gauges
-                .samples(Reading::of_stats(stats(v1, 2), at(2), Some(0.5)))
+            let mut sampler = ContainerSampler::default();
+            sampler.samples(ContainerReading::from_stats(stats(v1, 1), at(1), Some(0.5)));
+            let samples: HashMap<Metric, Sample> = sampler
+                .samples(ContainerReading::from_stats(stats(v1, 2), at(2), Some(0.5)))
                 .into_iter()
                 .collect();
             let value = |metric| samples[&metric].value();
@@ -257,10 +260,10 @@ mod tests {
         }
     }
 
-    /// Podman 4.3 answers with zeros and nulls for values that it does not know. These must not be reported as
+    /// Podman 4.3 returns zeros and nulls for values that it does not know. These must not be reported as
     /// measurements.
     #[test]
-    fn podmans_numbers_are_what_they_mean_and_what_it_does_not_know_is_left_out() {
+    fn podman_stats_are_converted_and_unknown_values_omitted() {
         let podman = |used_ms: u64, cpus: serde_json::Value| {
             let stats = serde_json::json!({
                 "cpu_stats": {
@@ -273,13 +276,13 @@ mod tests {
                 "blkio_stats": {"io_service_bytes_recursive": null},
                 "networks": null,
             });
-            serde_json::from_value::<Stats>(stats).expect("stats")
+            serde_json::from_value::<ContainerStats>(stats).expect("stats")
         };
         for cpus in [serde_json::json!(4), serde_json::json!(0), serde_json::Value::Null] {
-            let mut gauges = Gauges::default();
-            gauges.samples(Reading::of_stats(podman(1000, cpus.clone()), at(1), None));
-            let samples: HashMap<Metric, Sample> = gauges
-                .samples(Reading::of_stats(podman(1030, cpus), at(2), None))
+            let mut sampler = ContainerSampler::default();
+            sampler.samples(ContainerReading::from_stats(podman(1000, cpus.clone()), at(1), None));
+            let samples: HashMap<Metric, Sample> = sampler
+                .samples(ContainerReading::from_stats(podman(1030, cpus), at(2), None))
                 .into_iter()
                 .collect();
             assert_eq!(samples[&Metric::Cpu].value(), 3.0);
@@ -292,23 +295,25 @@ mod tests {
     }
 
     #[test]
-    fn counters_that_began_anew_are_a_new_baseline() {
-        let mut gauges = Gauges::default();
-        gauges.samples(Reading::of_stats(stats(true, 9), at(1), None));
-        let after = gauges.samples(Reading::of_stats(stats(true, 1), at(2), None));
+    fn a_counter_reset_is_a_new_baseline() {
+        let mut sampler = ContainerSampler::default();
+        sampler.samples(ContainerReading::from_stats(stats(true, 9), at(1), None));
+        let after = sampler.samples(ContainerReading::from_stats(stats(true, 1), at(2), None));
         assert!(
             after.iter().all(|(metric, _)| !matches!(metric, Metric::Cpu | Metric::Throttling))
         );
-        let next = gauges.samples(Reading::of_stats(stats(true, 2), at(3), None));
+        let next = sampler.samples(ContainerReading::from_stats(stats(true, 2), at(3), None));
         assert!(next.iter().any(|(metric, cpu)| *metric == Metric::Cpu && cpu.value() == 50.0));
     }
 
     #[test]
     fn throttling_without_a_quota_is_none_and_not_a_division_by_zero() {
-        let none = Throttled::parse("nr_periods 0\nnr_throttled 0\nthrottled_time 0\n");
+        let none = ThrottlingCounters::parse("nr_periods 0\nnr_throttled 0\nthrottled_time 0\n");
         assert_eq!(none.and_then(|t| t.since(t)), Some(0.0));
-        assert_eq!(Throttled::parse("usage_usec 5\n"), None);
-        let v2 = Throttled::parse("usage_usec 5\nnr_periods 4\nnr_throttled 1\nthrottled_usec 9\n");
-        assert_eq!(v2, Some(Throttled { periods: 4, throttled: 1, throttled_us: 9 }));
+        assert_eq!(ThrottlingCounters::parse("usage_usec 5\n"), None);
+        let v2 = ThrottlingCounters::parse(
+            "usage_usec 5\nnr_periods 4\nnr_throttled 1\nthrottled_usec 9\n",
+        );
+        assert_eq!(v2, Some(ThrottlingCounters { periods: 4, throttled: 1, throttled_us: 9 }));
     }
 }

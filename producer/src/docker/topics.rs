@@ -10,12 +10,11 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 
-/// A rollup is a summary of samples over a period. Its topic is the samples' topic with a prefix. This is the longest
-/// such prefix, and the producer's topic names must leave room for it.
+/// The longest prefix of a rollup topic. The producer's topic names must be short enough to allow for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";
 
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.
-const AROUND_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
+const OVERHEAD_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttling".len();
 
 /// The number of id digits in a truncated container name. If a name is too long for a topic, it is
 /// truncated and the first digits of the container's id are appended.
@@ -23,15 +22,15 @@ const ID_DIGITS: usize = 12;
 
 /// The topics of a container's records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Topics {
+pub struct ContainerTopics {
     source: String,
 }
 
-impl Topics {
+impl ContainerTopics {
     /// Returns the topics of the container `name` of `producer`.
     #[must_use]
     pub fn new(producer: &str, name: &str, id: &str) -> Self {
-        let level = level(name, AROUND_BYTES + producer.len(), id);
+        let level = level(name, OVERHEAD_BYTES + producer.len(), id);
         Self { source: format!("docker/{producer}/{level}") }
     }
 
@@ -60,14 +59,14 @@ impl Topics {
     }
 }
 
-/// Encodes `name` as one level of a topic (a part between two slashes). `around` is the length of the rest of the
+/// Encodes `name` as one level of a topic (a part between two slashes). `overhead` is the length of the rest of the
 /// topic, in bytes. A name that is too long is truncated, and the first digits of `id` are appended.
 #[must_use]
-pub fn level(name: &str, around: usize, id: &str) -> String {
+pub fn level(name: &str, overhead: usize, id: &str) -> String {
     let mut level = String::with_capacity(name.len());
-    let room = TOPIC_BYTES_MAX.saturating_sub(around);
-    let cut_at = room.saturating_sub(1 + ID_DIGITS);
-    let mut kept = 0;
+    let capacity = TOPIC_BYTES_MAX.saturating_sub(overhead);
+    let cut_at = capacity.saturating_sub(1 + ID_DIGITS);
+    let mut truncated_len = 0;
     for byte in name.bytes() {
         if is_plain(byte) {
             level.push(char::from(byte));
@@ -76,11 +75,11 @@ pub fn level(name: &str, around: usize, id: &str) -> String {
             let _ = write!(level, "%{byte:02X}");
         }
         if level.len() <= cut_at {
-            kept = level.len();
+            truncated_len = level.len();
         }
     }
-    if level.len() > room || level.is_empty() {
-        level.truncate(kept);
+    if level.len() > capacity || level.is_empty() {
+        level.truncate(truncated_len);
         let _ = write!(level, "-{}", id.get(..ID_DIGITS).unwrap_or(id));
     }
     level
@@ -97,7 +96,7 @@ mod tests {
     use super::*;
 
     fn level(name: &str) -> String {
-        let info = Topics::new("p", name, "0123456789abcdef").info();
+        let info = ContainerTopics::new("p", name, "0123456789abcdef").info();
         info.strip_prefix("info/docker/p/").expect("a level").to_owned()
     }
 
@@ -111,13 +110,13 @@ mod tests {
     }
 
     #[test]
-    fn every_name_of_every_producer_fits_and_long_ones_stay_apart() {
+    fn every_name_fits_and_long_names_stay_distinct() {
         for producer in ["p".to_owned(), "p".repeat(128)] {
             for name in ["x".repeat(60), "x".repeat(400), "é".repeat(200)] {
-                let one = Topics::new(&producer, &name, "0123456789abcdef");
+                let one = ContainerTopics::new(&producer, &name, "0123456789abcdef");
                 let longest = format!("{LONGEST_PREFIX}{}", one.metric(Metric::Throttling));
                 check_topic(longest.as_bytes()).expect("a topic");
-                let other = Topics::new(&producer, &name, "f123456789abcdef");
+                let other = ContainerTopics::new(&producer, &name, "f123456789abcdef");
                 assert_eq!(one == other, name.len() == 60);
             }
         }

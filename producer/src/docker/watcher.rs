@@ -1,17 +1,17 @@
-//! The watcher: connects to the container engine, and passes on the events and the descriptions of the
+//! The watcher: connects to the container engine, and forwards the events and the descriptions of the
 //! containers.
 //!
 //! ```text
-//!  find a socket ──► ask for the version ──► open the event stream ──► list containers ──► pass on events, list again
-//!        ▲                    │                         │                      │                       │
-//!        └── growing pause ◄──┴─────────────────────────┴───── any error ──────┴───────────────────────┘
+//!  find a socket ──► get the version ──► open the event stream ──► list containers ──► forward events, list again
+//!        ▲                  │                       │                      │                       │
+//!        └──── backoff ◄────┴───────────────────────┴───── any error ──────┴───────────────────────┘
 //! ```
 //!
 //! While there is no socket, the watcher looks for one every ten seconds.
 //!
 //! The stream of events is opened before the list of containers is requested, so that no change is missed between the
 //! two. After a lost connection, the stream continues where it ended, as far as the engine remembers its events. The
-//! engine then replays the missed events. They are passed on before the list, because they tell more about what
+//! engine then replays the missed events. They are forwarded before the list, because they show more of what
 //! happened than the list does. As a check, the list is requested again every half minute (with Podman, every three
 //! seconds). A container that is missing from the list is treated as removed. If a container appears in the list
 //! without an event, the watcher requests its details. The filter is applied to these details, because the list may
@@ -20,12 +20,12 @@
 //! A container that the engine cannot describe is skipped and logged once, so that one broken container does not hide
 //! all others. The watcher requests the container's details again after the next list.
 //!
-//! Requests are sent one after the other, so that changes are passed on in the order in which they
+//! Requests are sent one after the other, so that changes are forwarded in the order in which they
 //! happened. But a request without a quick reply continues in the background, and the watcher sends
-//! requests about other containers in the meantime. Until that reply arrives, the watcher holds back the
+//! requests about other containers in the meantime. Until that reply arrives, the watcher defers the
 //! container's events, and does not treat the container as removed even if a list omits it.
 //!
-//! The watcher only passes on messages. [`super::containers`] receives them and decides what to do.
+//! The watcher only forwards messages. [`super::containers`] receives them and decides what to do.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -40,160 +40,162 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
-use super::Watch;
-use super::containers::{CONTAINERS_MAX, News};
+use super::DockerConfig;
+use super::api_types::{ContainerSummary, EventMessage};
+use super::client::{DockerClient, EngineAddress, EngineError, EventStream, require_present};
+use super::containers::{CONTAINERS_MAX, DockerUpdate};
 use super::details::RUNNING;
-use super::engine::{Address, Engine, EngineError, Events, present};
-use super::events::{Action, FILTERS, Happening};
-use super::question::{EngineAnswer, EngineQuestion, PAST_EVENTS_MAX, QUIET, Tale};
-use super::shapes::{Event, Listed};
-use crate::readings::Moment;
+use super::events::{ContainerEvent, EVENT_FILTERS, EventAction};
+use super::request::{
+    ContainerReply, DockerRequest, DockerResponse, PAST_EVENTS_MAX, REPLAY_IDLE_TIMEOUT,
+};
+use crate::host::ClockReading;
 
 /// How often the list of containers is requested even if no event arrives.
-const LIST_EVERY: Duration = Duration::from_secs(30);
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The interval at which the list of containers is requested from Podman. It is short because Podman
 /// often sends no event for a stop, so the stop must be detected from the state `stopping` in the list.
 /// That state lasts until the container has ended, which takes up to ten seconds if the container
 /// ignores SIGTERM.
-const LIST_EVERY_PODMAN: Duration = Duration::from_secs(3);
+const LIST_INTERVAL_PODMAN: Duration = Duration::from_secs(3);
 
 /// The interval at which the watcher looks for the socket of a container engine if it has found none. It
 /// keeps looking because an engine may be installed later.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause before the first attempt to reconnect to a container engine. Each further pause is twice as long.
-const PAUSE_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
 
 /// The maximum pause between two attempts to connect.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// The number of consecutive requests without a reply after which the watcher assumes that the whole container engine
 /// hangs, not just one container.
-const SLOW_MAX: u32 = 3;
+const TIMEOUTS_MAX: u32 = 3;
 
 /// How long the watcher waits for a reply before it moves on to other containers. The wait is short
 /// because a container engine usually replies within milliseconds, and the other containers must be
 /// measured every second.
-const PATIENCE: Duration = Duration::from_millis(500);
+const INLINE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of requests that wait for a reply in the background. The limit keeps requests from piling up at
 /// a busy container engine.
-const ASIDE_MAX: usize = 8;
+const BACKGROUND_REQUESTS_MAX: usize = 8;
 
 /// The maximum number of characters in the message that explains why the container engine cannot be queried.
-const WHY_CHARS_MAX: usize = 300;
+const ERROR_CHARS_MAX: usize = 300;
 
-const LIST: &str = "/containers/json?all=1";
+const LIST_PATH: &str = "/containers/json?all=1";
 
 /// The ids of the containers that the container engine must measure, because their cgroup files are not visible to this
 /// process.
-pub type Asked = std::rc::Rc<std::cell::RefCell<Vec<String>>>;
+pub type StatsTargets = std::rc::Rc<std::cell::RefCell<Vec<String>>>;
 
 /// Watches the containers of a container engine, and reports their events and descriptions through a channel.
-pub struct Watcher<'a> {
-    watch: &'a Watch,
+pub struct EngineWatcher<'a> {
+    config: &'a DockerConfig,
     clock: &'a SharedClock,
-    measure_every: Duration,
-    news: Sender<News>,
-    asked: Asked,
+    stats_interval: Duration,
+    updates: Sender<DockerUpdate>,
+    stats_targets: StatsTargets,
     /// For each known container, the state (such as `running`) that the container engine last reported.
-    described: HashMap<String, String>,
+    states: HashMap<String, String>,
     /// The ids of the containers for which a request to the container engine failed. Only the first failure for each
     /// container is logged.
-    passed_over: HashSet<String>,
+    skipped: HashSet<String>,
     /// The requests that wait for a reply in the background.
-    asking: JoinSet<EngineAnswer>,
-    /// The containers that have an unanswered request in the background. Each entry holds the container's events that
+    background: JoinSet<DockerResponse>,
+    /// The containers that have a pending request in the background. Each entry holds the container's events that
     /// arrived after the request was sent.
-    aside: HashMap<String, Vec<Happening>>,
+    deferred: HashMap<String, Vec<ContainerEvent>>,
     /// How many requests about containers have timed out since the container engine last replied.
-    slow: u32,
-    /// How many requests about containers the container engine has answered.
-    heard: u64,
+    timeouts: u32,
+    /// How many requests about containers the container engine has completed.
+    reply_count: u64,
     /// The time of the newest event, in Unix nanoseconds of the container engine's clock.
     newest_event: Option<u64>,
-    said: Said,
+    logged_state: ConnectionState,
 }
 
 /// The connection state that was logged last, so that it is not logged again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Said {
-    Nothing,
+enum ConnectionState {
+    Unknown,
     NoSocket,
     Connected,
-    Lost,
+    Disconnected,
 }
 
-impl<'a> Watcher<'a> {
+impl<'a> EngineWatcher<'a> {
     /// Creates a watcher that does not know any container yet.
     #[must_use]
     pub fn new(
-        watch: &'a Watch,
+        config: &'a DockerConfig,
         clock: &'a SharedClock,
-        measure_every: Duration,
-        news: Sender<News>,
-        asked: Asked,
+        stats_interval: Duration,
+        updates: Sender<DockerUpdate>,
+        stats_targets: StatsTargets,
     ) -> Self {
         Self {
-            watch,
+            config,
             clock,
-            measure_every,
-            news,
-            asked,
-            described: HashMap::new(),
-            passed_over: HashSet::new(),
-            asking: JoinSet::new(),
-            aside: HashMap::new(),
-            slow: 0,
-            heard: 0,
+            stats_interval,
+            updates,
+            stats_targets,
+            states: HashMap::new(),
+            skipped: HashSet::new(),
+            background: JoinSet::new(),
+            deferred: HashMap::new(),
+            timeouts: 0,
+            reply_count: 0,
             newest_event: None,
-            said: Said::Nothing,
+            logged_state: ConnectionState::Unknown,
         }
     }
 
     /// Runs forever. Connects again when the connection to the container engine is lost.
     pub async fn run(mut self) -> Infallible {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
             let Some(address) = self.address() else {
-                if self.said != Said::NoSocket {
+                if self.logged_state != ConnectionState::NoSocket {
                     info!(
                         "no Docker or Podman socket was found: containers are not watched until \
-                         there is one (name it with DOCKER_HOST, or say --docker=off)"
+                         there is one (set DOCKER_HOST, or use --docker=off)"
                     );
-                    self.said = Said::NoSocket;
-                    let why = "no Docker or Podman socket was found".to_owned();
-                    self.pass_on(News::Lost(why)).await;
+                    self.logged_state = ConnectionState::NoSocket;
+                    let reason = "no Docker or Podman socket was found".to_owned();
+                    self.send_update(DockerUpdate::Disconnected(reason)).await;
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(DISCOVERY_INTERVAL).await;
                 continue;
             };
-            let Err(error) = self.attend(&address).await;
-            self.asking = JoinSet::new();
-            for (id, happened) in std::mem::take(&mut self.aside) {
-                for happening in happened {
-                    self.pass_on(News::Happened(id.clone(), happening)).await;
+            let Err(error) = self.watch_engine(&address).await;
+            self.background = JoinSet::new();
+            for (id, events) in std::mem::take(&mut self.deferred) {
+                for event in events {
+                    self.send_update(DockerUpdate::Event(id.clone(), event)).await;
                 }
             }
             // The error text is shortened because it is sent to the parent process in a line of limited length.
-            let why = error.to_string().chars().take(WHY_CHARS_MAX).collect();
-            self.pass_on(News::Lost(why)).await;
-            if self.said == Said::Connected {
-                pause = PAUSE_MIN;
+            let reason = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
+            self.send_update(DockerUpdate::Disconnected(reason)).await;
+            if self.logged_state == ConnectionState::Connected {
+                backoff = BACKOFF_MIN;
             }
-            if self.said != Said::Lost {
-                warn!("the engine cannot be asked: {error}; trying again with growing pauses");
-                self.said = Said::Lost;
+            if self.logged_state != ConnectionState::Disconnected {
+                warn!("the container engine is unavailable: {error}; retrying with backoff");
+                self.logged_state = ConnectionState::Disconnected;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Returns the configured address of the container engine, or else the first of the usual sockets that exists.
-    fn address(&self) -> Option<Address> {
-        if let Some(address) = &self.watch.address {
+    fn address(&self) -> Option<EngineAddress> {
+        if let Some(address) = &self.config.address {
             return Some(address.clone());
         }
         let own = PathBuf::from(format!("/run/user/{}", getuid()));
@@ -203,230 +205,245 @@ impl<'a> Watcher<'a> {
             own.join("podman/podman.sock"),
             PathBuf::from("/run/podman/podman.sock"),
         ];
-        sockets.into_iter().find(|socket| socket.exists()).map(Address::Unix)
+        sockets.into_iter().find(|socket| socket.exists()).map(EngineAddress::Unix)
     }
 
     /// Watches one container engine until the connection fails.
-    async fn attend(&mut self, address: &Address) -> Result<Infallible, EngineError> {
-        let engine = Arc::new(Engine::connect(address).await?);
-        let mut events = engine.events(FILTERS, self.newest_event, None).await?;
+    async fn watch_engine(&mut self, address: &EngineAddress) -> Result<Infallible, EngineError> {
+        let client = Arc::new(DockerClient::connect(address).await?);
+        let mut events = client.events(EVENT_FILTERS, self.newest_event, None).await?;
         if self.newest_event.is_some() {
-            self.catch_up(&engine, &mut events).await?;
+            self.replay_missed_events(&client, &mut events).await?;
         }
-        self.described.clear();
-        self.slow = 0;
-        let listed = self.list(&engine).await?;
-        info!("watching {listed} containers of {}", engine.words());
-        self.said = Said::Connected;
-        let mut lists = interval(if engine.is_podman { LIST_EVERY_PODMAN } else { LIST_EVERY });
-        let mut measurements = interval(self.measure_every);
+        self.states.clear();
+        self.timeouts = 0;
+        let listed = self.list(&client).await?;
+        info!("watching {listed} containers of {}", client.description());
+        self.logged_state = ConnectionState::Connected;
+        let mut lists =
+            interval(if client.is_podman { LIST_INTERVAL_PODMAN } else { LIST_INTERVAL });
+        let mut measurements = interval(self.stats_interval);
         measurements.set_missed_tick_behavior(MissedTickBehavior::Skip);
         lists.tick().await;
         loop {
             tokio::select! {
-                event = events.next() => self.heard_of(&engine, &event?).await?,
-                Some(Ok(answer)) = self.asking.join_next() => self.late(&engine, answer).await?,
+                event = events.next() => self.on_message(&client, &event?).await?,
+                Some(Ok(response)) = self.background.join_next() => self.on_background_response(&client, response).await?,
                 _ = lists.tick() => {
-                    self.list(&engine).await?;
+                    self.list(&client).await?;
                 }
-                _ = measurements.tick() => self.measure(&engine).await?,
+                _ = measurements.tick() => self.measure(&client).await?,
             }
         }
     }
 
-    async fn catch_up(
+    async fn replay_missed_events(
         &mut self,
-        engine: &Arc<Engine>,
-        events: &mut Events,
+        client: &Arc<DockerClient>,
+        events: &mut EventStream,
     ) -> Result<(), EngineError> {
-        let told = self.newest_event;
+        let newest = self.newest_event;
         for _ in 0..PAST_EVENTS_MAX {
-            let Ok(event) = timeout(QUIET, events.next()).await else { break };
+            let Ok(event) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else { break };
             let event = event?;
-            // A reopened event stream repeats the last handled event, so events up to its time (`told`) are skipped.
+            // A reopened event stream repeats the last handled event, so events up to its time (`newest`) are skipped.
             // Live events are not filtered like this, because the container engine reports simultaneous events in any
             // order, and its clock may be set back.
-            if Some(event.nanos()) > told {
-                self.heard_of(engine, &event).await?;
+            if Some(event.nanos()) > newest {
+                self.on_message(client, &event).await?;
             }
         }
         Ok(())
     }
 
-    async fn heard_of(&mut self, engine: &Arc<Engine>, event: &Event) -> Result<(), EngineError> {
+    async fn on_message(
+        &mut self,
+        client: &Arc<DockerClient>,
+        event: &EventMessage,
+    ) -> Result<(), EngineError> {
         self.newest_event = self.newest_event.max(Some(event.nanos()));
-        self.happened(engine, &event.actor.id, Happening::new(event)).await
+        self.on_event(client, &event.actor.id, ContainerEvent::new(event)).await
     }
 
-    async fn happened(
+    async fn on_event(
         &mut self,
-        engine: &Arc<Engine>,
+        client: &Arc<DockerClient>,
         id: &str,
-        happening: Happening,
+        event: ContainerEvent,
     ) -> Result<(), EngineError> {
-        if let Some(waiting) = self.aside.get_mut(id) {
-            waiting.push(happening);
+        if let Some(waiting) = self.deferred.get_mut(id) {
+            waiting.push(event);
             return Ok(());
         }
-        match happening.action {
+        match event.action {
             // The container no longer exists, so its details cannot be requested.
-            Action::Destroy => self.untold(id, happening).await,
+            EventAction::Destroy => self.forward_event(id, event).await,
             // A signal alone does not change the container, so its details are not requested.
-            Action::Kill(_) => self.pass_on(News::Happened(id.to_owned(), happening)).await,
-            _ => return self.ask(engine, id, EngineQuestion::Describe(Some(happening))).await,
+            EventAction::Kill(_) => {
+                self.send_update(DockerUpdate::Event(id.to_owned(), event)).await
+            }
+            _ => return self.send_request(client, id, DockerRequest::Inspect(Some(event))).await,
         }
         Ok(())
     }
 
-    /// Passes on a container's event without first requesting the container's details from the engine.
-    async fn untold(&mut self, id: &str, happening: Happening) {
-        self.described.remove(id);
-        self.pass_on(News::Happened(id.to_owned(), happening)).await;
+    /// Forwards a container's event without first requesting the container's details from the engine.
+    async fn forward_event(&mut self, id: &str, event: ContainerEvent) {
+        self.states.remove(id);
+        self.send_update(DockerUpdate::Event(id.to_owned(), event)).await;
     }
 
     /// Requests information about a container, unless another request about it still waits for a reply.
-    async fn ask(
+    async fn send_request(
         &mut self,
-        engine: &Arc<Engine>,
+        client: &Arc<DockerClient>,
         id: &str,
-        question: EngineQuestion,
+        request: DockerRequest,
     ) -> Result<(), EngineError> {
-        if self.aside.contains_key(id) {
+        if self.deferred.contains_key(id) {
             return Ok(());
         }
-        let patience = match self.passed_over.contains(id) {
-            _ if self.aside.len() >= ASIDE_MAX => Duration::MAX,
+        let wait = match self.skipped.contains(id) {
+            _ if self.deferred.len() >= BACKGROUND_REQUESTS_MAX => Duration::MAX,
             // An earlier request about this container failed. So the new request runs in the background, and this
             // function does not wait for its reply.
             true => Duration::ZERO,
-            false => PATIENCE,
+            false => INLINE_TIMEOUT,
         };
-        let mut asking =
-            Box::pin(question.ask(engine.clone(), id.to_owned(), self.heard, self.watch.output));
-        match timeout(patience, &mut asking).await {
-            Ok(answer) => self.answered(answer).await,
+        let mut pending = Box::pin(request.send(
+            client.clone(),
+            id.to_owned(),
+            self.reply_count,
+            self.config.send_logs,
+        ));
+        match timeout(wait, &mut pending).await {
+            Ok(response) => self.on_response(response).await,
             Err(_) => {
-                self.aside.insert(id.to_owned(), Vec::new());
-                self.asking.spawn(asking);
+                self.deferred.insert(id.to_owned(), Vec::new());
+                self.background.spawn(pending);
                 Ok(())
             }
         }
     }
 
     /// Handles the container engine's reply to a background request about a container. Then handles the container's
-    /// events that were held back during the request.
-    async fn late(
+    /// events that were deferred during the request.
+    async fn on_background_response(
         &mut self,
-        engine: &Arc<Engine>,
-        answer: EngineAnswer,
+        client: &Arc<DockerClient>,
+        response: DockerResponse,
     ) -> Result<(), EngineError> {
-        let id = answer.id.clone();
-        let waiting = self.aside.remove(&id).unwrap_or_default();
-        let hangs = matches!(answer.tale, Err(EngineError::Slow(_)));
-        self.answered(answer).await?;
-        for happening in waiting {
-            if hangs {
-                self.untold(&id, happening).await;
+        let id = response.id.clone();
+        let waiting = self.deferred.remove(&id).unwrap_or_default();
+        let timed_out = matches!(response.reply, Err(EngineError::Timeout(_)));
+        self.on_response(response).await?;
+        for event in waiting {
+            if timed_out {
+                self.forward_event(&id, event).await;
             } else {
-                self.happened(engine, &id, happening).await?;
+                self.on_event(client, &id, event).await?;
             }
         }
         Ok(())
     }
 
-    async fn answered(&mut self, answer: EngineAnswer) -> Result<(), EngineError> {
-        let EngineAnswer { id, question, tale, heard } = answer;
-        match (self.unless_broken(&id, tale, heard)?, question) {
-            (Some(Tale::Details(Some(details))), EngineQuestion::Describe(cause)) => {
-                self.described.insert(id, details.state.clone());
-                self.pass_on(News::Seen(details, cause)).await;
+    async fn on_response(&mut self, response: DockerResponse) -> Result<(), EngineError> {
+        let DockerResponse { id, request, reply, reply_count } = response;
+        match (self.classify_reply(&id, reply, reply_count)?, request) {
+            (Some(ContainerReply::Details(Some(details))), DockerRequest::Inspect(cause)) => {
+                self.states.insert(id, details.state.clone());
+                self.send_update(DockerUpdate::Inspected(details, cause)).await;
             }
-            (Some(Tale::Stats(Some(stats))), _) => {
+            (Some(ContainerReply::Stats(Some(stats))), _) => {
                 let wall_ms = self.clock.wall_ms();
-                let now = Moment { wall_ms, monotonic_us: self.clock.monotonic_us() };
-                self.pass_on(News::Measured(id, stats, now)).await;
+                let now = ClockReading { wall_ms, monotonic_us: self.clock.monotonic_us() };
+                self.send_update(DockerUpdate::Stats(id, stats, now)).await;
             }
-            (_, EngineQuestion::Describe(Some(happening))) => self.untold(&id, happening).await,
+            (_, DockerRequest::Inspect(Some(event))) => self.forward_event(&id, event).await,
             _ => {}
         }
         Ok(())
     }
 
-    /// Sorts the result of a request about one container. Returns the answer if there is one, `None` if the failure
-    /// concerns only this container, and an error if the whole container engine has failed.
-    fn unless_broken(
+    /// Classifies the result of a request about one container. Returns the response if there is one, `None` if the
+    /// failure concerns only this container, and an error if the whole container engine has failed.
+    fn classify_reply(
         &mut self,
         id: &str,
-        tale: Result<Tale, EngineError>,
-        heard: u64,
-    ) -> Result<Option<Tale>, EngineError> {
-        let error = match tale {
-            Err(error @ EngineError::Slow(_)) => {
-                self.slow += u32::from(heard == self.heard);
-                if self.slow >= SLOW_MAX {
+        reply: Result<ContainerReply, EngineError>,
+        reply_count: u64,
+    ) -> Result<Option<ContainerReply>, EngineError> {
+        let error = match reply {
+            Err(error @ EngineError::Timeout(_)) => {
+                self.timeouts += u32::from(reply_count == self.reply_count);
+                if self.timeouts >= TIMEOUTS_MAX {
                     return Err(error);
                 }
                 error
             }
-            Err(error @ (EngineError::Refused { .. } | EngineError::Nonsense { .. })) => error,
+            Err(
+                error @ (EngineError::ErrorStatus { .. } | EngineError::InvalidResponse { .. }),
+            ) => error,
             Err(error) => return Err(error),
-            Ok(tale) => {
-                (self.slow, self.heard) = (0, self.heard + 1);
-                return Ok(Some(tale));
+            Ok(reply) => {
+                (self.timeouts, self.reply_count) = (0, self.reply_count + 1);
+                return Ok(Some(reply));
             }
         };
-        if self.passed_over.insert(id.to_owned()) {
-            warn!("a container is skipped until the engine answers requests about it: {error}");
+        if self.skipped.insert(id.to_owned()) {
+            warn!("a container is skipped until the engine responds to requests about it: {error}");
         }
         Ok(None)
     }
 
     /// Requests the list of containers, and the details of those that are new or have changed. Returns the number of
     /// containers to watch.
-    async fn list(&mut self, engine: &Arc<Engine>) -> Result<usize, EngineError> {
-        let mut listed: Vec<Listed> = present(LIST, engine.get(LIST).await?)?;
-        listed
-            .retain(|one| self.described.contains_key(&one.id) || one.may_fit(&self.watch.filter));
-        let mut ids: HashSet<String> = listed.iter().map(|one| one.id.clone()).collect();
-        self.described.retain(|id, _| ids.contains(id));
-        self.passed_over.retain(|id| ids.contains(id));
-        // `aside` holds the containers for which a request to the container engine is still unanswered. They are added
+    async fn list(&mut self, client: &Arc<DockerClient>) -> Result<usize, EngineError> {
+        let mut listed: Vec<ContainerSummary> =
+            require_present(LIST_PATH, client.get(LIST_PATH).await?)?;
+        listed.retain(|summary| {
+            self.states.contains_key(&summary.id) || summary.may_match(&self.config.filter)
+        });
+        let mut ids: HashSet<String> = listed.iter().map(|summary| summary.id.clone()).collect();
+        self.states.retain(|id, _| ids.contains(id));
+        self.skipped.retain(|id| ids.contains(id));
+        // `deferred` holds the containers for which a request to the container engine is still pending. They are added
         // to `ids`, so that they are not treated as removed.
-        ids.extend(self.aside.keys().cloned());
-        // `ids` tells the receiver which containers were removed. It is sent before the details of new containers,
+        ids.extend(self.deferred.keys().cloned());
+        // `ids` shows the receiver which containers were removed. It is sent before the details of new containers,
         // because a new container may reuse the name of a removed one.
-        self.pass_on(News::Listed(ids)).await;
+        self.send_update(DockerUpdate::Listed(ids)).await;
         // If there are too many containers, running ones have priority over those that have ended but were not removed.
-        let running = listed.iter().filter(|one| one.state == RUNNING).count();
-        let mut room = (CONTAINERS_MAX + 1).saturating_sub(running);
-        listed.retain(|one| {
-            let fits = one.state == RUNNING || room > 0;
-            room -= usize::from(fits && one.state != RUNNING);
+        let running = listed.iter().filter(|summary| summary.state == RUNNING).count();
+        let mut capacity = (CONTAINERS_MAX + 1).saturating_sub(running);
+        listed.retain(|summary| {
+            let fits = summary.state == RUNNING || capacity > 0;
+            capacity -= usize::from(fits && summary.state != RUNNING);
             fits
         });
         listed.truncate(CONTAINERS_MAX + 1);
         // `listed` begins with the newest container. It is reversed, so that the oldest container is described first.
         // An older container may have been renamed, and the producer must learn this before it can report a newer
         // container under the old name.
-        for one in listed.iter().rev() {
-            if self.described.get(&one.id) != Some(&one.state) {
-                self.ask(engine, &one.id, EngineQuestion::Describe(None)).await?;
+        for summary in listed.iter().rev() {
+            if self.states.get(&summary.id) != Some(&summary.state) {
+                self.send_request(client, &summary.id, DockerRequest::Inspect(None)).await?;
             }
         }
         Ok(listed.len())
     }
 
-    /// Asks the container engine to measure the containers whose cgroup files are not visible to this process.
-    async fn measure(&mut self, engine: &Arc<Engine>) -> Result<(), EngineError> {
-        let asked = self.asked.borrow().clone();
-        for id in asked {
-            self.ask(engine, &id, EngineQuestion::Measure).await?;
+    /// Requests the stats of the containers whose cgroup files are not visible to this process.
+    async fn measure(&mut self, client: &Arc<DockerClient>) -> Result<(), EngineError> {
+        let stats_targets = self.stats_targets.borrow().clone();
+        for id in stats_targets {
+            self.send_request(client, &id, DockerRequest::Stats).await?;
         }
         Ok(())
     }
 
-    async fn pass_on(&self, news: News) {
+    async fn send_update(&self, update: DockerUpdate) {
         // Sending fails only if the receiver is closed, which happens only when this process ends.
-        let _ = self.news.send(news).await;
+        let _ = self.updates.send(update).await;
     }
 }

@@ -1,5 +1,4 @@
-//! A segment, which is one file of the spool (the folder for records that are not sent yet): a series of records, each
-//! with a checksum.
+//! A segment, which is one file of the spool: a series of records, each with a checksum.
 //!
 //! ```text
 //! file   = "AKSPOOL1" record*
@@ -15,7 +14,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::outgoing::Outgoing;
+use crate::outgoing::OutgoingRecord;
 
 const MAGIC: &[u8] = b"AKSPOOL1";
 const FRAME_HEAD_BYTES: usize = 8;
@@ -56,7 +55,7 @@ impl SegmentWriter {
 }
 
 /// Returns the bytes of a record in the format of a segment file.
-pub(super) fn frame(record: &Outgoing) -> Vec<u8> {
+pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
     let mut body =
         Vec::with_capacity(12 + record.topic.len() + record.key.len() + record.payload.len());
     body.extend_from_slice(&record.sequence.to_be_bytes());
@@ -78,47 +77,50 @@ pub(super) fn frame(record: &Outgoing) -> Vec<u8> {
 
 /// The records of a segment, which is one file of the spool.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Content {
+pub(super) struct SegmentContent {
     /// The complete records.
-    pub(super) records: Vec<Outgoing>,
+    pub(super) records: Vec<OutgoingRecord>,
     /// The number of bytes at the end of the file that do not form a valid record.
-    pub(super) damaged_bytes: usize,
+    pub(super) corrupt_bytes: usize,
 }
 
-/// Reads a segment file. `sender` is the unique name of the producer process that numbered the records. It must be
+/// Reads a segment file. `producer_id` is the id of the producer process that numbered the records. It must be
 /// passed in because the file's content does not include it.
-pub(super) fn read(path: &Path, sender: &Arc<str>) -> io::Result<Content> {
+pub(super) fn read(path: &Path, producer_id: &Arc<str>) -> io::Result<SegmentContent> {
     let bytes = std::fs::read(path)?;
     let mut records = Vec::new();
     let Some(mut rest) = bytes.strip_prefix(MAGIC) else {
-        return Ok(Content { records, damaged_bytes: bytes.len() });
+        return Ok(SegmentContent { records, corrupt_bytes: bytes.len() });
     };
-    while let Some((record, behind)) = take_record(rest, sender) {
+    while let Some((record, remainder)) = decode_record(rest, producer_id) {
         records.push(record);
-        rest = behind;
+        rest = remainder;
     }
-    Ok(Content { records, damaged_bytes: rest.len() })
+    Ok(SegmentContent { records, corrupt_bytes: rest.len() })
 }
 
-fn take_record<'b>(bytes: &'b [u8], sender: &Arc<str>) -> Option<(Outgoing, &'b [u8])> {
+fn decode_record<'b>(
+    bytes: &'b [u8],
+    producer_id: &Arc<str>,
+) -> Option<(OutgoingRecord, &'b [u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
-    let (body, behind) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    let (body, remainder) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
     if crc32c::crc32c(body) != u32::from_be_bytes(*crc) {
         return None;
     }
     let (sequence, rest) = body.split_first_chunk::<8>()?;
-    let (topic, rest) = take_text(rest)?;
-    let (key, payload) = take_text(rest)?;
+    let (topic, rest) = decode_text(rest)?;
+    let (key, payload) = decode_text(rest)?;
     let sequence = u64::from_be_bytes(*sequence);
-    let (sender, payload) = (sender.clone(), payload.to_vec());
-    Some((Outgoing { sender, sequence, topic, key, payload }, behind))
+    let (producer_id, payload) = (producer_id.clone(), payload.to_vec());
+    Some((OutgoingRecord { producer_id, sequence, topic, key, payload }, remainder))
 }
 
-fn take_text(bytes: &[u8]) -> Option<(String, &[u8])> {
+fn decode_text(bytes: &[u8]) -> Option<(String, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<2>()?;
-    let (text, behind) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
-    Some((String::from_utf8(text.to_vec()).ok()?, behind))
+    let (text, remainder) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
+    Some((String::from_utf8(text.to_vec()).ok()?, remainder))
 }
 
 #[cfg(test)]
@@ -127,9 +129,9 @@ mod tests {
 
     use super::*;
 
-    fn record(sequence: u64, payload: &[u8]) -> Outgoing {
-        Outgoing {
-            sender: "p.1".into(),
+    fn record(sequence: u64, payload: &[u8]) -> OutgoingRecord {
+        OutgoingRecord {
+            producer_id: "p.1".into(),
             sequence,
             topic: "metrics/docker/p/cpu".to_owned(),
             key: "p".to_owned(),
@@ -137,31 +139,31 @@ mod tests {
         }
     }
 
-    fn written(records: &[Outgoing]) -> (tempfile::TempDir, std::path::PathBuf) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("1.spool");
+    fn written(records: &[OutgoingRecord]) -> (tempfile::TempDir, std::path::PathBuf) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("1.spool");
         let mut writer = SegmentWriter::create(&path).expect("created");
         for record in records {
-            writer.append(&frame(record)).expect("written");
+            writer.append(&encode_frame(record)).expect("written");
         }
         assert_eq!(writer.bytes(), std::fs::metadata(&path).expect("there").len());
-        (folder, path)
+        (dir, path)
     }
 
     #[test]
-    fn a_file_that_is_there_is_never_written_over() {
-        let (_folder, path) = written(&[]);
+    fn an_existing_file_is_never_overwritten() {
+        let (_dir, path) = written(&[]);
         let error = SegmentWriter::create(&path).expect_err("exists");
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
     }
 
     #[test]
-    fn what_is_no_segment_has_no_records_and_all_of_it_is_damaged() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("x");
+    fn a_foreign_file_has_no_records_and_is_all_corrupt() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("x");
         std::fs::write(&path, b"something else").expect("written");
         let content = read(&path, &"p.1".into()).expect("read");
-        assert_eq!(content, Content { records: Vec::new(), damaged_bytes: 14 });
+        assert_eq!(content, SegmentContent { records: Vec::new(), corrupt_bytes: 14 });
     }
 
     proptest! {
@@ -171,8 +173,8 @@ mod tests {
         ) {
             let records: Vec<_> =
                 (1..).zip(&payloads).map(|(n, payload)| record(n, payload)).collect();
-            let (_folder, path) = written(&records);
-            prop_assert_eq!(read(&path, &"p.1".into()).expect("read"), Content { records, damaged_bytes: 0 });
+            let (_dir, path) = written(&records);
+            prop_assert_eq!(read(&path, &"p.1".into()).expect("read"), SegmentContent { records, corrupt_bytes: 0 });
         }
 
         #[test]
@@ -180,9 +182,9 @@ mod tests {
             cut in 0_usize..1000, flip in any::<bool>()
         ) {
             let records: Vec<_> = (1..=5).map(|n| record(n, b"{\"ts\":1}")).collect();
-            let (_folder, path) = written(&records);
+            let (_dir, path) = written(&records);
             let mut bytes = std::fs::read(&path).expect("read");
-            let frame_bytes = frame(&records[0]).len();
+            let frame_bytes = encode_frame(&records[0]).len();
             let at = cut % bytes.len();
             if flip { bytes[at] ^= 1 } else { bytes.truncate(at) }
             std::fs::write(&path, &bytes).expect("written");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::Value;
 
-use crate::support::{FakeBroker, Producer, wait_until};
+use crate::support::{FakeBroker, ProducerProcess, wait_until};
 
 const IMAGE: &str = "debian:bookworm-slim";
 
@@ -17,7 +17,7 @@ fn docker(args: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// Returns true if the test must be skipped because no container can be created on this machine.
+/// Returns true if the test must be skipped because no container can be created on this host.
 /// Prints the reason in that case.
 fn skipped() -> bool {
     match docker(&["image", "inspect", "--format", "{{.Id}}", IMAGE]) {
@@ -35,10 +35,10 @@ struct Container {
 }
 
 impl Container {
-    fn run(what: &str, flags: &[&str], command: &str) -> Self {
+    fn run(label: &str, flags: &[&str], command: &str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::SeqCst);
-        let name = format!("akt-docker-{what}-{}-{number}", std::process::id());
+        let name = format!("akt-docker-{label}-{}-{number}", std::process::id());
         let head = ["run", "--detach", "--name", &name];
         let tail = [IMAGE, "sh", "-c", command];
         docker(&[&head[..], flags, &tail[..]].concat()).expect("a container");
@@ -61,17 +61,17 @@ impl Drop for Container {
 }
 
 /// Starts a producer that watches only the containers of these tests, once a second.
-fn watching(broker: &FakeBroker, spool: &Path) -> Producer {
+fn start_producer(broker: &FakeBroker, spool: &Path) -> ProducerProcess {
     let include = format!("--include=akt-docker-*-{}-*", std::process::id());
-    Producer::start_with(&broker.address(), spool, &[&include, "--interval=1s"])
+    ProducerProcess::start_with(&broker.address(), spool, &[&include, "--interval=1s"])
 }
 
 fn samples(broker: &FakeBroker, topic: &str) -> Vec<Value> {
     broker.records_in(topic).into_iter().map(|record| record.sample).collect()
 }
 
-fn wait_for(broker: &FakeBroker, topic: &str, fits: impl Fn(&Value) -> bool) -> Value {
-    wait_until(topic, || samples(broker, topic).into_iter().find(|sample| fits(sample)))
+fn wait_for(broker: &FakeBroker, topic: &str, matches: impl Fn(&Value) -> bool) -> Value {
+    wait_until(topic, || samples(broker, topic).into_iter().find(|sample| matches(sample)))
 }
 
 /// Returns the CPU use that `docker stats` shows, in percent of one CPU.
@@ -86,11 +86,11 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     let flags = ["--cpus=0.1", "--memory=64m", "--pids-limit=50", "--label=aklight.alert.cpu=> 9"];
     let busy = Container::run("busy", &flags, "while :; do :; done");
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     let cpu = busy.topic("metrics", "/cpu");
     wait_until("samples", || (samples(&broker, &cpu).len() >= 3).then_some(()));
     let theirs: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
@@ -98,7 +98,7 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
         samples(&broker, &cpu).iter().filter_map(|sample| sample["value"].as_f64()).collect();
     // The producer and the container engine measure during different seconds. The results are still
     // comparable, because the CPU quota keeps the container's use near 10 % in every second. Even a
-    // busy machine gives the container these 10 %.
+    // busy host gives the container these 10 %.
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
     let difference = (mean(&theirs) - mean(&ours[1..])).abs();
     assert!(difference < 4.0, "ours {ours:?}, theirs {theirs:?}");
@@ -119,13 +119,13 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
 }
 
 #[test]
-fn a_container_killed_for_memory_says_so_with_its_last_minute() {
+fn an_oom_kill_is_reported_with_the_last_minute() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     let flags = ["--memory=32m", "--memory-swap=32m"];
     let killed = Container::run("oom", &flags, "sleep 3.5; exec tail /dev/zero");
     let events = killed.topic("events", "");
@@ -144,51 +144,51 @@ fn a_container_killed_for_memory_says_so_with_its_last_minute() {
     assert_eq!((&state["exit_code"], &state["oom_killed"]), (&137.into(), &1.into()));
     // The producer must send the `die` event before the sample that shows the container as exited.
     let records = broker.records();
-    let place = |topic: &str, field: &str, value: &Value| {
+    let position = |topic: &str, field: &str, value: &Value| {
         records.iter().position(|r| r.topic == topic && r.sample[field] == *value)
     };
-    let die = place(&events, "event", &"die".into());
-    assert!(die < place(&killed.topic("metrics", "/state"), "state", &"exited".into()));
+    let die = position(&events, "event", &"die".into());
+    assert!(die < position(&killed.topic("metrics", "/state"), "state", &"exited".into()));
 }
 
 #[test]
-fn containers_come_and_go_without_a_ghost() {
+fn a_removed_container_has_no_more_samples() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     let before = Container::run("before", &[], "sleep 600");
     let out = Container::run("out", &["--label=aklight.enable=false"], "sleep 600");
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     wait_for(&broker, &before.topic("metrics", "/memory"), |_| true);
     let later = Container::run("later", &[], "sleep 600");
     wait_for(&broker, &later.topic("metrics", "/memory"), |_| true);
     before.remove();
     let info = wait_for(&broker, &before.topic("info", ""), |info| info["value"] == 0);
     assert!(info["ts"].is_u64());
-    let told: Vec<String> = samples(&broker, &before.topic("events", ""))
+    let events: Vec<String> = samples(&broker, &before.topic("events", ""))
         .iter()
         .filter_map(|event| event["event"].as_str().map(str::to_owned))
         .collect();
-    assert_eq!(told, ["die", "destroy"]);
-    let ghost = samples(&broker, &before.topic("metrics", "/state")).len();
+    assert_eq!(events, ["die", "destroy"]);
+    let samples_at_removal = samples(&broker, &before.topic("metrics", "/state")).len();
     let seen = samples(&broker, &later.topic("metrics", "/state")).len();
     wait_until("more of the other", || {
         (samples(&broker, &later.topic("metrics", "/state")).len() > seen + 2).then_some(())
     });
-    assert_eq!(samples(&broker, &before.topic("metrics", "/state")).len(), ghost);
+    assert_eq!(samples(&broker, &before.topic("metrics", "/state")).len(), samples_at_removal);
     assert!(broker.records().iter().all(|record| !record.topic.contains(&out.name)));
 }
 
 #[test]
-fn a_container_that_fails_again_and_again_is_restarting_and_counted() {
+fn a_crash_looping_container_is_restarting_and_counted() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     let failing = Container::run("failing", &["--restart=always"], "sleep 0.3; exit 3");
     let events = failing.topic("events", "");
     let die = wait_for(&broker, &events, |event| event["event"] == "die");
@@ -202,17 +202,17 @@ fn a_container_that_fails_again_and_again_is_restarting_and_counted() {
 }
 
 #[test]
-fn what_somebody_asked_for_is_no_failure_and_a_crash_after_a_harmless_signal_is_one() {
+fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     // The first process of a container ignores SIGTERM unless it handles the signal. So all these
     // containers are ended by SIGKILL, which gives exit code 137.
-    let run = |what| Container::run(what, &[], "sleep 600");
-    let asked = [
+    let run = |name| Container::run(name, &[], "sleep 600");
+    let requested = [
         (run("stop"), &["stop", "--time=1"][..]),
         (run("kill"), &["kill"]),
         (run("restart"), &["restart", "--time=1"]),
@@ -227,7 +227,7 @@ fn what_somebody_asked_for_is_no_failure_and_a_crash_after_a_harmless_signal_is_
         let states = samples(&broker, &container.topic("metrics", "/state"));
         (die["failed"].clone(), states.iter().any(|state| state["failed"] == 1))
     };
-    for (container, command) in &asked {
+    for (container, command) in &requested {
         wait_for(&broker, &container.topic("metrics", "/state"), |_| true);
         docker(&[command, &[container.name.as_str()][..]].concat()).expect("done");
         assert_eq!(failure(container, 137), (0.into(), false), "{command:?}");
@@ -240,12 +240,12 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     // Each container fails once, when the file /fail appears.
-    let run = |what, flags: &[&str], fail: &str| {
+    let run = |name, flags: &[&str], fail: &str| {
         let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
-        Container::run(what, flags, &format!("{wait}; echo last words; {fail}"))
+        Container::run(name, flags, &format!("{wait}; echo last words; {fail}"))
     };
     let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
     let cases = [
@@ -253,7 +253,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         (run("missed-oom", &limited, "exec tail /dev/zero"), 137, "running 1"),
         (run("missed-exit", &[], "exit 5"), 5, "exited 0"),
     ];
-    let mut producer = watching(&broker, folder.path());
+    let mut producer = start_producer(&broker, dir.path());
     for (container, ..) in &cases {
         wait_for(&broker, &container.topic("metrics", "/state"), |_| true);
     }
@@ -265,7 +265,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         let inspect = ["inspect", "--format={{.State.Status}} {{.RestartCount}}", &container.name];
         wait_until("the failure", || (docker(&inspect).as_deref() == Ok(*status)).then_some(()));
     }
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     for (container, code, _) in &cases {
         let die = wait_for(&broker, &container.topic("events", ""), |it| it["event"] == "die");
         wait_for(&broker, &container.topic("metrics", "/state"), |state| state["failed"] == 1);
@@ -280,12 +280,12 @@ fn an_unhealthy_container_has_the_output_of_its_health_check() {
     if skipped() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     let check = "--health-cmd=echo connection refused; false";
     let flags = [check, "--health-interval=1s", "--health-retries=1"];
     let unhealthy = Container::run("unhealthy", &flags, "sleep 600");
-    let _producer = watching(&broker, folder.path());
+    let _producer = start_producer(&broker, dir.path());
     let topic = unhealthy.topic("metrics", "/state");
     let state = wait_for(&broker, &topic, |state| state["health"] == "unhealthy");
     assert_eq!(state["health_output"], "connection refused");

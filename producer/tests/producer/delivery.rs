@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::{FakeBroker, Producer, Stored, wait_until};
-use aklight_producer::outgoing::Outgoing;
+use crate::support::{FakeBroker, ProducerProcess, StoredRecord, wait_until};
+use aklight_producer::outgoing::OutgoingRecord;
 use aklight_producer::spool::Spool;
 use nix::sys::signal::Signal;
 
@@ -16,8 +16,8 @@ const INTERVAL_MS: u64 = 200;
 
 /// If the time between two consecutive samples reaches this limit, the tests assume that samples
 /// were lost. The limit corresponds to three missing samples in a row. A smaller gap can occur
-/// when a busy machine wakes the collector late.
-const HOLE_MS: u64 = 4 * INTERVAL_MS;
+/// when a busy host wakes the collector late.
+const GAP_MS: u64 = 4 * INTERVAL_MS;
 
 fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
@@ -40,7 +40,7 @@ fn wait_for_after(broker: &FakeBroker, ts: u64) {
 /// Checks the records of producer processes that ran one after the other. `processes` is the
 /// number of these processes. Every sample must have arrived exactly once, and the sequence
 /// numbers of each process must have no gaps.
-fn check_all_once(records: &[Stored], processes: usize) {
+fn check_all_once(records: &[StoredRecord], processes: usize) {
     let mut sequences = BTreeMap::<&str, Vec<u64>>::new();
     for record in records {
         sequences.entry(&record.producer).or_default().push(record.sequence);
@@ -59,24 +59,24 @@ fn check_all_once(records: &[Stored], processes: usize) {
 
 /// Checks that the samples of each metric are in time order, and that there is no gap between the
 /// first sample and the time `until`.
-fn check_no_hole(broker: &FakeBroker, until: u64) {
+fn check_no_gap(broker: &FakeBroker, until: u64) {
     for metric in METRICS {
-        let times: Vec<u64> = broker.records_of(metric).iter().map(Stored::ts).collect();
+        let times: Vec<u64> = broker.records_of(metric).iter().map(StoredRecord::ts).collect();
         for pair in times.windows(2).take_while(|pair| pair[0] < until) {
             assert!(pair[0] < pair[1], "{metric}: {} before {}", pair[0], pair[1]);
-            assert!(pair[1] - pair[0] < HOLE_MS, "{metric}: hole of {} ms", pair[1] - pair[0]);
+            assert!(pair[1] - pair[0] < GAP_MS, "{metric}: gap of {} ms", pair[1] - pair[0]);
         }
         let last = times.iter().filter(|ts| **ts <= until).max().copied().unwrap_or(0);
-        assert!(until - last < HOLE_MS, "{metric}: nothing in the last {} ms", until - last);
+        assert!(until - last < GAP_MS, "{metric}: nothing in the last {} ms", until - last);
     }
 }
 
 #[test]
 fn samples_of_all_metrics_arrive_with_their_fields() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     let started = now_ms();
-    let _producer = Producer::start(&broker.address(), folder.path());
+    let _producer = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_each(&broker, 5);
     let fields: [(&str, &str, &[&str]); 4] = [
         ("cpu", "percent", &["cpus", "limit_cpus", "limit_percent", "usage_us"]),
@@ -119,10 +119,10 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
 }
 
 #[test]
-fn minutes_and_the_producers_own_cost_are_sent_too() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn rollups_and_self_usage_are_sent_too() {
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let mut producer = Producer::start(&broker.address(), folder.path());
+    let mut producer = ProducerProcess::start(&broker.address(), dir.path());
     wait_until("a cost", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
     producer.wait();
@@ -145,10 +145,10 @@ fn minutes_and_the_producers_own_cost_are_sent_too() {
 }
 
 #[test]
-fn a_busy_processor_shows() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn a_busy_cpu_is_measured() {
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let _producer = Producer::start(&broker.address(), folder.path());
+    let _producer = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_each(&broker, 1);
     let from = now_ms();
     let busy = Instant::now();
@@ -157,7 +157,7 @@ fn a_busy_processor_shows() {
     }
     let until = now_ms();
     wait_for_after(&broker, until);
-    let within = |record: &Stored| record.ts() > from + INTERVAL_MS && record.ts() <= until;
+    let within = |record: &StoredRecord| record.ts() > from + INTERVAL_MS && record.ts() <= until;
     let highest = broker
         .records_of("cpu")
         .iter()
@@ -168,10 +168,10 @@ fn a_busy_processor_shows() {
 }
 
 #[test]
-fn every_sample_of_a_gap_arrives_once_in_order_and_late() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut broker = FakeBroker::start();
-    let producer = Producer::start(&broker.address(), folder.path());
+    let producer = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_each(&broker, 3);
     assert!(broker.records().iter().all(|record| !record.is_late()));
     broker.stop();
@@ -181,13 +181,13 @@ fn every_sample_of_a_gap_arrives_once_in_order_and_late() {
     broker.restart();
     wait_for_after(&broker, gap_until + 2 * 5000);
     check_all_once(&broker.records(), 1);
-    check_no_hole(&broker, gap_until + 2 * 5000);
+    check_no_gap(&broker, gap_until + 2 * 5000);
     // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
     // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
     let of_gap: Vec<_> = broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
     assert!(of_gap.len() > 60, "{} samples in 4.8 s", of_gap.len());
-    assert!(of_gap.iter().all(Stored::is_late));
+    assert!(of_gap.iter().all(StoredRecord::is_late));
     let after: Vec<_> =
         broker.records().into_iter().filter(|r| r.ts() > gap_until + 6000).collect();
     assert!(after.iter().all(|record| !record.is_late()), "no longer late");
@@ -195,54 +195,54 @@ fn every_sample_of_a_gap_arrives_once_in_order_and_late() {
     for line in ["connected to", "no broker is", "connected again to", "late samples to send"] {
         assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
     }
-    let spooled = std::fs::read_dir(folder.path()).expect("listed");
+    let spooled = std::fs::read_dir(dir.path()).expect("listed");
     let names: Vec<_> = spooled.map(|entry| entry.expect("an entry").file_name()).collect();
     assert!(names.iter().all(|name| name != "spool"), "all records were acknowledged: {names:?}");
     assert!(!names.iter().any(|n| Path::new(n).extension().is_some()), "{names:?}");
 }
 
 #[test]
-fn a_producer_killed_in_a_gap_loses_nothing_it_had_spooled() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut broker = FakeBroker::start();
     broker.stop();
-    let mut first = Producer::start(&broker.address(), folder.path());
+    let mut first = ProducerProcess::start(&broker.address(), dir.path());
     first.collectors();
     let started = now_ms();
     wait_until("some samples", || (now_ms() > started + 2000).then_some(()));
     let killed = now_ms();
     first.kill();
-    let mut second = Producer::start(&broker.address(), folder.path());
+    let mut second = ProducerProcess::start(&broker.address(), dir.path());
     let restarted = now_ms();
     wait_until("some samples", || (now_ms() > restarted + 2000).then_some(()));
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
-    let _third = Producer::start(&broker.address(), folder.path());
+    let _third = ProducerProcess::start(&broker.address(), dir.path());
     let third_from = now_ms();
     broker.restart();
     wait_for_after(&broker, third_from + 2000);
     check_all_once(&broker.records(), 3);
-    check_no_hole(&broker, killed);
+    check_no_gap(&broker, killed);
     for metric in METRICS {
         let records = broker.records_of(metric);
         assert!(records.iter().filter(|r| r.ts() < killed).count() >= 7, "{metric}: {records:?}");
         let second = records.iter().filter(|r| (restarted..third_from).contains(&r.ts())).count();
         assert!(second >= 7, "{metric}: {second}");
-        assert!(records.iter().filter(|r| r.ts() < third_from).all(Stored::is_late));
-        assert!(records.is_sorted_by_key(Stored::ts), "{metric}");
+        assert!(records.iter().filter(|r| r.ts() < third_from).all(StoredRecord::is_late));
+        assert!(records.is_sorted_by_key(StoredRecord::ts), "{metric}");
     }
     assert_eq!(broker.below_window(), 0);
 }
 
 #[test]
-fn answers_that_never_came_double_nothing_across_a_restart() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn lost_acks_cause_no_duplicates_across_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut broker = FakeBroker::start();
-    let mut first = Producer::start(&broker.address(), folder.path());
+    let mut first = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_each(&broker, 2);
-    broker.fall_silent();
-    let silent_from = now_ms();
-    wait_for_after(&broker, silent_from + 1000);
+    broker.mute();
+    let muted_from = now_ms();
+    wait_for_after(&broker, muted_from + 1000);
     broker.stop();
     wait_until("the loss", || first.log().contains("no broker is available").then_some(()));
     let lost = now_ms();
@@ -250,42 +250,46 @@ fn answers_that_never_came_double_nothing_across_a_restart() {
     let killed = now_ms();
     first.kill();
     broker.restart();
-    let _second = Producer::start(&broker.address(), folder.path());
+    let _second = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_after(&broker, killed + 2000);
-    assert!(broker.repeats() >= 16, "unanswered records are sent again: {}", broker.repeats());
+    assert!(
+        broker.duplicates() >= 16,
+        "unacknowledged records are sent again: {}",
+        broker.duplicates()
+    );
     check_all_once(&broker.records(), 2);
-    check_no_hole(&broker, killed);
+    check_no_gap(&broker, killed);
     assert_eq!(broker.below_window(), 0);
 }
 
 #[test]
-fn the_last_samples_are_sent_or_kept_when_a_signal_ends_the_producer() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn the_last_samples_are_sent_or_spooled_at_shutdown() {
+    let dir = tempfile::tempdir().expect("a directory");
     let mut broker = FakeBroker::start();
-    let mut first = Producer::start(&broker.address(), folder.path());
+    let mut first = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_each(&broker, 2);
-    broker.fall_silent();
+    broker.mute();
     wait_for_after(&broker, now_ms() + 500);
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
-    let ended = broker.records().iter().map(Stored::ts).max().expect("samples");
+    let ended = broker.records().iter().map(StoredRecord::ts).max().expect("samples");
     broker.stop();
     broker.restart();
-    let _second = Producer::start(&broker.address(), folder.path());
+    let _second = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_after(&broker, ended + 1000);
-    assert!(broker.repeats() >= 8, "{}", broker.repeats());
+    assert!(broker.duplicates() >= 8, "{}", broker.duplicates());
     check_all_once(&broker.records(), 2);
 }
 
 #[test]
-fn without_a_place_for_a_spool_a_short_gap_is_kept_in_memory() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("file");
+fn without_a_spool_a_short_outage_is_buffered_in_memory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("file");
     std::fs::write(&file, "").expect("written");
     let mut broker = FakeBroker::start();
-    let producer = Producer::start(&broker.address(), &file.join("spool"));
+    let producer = ProducerProcess::start(&broker.address(), &file.join("spool"));
     wait_for_each(&broker, 2);
-    assert_eq!(producer.log().matches("name a writable folder").count(), 1);
+    assert_eq!(producer.log().matches("specify a writable directory").count(), 1);
     broker.stop();
     let gap_from = now_ms();
     wait_until("the end of the gap", || (now_ms() >= gap_from + 1000).then_some(()));
@@ -293,38 +297,37 @@ fn without_a_place_for_a_spool_a_short_gap_is_kept_in_memory() {
     broker.restart();
     wait_for_after(&broker, gap_until + 1000);
     check_all_once(&broker.records(), 1);
-    check_no_hole(&broker, gap_until);
+    check_no_gap(&broker, gap_until);
 }
 
 #[test]
-fn a_long_backlog_is_sent_once_in_order_though_all_die_midway() {
+fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     const SPOOLED: usize = 20_000;
-    let folder = tempfile::tempdir().expect("a folder");
-    spool(folder.path(), SPOOLED);
+    let dir = tempfile::tempdir().expect("a directory");
+    spool(dir.path(), SPOOLED);
     let mut broker = FakeBroker::start();
     for limit in [5_000, 12_000] {
-        let mut producer = Producer::start(&broker.address(), folder.path());
-        broker.fall_silent_after(limit);
+        let mut producer = ProducerProcess::start(&broker.address(), dir.path());
+        broker.mute_after(limit);
         wait_until("a part of it", || (broker.count() >= limit).then_some(()));
         producer.kill();
         broker.stop();
         broker.restart();
     }
-    let _producer = Producer::start(&broker.address(), folder.path());
+    let _producer = ProducerProcess::start(&broker.address(), dir.path());
     let started = now_ms();
     wait_for_after(&broker, started);
-    assert!(broker.repeats() > 0, "unanswered records are sent again");
+    assert!(broker.duplicates() > 0, "unacknowledged records are sent again");
     assert_eq!(broker.below_window(), 0);
     check_spooled(&broker, SPOOLED);
 }
 
-/// Fills a spool folder in the format of earlier releases, whose file names contain no sender
-/// name.
-fn spool(folder: &Path, records: usize) {
-    let mut spool = Spool::open(folder, 64 << 20, "p1").expect("a spool");
+/// Fills a spool directory in the format of earlier releases, whose file names contain no producer id.
+fn spool(dir: &Path, records: usize) {
+    let mut spool = Spool::open(dir, 64 << 20, "p1").expect("a spool");
     for n in 1..=records as u64 {
-        let record = Outgoing {
-            sender: "p1".into(),
+        let record = OutgoingRecord {
+            producer_id: "p1".into(),
             sequence: n,
             topic: "metrics/docker/p1/cpu".to_owned(),
             key: "p1".to_owned(),
@@ -334,73 +337,74 @@ fn spool(folder: &Path, records: usize) {
         spool.append(&record).expect("written");
     }
     drop(spool);
-    for file in std::fs::read_dir(folder).expect("listed") {
+    for file in std::fs::read_dir(dir).expect("listed") {
         let path = file.expect("a file").path();
         let name = path.file_name().and_then(|name| name.to_str()).expect("text");
-        std::fs::rename(&path, folder.join(name.replace(".p1.", "."))).expect("renamed");
+        std::fs::rename(&path, dir.join(name.replace(".p1.", "."))).expect("renamed");
     }
 }
 
 /// Checks that the records that [`spool`] wrote have arrived, once and in order.
 fn check_spooled(broker: &FakeBroker, records: usize) {
     let cpu = broker.records_of("cpu");
-    let spooled: Vec<u64> = cpu.iter().map(Stored::ts).take_while(|ts| *ts <= 20_000).collect();
+    let spooled: Vec<u64> =
+        cpu.iter().map(StoredRecord::ts).take_while(|ts| *ts <= 20_000).collect();
     assert_eq!(spooled, (1..=records as u64).collect::<Vec<_>>());
 }
 
 #[test]
 fn producers_of_one_name_lose_nothing_to_each_other() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let first = Producer::start(&broker.address(), &folder.path().join("1"));
+    let first = ProducerProcess::start(&broker.address(), &dir.path().join("1"));
     wait_for_each(&broker, 2);
-    let second = Producer::start(&broker.address(), &folder.path().join("2"));
+    let second = ProducerProcess::start(&broker.address(), &dir.path().join("2"));
     let started = now_ms();
     wait_until("both", || {
         let after = broker.records_of("cpu").into_iter().filter(|record| record.ts() > started);
         (after.map(|record| record.producer).collect::<HashSet<_>>().len() == 2).then_some(())
     });
     wait_for_after(&broker, started + 1000);
-    assert_eq!((broker.below_window(), broker.repeats()), (0, 0));
+    assert_eq!((broker.below_window(), broker.duplicates()), (0, 0));
     drop((first, second));
     check_all_once(&broker.records(), 2);
 }
 
 #[test]
-fn a_copied_spool_is_sent_once_and_both_machines_go_on() {
+fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
     const SPOOLED: usize = 5_000;
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
     let producers: Vec<_> = ["1", "2"]
         .into_iter()
-        .map(|copy| {
-            let folder = folder.path().join(copy);
-            std::fs::create_dir(&folder).expect("made");
-            spool(&folder, SPOOLED);
-            Producer::start(&broker.address(), &folder)
+        .map(|name| {
+            let dir = dir.path().join(name);
+            std::fs::create_dir(&dir).expect("made");
+            spool(&dir, SPOOLED);
+            ProducerProcess::start(&broker.address(), &dir)
         })
         .collect();
     wait_until("both", || {
         let names: HashSet<_> = broker.records().into_iter().map(|r| r.producer).collect();
         (names.len() == 3).then_some(())
     });
-    assert_eq!(broker.repeats(), SPOOLED);
+    assert_eq!(broker.duplicates(), SPOOLED);
     assert_eq!(broker.below_window(), 0);
     check_spooled(&broker, SPOOLED);
     drop(producers);
 }
 
 #[test]
-fn what_is_refused_because_another_uses_the_name_is_sent_under_a_new_one() {
+fn records_refused_for_a_duplicate_id_are_resent_under_a_new_one() {
     const SPOOLED: usize = 5_000;
-    let folder = tempfile::tempdir().expect("a folder");
-    spool(folder.path(), SPOOLED);
+    let dir = tempfile::tempdir().expect("a directory");
+    spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start();
     broker.claim("p1", u64::MAX);
-    let producer = Producer::start(&broker.address(), folder.path());
+    let producer = ProducerProcess::start(&broker.address(), dir.path());
     wait_for_after(&broker, now_ms());
     assert!(broker.below_window() > 0, "the broker refused some");
-    assert_eq!(producer.log().matches("another producer sends as 'p1' too").count(), 1);
+    assert_eq!(producer.log().matches("producer id 'p1' is used by another producer").count(), 1);
     check_spooled(&broker, SPOOLED);
     check_all_once(&broker.records(), 2);
 }

@@ -1,10 +1,10 @@
-//! Tests with fake container engines: Docker 29, Podman, an engine on another machine, and an
+//! Tests with fake container engines: Docker 29, Podman, an engine on another host, and an
 //! engine that is restarted.
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{FakeBroker, FakeEngine, Producer, event, wait_until};
+use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, wait_until};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
@@ -20,41 +20,41 @@ fn podman() -> Value {
         [{"Name": "Podman Engine", "Version": "4.9.3"}, {"Name": "Conmon"}]})
 }
 
-/// A container engine, a broker, and a folder for the producer that connects to both.
-struct Scene {
+/// A container engine, a broker, and a directory for the producer that connects to both.
+struct Fixture {
     engine: FakeEngine,
     broker: FakeBroker,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts a broker and a fake container engine. The engine reports `version` and has no
     /// containers.
-    fn of(version: Value) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let engine = FakeEngine::start(folder.path(), version);
-        Self { engine, broker: FakeBroker::start(), folder }
+    fn new(version: Value) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = FakeEngine::start(dir.path(), version);
+        Self { engine, broker: FakeBroker::start(), dir }
     }
 
     /// Starts Docker 29 with a container `web`, and waits for the first sample of the container.
-    fn of_web() -> (Self, Producer) {
-        let scene = Self::of(docker_29());
-        scene.engine.put(ID, "web", json!({}));
-        let producer = scene.watch(&[]);
-        scene.wait_for("metrics/docker/p1/web/state", |_| true);
-        (scene, producer)
+    fn with_web_container() -> (Self, ProducerProcess) {
+        let fixture = Self::new(docker_29());
+        fixture.engine.put(ID, "web", json!({}));
+        let producer = fixture.watch(&[]);
+        fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+        (fixture, producer)
     }
 
-    fn watch(&self, flags: &[&str]) -> Producer {
+    fn watch(&self, flags: &[&str]) -> ProducerProcess {
         let host = format!("--docker-host={}", self.engine.host());
         let flags: Vec<&str> = [host.as_str()].into_iter().chain(flags.iter().copied()).collect();
-        Producer::start_with(&self.broker.address(), &self.folder.path().join("spool"), &flags)
+        ProducerProcess::start_with(&self.broker.address(), &self.dir.path().join("spool"), &flags)
     }
 
-    fn wait_for(&self, topic: &str, fits: impl Fn(&Value) -> bool) -> Value {
+    fn wait_for(&self, topic: &str, matches: impl Fn(&Value) -> bool) -> Value {
         wait_until(topic, || {
             let records = self.broker.records_in(topic).into_iter();
-            records.map(|record| record.sample).find(|sample| fits(sample))
+            records.map(|record| record.sample).find(|sample| matches(sample))
         })
     }
 
@@ -66,8 +66,10 @@ impl Scene {
 }
 
 /// Waits until the producer notices that the container engine has stopped.
-fn wait_for_the_loss(producer: &Producer) {
-    wait_until("the loss", || producer.log().contains("the engine cannot be asked").then_some(()));
+fn wait_for_disconnect(producer: &ProducerProcess) {
+    wait_until("the loss", || {
+        producer.log().contains("the container engine is unavailable").then_some(())
+    });
 }
 
 fn exited(code: i64) -> Value {
@@ -76,7 +78,7 @@ fn exited(code: i64) -> Value {
 }
 
 #[test]
-fn each_engine_is_asked_in_a_version_that_it_takes_and_only_with_get() {
+fn each_engine_gets_only_get_requests_in_a_supported_version() {
     for (version, path, name) in
         [(docker_29(), "/v1.52/", "Docker 29.0.1"), (podman(), "/v1.41/", "Podman 4.9.3")]
             .into_iter()
@@ -90,11 +92,11 @@ fn each_engine_is_asked_in_a_version_that_it_takes_and_only_with_get() {
                 ),
             ])
     {
-        let scene = Scene::of(version);
-        scene.engine.put(ID, "web", json!({}));
-        let producer = scene.watch(&[]);
-        scene.wait_for("metrics/docker/p1/web/state", |_| true);
-        let requests = scene.engine.requests();
+        let fixture = Fixture::new(version);
+        fixture.engine.put(ID, "web", json!({}));
+        let producer = fixture.watch(&[]);
+        fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+        let requests = fixture.engine.requests();
         assert!(requests.contains(&"GET /version".to_owned()), "{requests:?}");
         for request in requests.iter().filter(|request| *request != "GET /version") {
             assert!(request.starts_with(&format!("GET {path}")), "{request}");
@@ -106,218 +108,222 @@ fn each_engine_is_asked_in_a_version_that_it_takes_and_only_with_get() {
 /// With `--container-output=false`, the producer does not request a container's output, which may
 /// contain secrets.
 #[test]
-fn what_a_container_wrote_is_not_asked_for_where_that_is_switched_off() {
-    let scene = Scene::of(podman());
-    scene.engine.put(ID, "web", json!({}));
-    let _producer = scene.watch(&["--container-output=false"]);
-    scene.wait_for("metrics/docker/p1/web/state", |_| true);
-    scene.engine.put(ID, "web", json!({"State": exited(3)}));
+fn container_logs_are_not_requested_when_disabled() {
+    let fixture = Fixture::new(podman());
+    fixture.engine.put(ID, "web", json!({}));
+    let _producer = fixture.watch(&["--container-output=false"]);
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    fixture.engine.put(ID, "web", json!({"State": exited(3)}));
     let nanos = 4_000_000_000_000_000_000;
-    scene.engine.tell(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
-    scene.wait_for("events/docker/p1/web", |event| event["event"] == "die");
-    let asks = |request: &String| request.contains("/logs");
-    assert!(!scene.engine.requests().iter().any(asks));
+    fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
+    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    let is_logs_request = |request: &String| request.contains("/logs");
+    assert!(!fixture.engine.requests().iter().any(is_logs_request));
 }
 
 #[test]
-fn an_end_by_podmans_words_is_told_and_its_nulls_are_understood() {
-    let scene = Scene::of(podman());
+fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
+    let fixture = Fixture::new(podman());
     let config = json!({"Image": "docker.io/library/nginx:1", "Labels": null});
-    scene.engine.put(ID, "web", json!({"Config": config, "HostConfig": null}));
-    let _producer = scene.watch(&[]);
-    scene.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
-    scene.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
+    fixture.engine.put(ID, "web", json!({"Config": config, "HostConfig": null}));
+    let _producer = fixture.watch(&[]);
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
+    fixture.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
     let nanos = 4_000_000_000_000_000_000;
-    scene.engine.answer(&format!("/containers/{ID}/logs"), json!("no such file"));
-    scene.engine.tell(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
-    let die = scene.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.set_response(&format!("/containers/{ID}/logs"), json!("no such file"));
+    fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
+    let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
     assert_eq!(die["last_output"], "\"no such file\"");
-    scene.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
-    scene.engine.remove(ID);
-    scene.engine.tell(&event("remove", ID, nanos + 1, &json!({})));
-    scene.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
+    fixture.engine.remove(ID);
+    fixture.engine.emit(&event("remove", ID, nanos + 1, &json!({})));
+    fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
 }
 
 /// Finds the first `die` event and the first state sample that have `exit_code`. Returns the field
 /// `failed` of each.
-fn failure(scene: &Scene, exit_code: i64) -> (Value, Value) {
-    let die = scene.wait_for("events/docker/p1/web", |event| event["exit_code"] == exit_code);
+fn failure(fixture: &Fixture, exit_code: i64) -> (Value, Value) {
+    let die = fixture.wait_for("events/docker/p1/web", |event| event["exit_code"] == exit_code);
     let state =
-        scene.wait_for("metrics/docker/p1/web/state", |state| state["exit_code"] == exit_code);
+        fixture.wait_for("metrics/docker/p1/web/state", |state| state["exit_code"] == exit_code);
     (die["failed"].clone(), state["failed"].clone())
 }
 
 #[test]
-fn one_that_docker_29_stops_has_not_failed_and_one_that_crashes_after_a_harmless_signal_has() {
-    let (scene, _producer) = Scene::of_web();
+fn a_docker_29_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
+    let (fixture, _producer) = Fixture::with_web_container();
     let mut nanos = 4_000_000_000_000_000_000;
-    let mut tell = |action, attributes: Value| {
+    let mut emit = |action, attributes: Value| {
         nanos += 1_000_000;
-        scene.engine.tell(&event(action, ID, nanos, &attributes));
+        fixture.engine.emit(&event(action, ID, nanos, &attributes));
     };
-    tell("kill", json!({"signal": "15"}));
-    tell("kill", json!({"signal": "9"}));
-    scene.engine.put(ID, "web", json!({"State": exited(137)}));
-    tell("stop", json!({}));
-    tell("die", json!({"exitCode": "137"}));
-    assert_eq!(failure(&scene, 137), (0.into(), 0.into()));
-    scene.engine.put(ID, "web", json!({}));
-    tell("start", json!({}));
-    tell("kill", json!({"signal": "1"}));
-    scene.engine.put(ID, "web", json!({"State": exited(2)}));
-    tell("die", json!({"exitCode": "2"}));
+    emit("kill", json!({"signal": "15"}));
+    emit("kill", json!({"signal": "9"}));
+    fixture.engine.put(ID, "web", json!({"State": exited(137)}));
+    emit("stop", json!({}));
+    emit("die", json!({"exitCode": "137"}));
+    assert_eq!(failure(&fixture, 137), (0.into(), 0.into()));
+    fixture.engine.put(ID, "web", json!({}));
+    emit("start", json!({}));
+    emit("kill", json!({"signal": "1"}));
+    fixture.engine.put(ID, "web", json!({"State": exited(2)}));
+    emit("die", json!({"exitCode": "2"}));
     // Wait for `failed` to be 1. A state sample that was measured before the `die` event arrived
     // does not show the failure yet.
-    let failed = |told: &Value| told["exit_code"] == 2 && told["failed"] == 1;
-    scene.wait_for("events/docker/p1/web", failed);
-    scene.wait_for("metrics/docker/p1/web/state", failed);
+    let failed = |record: &Value| record["exit_code"] == 2 && record["failed"] == 1;
+    fixture.wait_for("events/docker/p1/web", failed);
+    fixture.wait_for("metrics/docker/p1/web/state", failed);
 }
 
 #[test]
-fn one_that_ended_before_anybody_watched_is_judged_by_what_the_engine_remembers() {
+fn an_exit_before_startup_is_classified_by_past_events() {
     let kill = event("kill", ID, 4, &json!({"signal": "9"}));
     let die = event("die", ID, 5, &json!({"exitCode": "137"}));
     for (remembered, failed) in [(vec![&kill, &die], 0), (vec![&die], 1), (vec![], 0)] {
-        let scene = Scene::of(docker_29());
-        scene.engine.put(ID, "web", json!({"State": exited(137)}));
-        scene.engine.replay(&remembered);
-        let _producer = scene.watch(&[]);
-        let state = scene.wait_for("metrics/docker/p1/web/state", |_| true);
+        let fixture = Fixture::new(docker_29());
+        fixture.engine.put(ID, "web", json!({"State": exited(137)}));
+        fixture.engine.replay(&remembered);
+        let _producer = fixture.watch(&[]);
+        let state = fixture.wait_for("metrics/docker/p1/web/state", |_| true);
         assert_eq!(state["failed"], failed, "{remembered:?}");
     }
 }
 
 #[test]
-fn one_that_podman_stops_without_a_word_has_not_failed() {
-    let scene = Scene::of(podman());
-    scene.engine.put(ID, "web", json!({}));
-    let producer = scene.watch(&[]);
-    scene.wait_for("metrics/docker/p1/web/state", |_| true);
+fn a_podman_stop_without_an_event_is_no_failure() {
+    let fixture = Fixture::new(podman());
+    fixture.engine.put(ID, "web", json!({}));
+    let producer = fixture.watch(&[]);
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
     let describe = format!("/containers/{ID}/json");
-    let described = || scene.engine.requests().iter().filter(|r| r.ends_with(&describe)).count();
+    let described = || fixture.engine.requests().iter().filter(|r| r.ends_with(&describe)).count();
     let before = described();
     let started = "2026-11-26T01:20:36.466780314Z";
     let stopping = json!({"Status": "stopping", "Pid": 0, "StartedAt": started});
-    scene.engine.put(ID, "web", json!({"State": stopping}));
-    wait_until("a look at it", || (described() > before).then_some(()));
-    scene.wait_for_more("metrics/docker/p1/web/state", 1);
-    scene.engine.put(ID, "web", json!({"State": exited(137)}));
+    fixture.engine.put(ID, "web", json!({"State": stopping}));
+    wait_until("an inspect request", || (described() > before).then_some(()));
+    fixture.wait_for_more("metrics/docker/p1/web/state", 1);
+    fixture.engine.put(ID, "web", json!({"State": exited(137)}));
     let nanos = 4_000_000_000_000_000_000;
-    scene.engine.tell(&event("died", ID, nanos, &json!({"exitCode": "137"})));
-    assert_eq!(failure(&scene, 137), (0.into(), 0.into()), "{}", producer.log());
+    fixture.engine.emit(&event("died", ID, nanos, &json!({"exitCode": "137"})));
+    assert_eq!(failure(&fixture, 137), (0.into(), 0.into()), "{}", producer.log());
 }
 
 #[test]
-fn health_is_told_when_it_changes() {
-    let scene = Scene::of(docker_29());
-    scene.engine.put(ID, "web", json!({}));
-    let _producer = scene.watch(&[]);
-    scene.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
+fn health_is_reported_when_it_changes() {
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "web", json!({}));
+    let _producer = fixture.watch(&[]);
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
     let state = json!({"Status": "running", "Pid": 0, "StartedAt": "2026-11-26T01:20:36.466780314Z",
         "Health": {"Status": "unhealthy"}});
-    scene.engine.put(ID, "web", json!({"State": state}));
-    scene.engine.tell(&event(
+    fixture.engine.put(ID, "web", json!({"State": state}));
+    fixture.engine.emit(&event(
         "health_status: unhealthy",
         ID,
         4_000_000_000_000_000_000,
         &json!({}),
     ));
-    let health = scene.wait_for("events/docker/p1/web", |event| event["event"] == "health");
+    let health = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "health");
     assert_eq!(health["health"], "unhealthy");
     assert!(health["last_cpu"].is_array(), "{health}");
-    scene.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "unhealthy");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "unhealthy");
 }
 
 #[test]
-fn an_engine_elsewhere_is_asked_for_numbers() {
-    let scene = Scene::of(docker_29());
-    scene.engine.put(ID, "far", json!({}));
-    scene.engine.answer(
+fn a_remote_engine_is_queried_for_stats() {
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "far", json!({}));
+    fixture.engine.set_response(
         &format!("/containers/{ID}/stats"),
         json!({"cpu_stats": {"cpu_usage": {"total_usage": 5}, "system_cpu_usage": 9},
             "memory_stats": {"usage": 300, "limit": 1000, "stats": {"inactive_file": 100}}}),
     );
-    let _producer = scene.watch(&[]);
-    let memory = scene.wait_for("metrics/docker/p1/far/memory", |_| true);
+    let _producer = fixture.watch(&[]);
+    let memory = fixture.wait_for("metrics/docker/p1/far/memory", |_| true);
     assert_eq!((&memory["value"], &memory["bytes"]), (&20.into(), &200.into()));
-    let info = scene.wait_for("info/docker/p1/far", |_| true);
+    let info = fixture.wait_for("info/docker/p1/far", |_| true);
     assert_eq!(info["source"], "engine");
 }
 
 #[test]
 fn an_engine_that_was_restarted_is_found_again_and_its_list_is_new() {
-    let (mut scene, producer) = Scene::of_web();
-    scene.engine.stop();
-    wait_for_the_loss(&producer);
-    let own = scene.broker.records_of("cpu").len();
-    wait_until("own samples", || (scene.broker.records_of("cpu").len() > own + 5).then_some(()));
-    scene.engine.remove(ID);
-    scene.engine.put("ffff", "new", json!({}));
-    scene.engine.restart();
-    scene.wait_for("metrics/docker/p1/new/state", |_| true);
-    scene.wait_for("info/docker/p1/web", |info| info["value"] == 0);
-    let last = scene.broker.records_in("metrics/docker/p1/web/state").len();
-    scene.wait_for_more("metrics/docker/p1/new/state", 3);
-    assert_eq!(scene.broker.records_in("metrics/docker/p1/web/state").len(), last, "no new sample");
-    assert_eq!(producer.log().matches("the engine cannot be asked").count(), 1);
+    let (mut fixture, producer) = Fixture::with_web_container();
+    fixture.engine.stop();
+    wait_for_disconnect(&producer);
+    let own = fixture.broker.records_of("cpu").len();
+    wait_until("own samples", || (fixture.broker.records_of("cpu").len() > own + 5).then_some(()));
+    fixture.engine.remove(ID);
+    fixture.engine.put("ffff", "new", json!({}));
+    fixture.engine.restart();
+    fixture.wait_for("metrics/docker/p1/new/state", |_| true);
+    fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+    let last = fixture.broker.records_in("metrics/docker/p1/web/state").len();
+    fixture.wait_for_more("metrics/docker/p1/new/state", 3);
+    assert_eq!(
+        fixture.broker.records_in("metrics/docker/p1/web/state").len(),
+        last,
+        "no new sample"
+    );
+    assert_eq!(producer.log().matches("the container engine is unavailable").count(), 1);
     assert!(producer.log().matches("watching 1 containers").count() == 2, "{}", producer.log());
 }
 
 #[test]
-fn what_happened_while_the_connection_was_broken_is_told_and_nothing_twice() {
-    let (mut scene, producer) = Scene::of_web();
+fn events_during_a_disconnect_are_reported_once() {
+    let (mut fixture, producer) = Fixture::with_web_container();
     let nanos = 4_000_000_000_000_000_000;
     let oom = event("oom", ID, nanos, &json!({}));
-    scene.engine.tell(&oom);
-    scene.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
-    scene.engine.stop();
-    wait_for_the_loss(&producer);
-    scene.engine.put(ID, "web", json!({"State": exited(137)}));
+    fixture.engine.emit(&oom);
+    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
+    fixture.engine.stop();
+    wait_for_disconnect(&producer);
+    fixture.engine.put(ID, "web", json!({"State": exited(137)}));
     let die = event("die", ID, nanos + 5, &json!({"exitCode": "137"}));
-    scene.engine.replay(&[&oom, &die]);
-    scene.engine.restart();
-    let die = scene.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.replay(&[&oom, &die]);
+    fixture.engine.restart();
+    let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
     assert_eq!((&die["exit_code"], &die["oom_killed"]), (&137.into(), &1.into()));
-    scene.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
     let since =
-        scene.engine.requests().into_iter().filter(|r| r.contains("since=4000000000.000000000"));
+        fixture.engine.requests().into_iter().filter(|r| r.contains("since=4000000000.000000000"));
     assert_eq!(since.count(), 1);
-    let told: Vec<Value> = scene
+    let events: Vec<Value> = fixture
         .broker
         .records_in("events/docker/p1/web")
         .into_iter()
         .map(|record| record.sample["event"].clone())
         .collect();
-    assert_eq!(told, ["oom", "die"]);
+    assert_eq!(events, ["oom", "die"]);
 }
 
 #[test]
-fn a_socket_that_appears_later_is_found_and_its_absence_is_said_once() {
-    let mut scene = Scene::of(docker_29());
-    scene.engine.put(ID, "web", json!({}));
-    scene.engine.stop();
-    let producer = scene.watch(&[]);
-    wait_for_the_loss(&producer);
-    scene.engine.restart();
-    scene.wait_for("metrics/docker/p1/web/state", |_| true);
-    assert_eq!(producer.log().matches("the engine cannot be asked").count(), 1);
+fn a_late_socket_is_found_and_its_absence_is_logged_once() {
+    let mut fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "web", json!({}));
+    fixture.engine.stop();
+    let producer = fixture.watch(&[]);
+    wait_for_disconnect(&producer);
+    fixture.engine.restart();
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    assert_eq!(producer.log().matches("the container engine is unavailable").count(), 1);
 }
 
 #[test]
 fn include_and_exclude_choose() {
-    let scene = Scene::of(docker_29());
-    scene.engine.put("aaaa", "web-1", json!({}));
-    scene.engine.put("bbbb", "db", json!({}));
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put("aaaa", "web-1", json!({}));
+    fixture.engine.put("bbbb", "db", json!({}));
     let labels = |labels: Value| json!({"Config": {"Image": "nginx:1", "Labels": labels}});
-    scene.engine.put("cccc", "web-2", labels(json!({"tier": "test"})));
-    scene.engine.put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
+    fixture.engine.put("cccc", "web-2", labels(json!({"tier": "test"})));
+    fixture.engine.put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
     let flags = ["--include=web-*", "--exclude=label=tier=test"];
-    let producer = scene.watch(&flags);
+    let producer = fixture.watch(&flags);
     wait_until("some", || {
-        (scene.broker.records_in("metrics/docker/p1/web-1/state").len() > 3).then_some(())
+        (fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3).then_some(())
     });
-    let records = scene.broker.records();
+    let records = fixture.broker.records();
     for name in ["db", "web-2", "web-3"] {
         let level = format!("/{name}");
         assert!(!records.iter().any(|record| record.topic.contains(&level)), "{name}");
@@ -327,55 +333,57 @@ fn include_and_exclude_choose() {
 
 #[test]
 fn a_collector_that_is_killed_is_back_and_watches_again() {
-    let (scene, producer) = Scene::of_web();
+    let (fixture, producer) = Fixture::with_web_container();
     let before = wait_until("the collector", || producer.docker_collector());
     crate::support::send(before, nix::sys::signal::Signal::SIGKILL);
     let after = wait_until("another", || producer.docker_collector().filter(|pid| *pid != before));
     assert!(crate::support::alive(after));
     let threads = std::fs::read_to_string(format!("/proc/{after}/status")).expect("status");
     assert!(threads.contains("Threads:\t1\n"), "{threads}");
-    scene.wait_for_more("metrics/docker/p1/web/state", 2);
+    fixture.wait_for_more("metrics/docker/p1/web/state", 2);
 }
 
 #[test]
-fn an_engine_that_cannot_be_reached_so_is_refused_with_what_can() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn an_unsupported_engine_address_is_rejected_with_a_hint() {
+    let dir = tempfile::tempdir().expect("a directory");
     let flags = ["--docker-host=ssh://somewhere"];
-    let mut producer = Producer::start_with("127.0.0.1:1", folder.path(), &flags);
+    let mut producer = ProducerProcess::start_with("127.0.0.1:1", dir.path(), &flags);
     assert_eq!(producer.wait().code(), Some(2));
     assert!(producer.log().contains("unix:///PATH or tcp://HOST:PORT"), "{}", producer.log());
 }
 
 #[test]
-fn one_that_the_engine_cannot_tell_of_is_passed_over_and_others_are_watched() {
-    let scene = Scene::of(docker_29());
-    scene.engine.put("aaaa", "broken", json!({}));
-    scene.engine.refuse("/containers/aaaa/json");
-    scene.engine.put("bbbb", "odd", json!({}));
-    scene.engine.answer("/containers/bbbb/stats", json!({"cpu_stats": "what"}));
-    scene.engine.put(ID, "web", json!({}));
-    scene.engine.answer(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
-    let producer = scene.watch(&[]);
+fn a_container_that_cannot_be_inspected_is_skipped() {
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put("aaaa", "broken", json!({}));
+    fixture.engine.fail("/containers/aaaa/json");
+    fixture.engine.put("bbbb", "odd", json!({}));
+    fixture.engine.set_response("/containers/bbbb/stats", json!({"cpu_stats": "what"}));
+    fixture.engine.put(ID, "web", json!({}));
+    fixture
+        .engine
+        .set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
+    let producer = fixture.watch(&[]);
     wait_until("some", || {
-        (scene.broker.records_in("metrics/docker/p1/web/memory").len() > 3).then_some(())
+        (fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3).then_some(())
     });
-    scene.wait_for("metrics/docker/p1/odd/state", |_| true);
+    fixture.wait_for("metrics/docker/p1/odd/state", |_| true);
     // Although requests about one container fail, the events of the other containers are reported.
     let nanos = 4_000_000_000_000_000_000;
-    scene.engine.tell(&event("die", "aaaa", nanos, &json!({"exitCode": "1"})));
-    scene.engine.put(ID, "web", json!({"State": exited(3)}));
-    scene.engine.tell(&event("die", ID, nanos + 1, &json!({"exitCode": "3"})));
-    scene.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.emit(&event("die", "aaaa", nanos, &json!({"exitCode": "1"})));
+    fixture.engine.put(ID, "web", json!({"State": exited(3)}));
+    fixture.engine.emit(&event("die", ID, nanos + 1, &json!({"exitCode": "3"})));
+    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
     let log = producer.log();
-    assert!(!log.contains("the engine cannot be asked"), "{log}");
+    assert!(!log.contains("the container engine is unavailable"), "{log}");
     assert_eq!(log.matches("layer does not exist").count(), 1, "{log}");
     assert_eq!(log.matches("/containers/bbbb/stats").count(), 1, "{log}");
 }
 
 #[test]
-fn one_that_the_engine_never_tells_of_holds_up_no_other() {
-    let scene = Scene::of(docker_29());
-    let Scene { engine, broker, .. } = &scene;
+fn a_hanging_container_request_blocks_no_other() {
+    let fixture = Fixture::new(docker_29());
+    let Fixture { engine, broker, .. } = &fixture;
     // Make the container engine hang on two requests: for the description of container `aaaa`, and for the measurements
     // of `bbbb`. Neither may delay the samples of the third container, `web`.
     engine.put("aaaa", "hangs", json!({}));
@@ -383,78 +391,78 @@ fn one_that_the_engine_never_tells_of_holds_up_no_other() {
     engine.put("bbbb", "half", json!({}));
     engine.hang("/containers/bbbb/stats");
     engine.put(ID, "web", json!({}));
-    engine.answer(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
-    let producer = scene.watch(&[]);
+    engine.set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
+    let producer = fixture.watch(&[]);
     let topic = "metrics/docker/p1/web/memory";
-    let first = scene.wait_for(topic, |_| true);
-    let both_given_up = |log: &str| log.matches("a container is skipped").count() == 2;
-    assert!(!both_given_up(&producer.log()), "other containers had to wait: {}", producer.log());
+    let first = fixture.wait_for(topic, |_| true);
+    let both_skipped = |log: &str| log.matches("a container is skipped").count() == 2;
+    assert!(!both_skipped(&producer.log()), "other containers had to wait: {}", producer.log());
     // The test has made the request for the measurements of container `bbbb` (named `half`) hang. This container's
     // event is therefore delayed until the request times out. The events of other containers must not wait.
     let nanos = 4_000_000_000_000_000_000;
-    engine.tell(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
-    engine.tell(&event("oom", ID, nanos + 1, &json!({})));
-    scene.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
-    wait_until("it is given up", || both_given_up(&producer.log()).then_some(()));
-    scene.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
+    engine.emit(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
+    engine.emit(&event("oom", ID, nanos + 1, &json!({})));
+    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
+    wait_until("it is given up", || both_skipped(&producer.log()).then_some(()));
+    fixture.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
     let times: Vec<u64> = broker.records_in(topic).iter().map(|record| record.ts()).collect();
     assert!(times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(), "{times:?}");
     let longest = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max();
     assert!(longest < Some(4000), "{times:?}");
-    assert!(!producer.log().contains("the engine cannot be asked"), "{}", producer.log());
+    assert!(!producer.log().contains("the container engine is unavailable"), "{}", producer.log());
 }
 
 #[test]
-fn one_whose_image_has_lost_its_name_is_watched_on() {
-    let mut scene = Scene::of(docker_29());
-    scene.engine.put(ID, "web", json!({}));
-    scene.engine.put("dddd", "db", json!({"Config": {"Image": "postgres:1"}}));
+fn a_container_whose_image_lost_its_tag_is_still_watched() {
+    let mut fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "web", json!({}));
+    fixture.engine.put("dddd", "db", json!({"Config": {"Image": "postgres:1"}}));
     let flags = ["--include=image=nginx*", "--exclude=name=tmp*"];
-    let producer = scene.watch(&flags);
-    scene.wait_for("metrics/docker/p1/web/state", |_| true);
-    scene.engine.stop();
-    wait_for_the_loss(&producer);
+    let producer = fixture.watch(&flags);
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    fixture.engine.stop();
+    wait_for_disconnect(&producer);
     // After its restart, the container engine lists the container differently. The image is shown as a hash, because
     // its tag has moved to another image. And a link alias, `/tmp/alias`, comes before the container's real name.
     // Either change could make the filters in `flags` reject `web`, but the producer must keep watching it.
-    scene.engine.answer(
+    fixture.engine.set_response(
         "/containers/json",
         json!([
             {"Id": ID, "Names": ["/tmp/alias", "/web"], "Image": "sha256:5e1f", "State": "running"},
             {"Id": "dddd", "Names": ["/db"], "Image": "sha256:77aa", "State": "running"},
         ]),
     );
-    scene.engine.restart();
+    fixture.engine.restart();
     wait_until("the engine", || {
         (producer.log().matches(" containers of Docker").count() == 2).then_some(())
     });
-    scene.wait_for_more("metrics/docker/p1/web/state", 3);
-    assert_eq!(scene.broker.records_in("events/docker/p1/web").len(), 0);
-    assert_eq!(scene.broker.records_in("metrics/docker/p1/db/state").len(), 0);
+    fixture.wait_for_more("metrics/docker/p1/web/state", 3);
+    assert_eq!(fixture.broker.records_in("events/docker/p1/web").len(), 0);
+    assert_eq!(fixture.broker.records_in("metrics/docker/p1/db/state").len(), 0);
 }
 
 #[test]
-fn one_made_anew_under_its_name_while_nobody_looked_has_the_last_word() {
-    let (mut scene, producer) = Scene::of_web();
-    scene.engine.stop();
-    wait_for_the_loss(&producer);
-    scene.engine.remove(ID);
-    scene.engine.put("ffff", "web", json!({}));
-    scene.engine.restart();
-    scene.wait_for("info/docker/p1/web", |info| info["id"] == "ffff");
-    scene.wait_for("info/docker/p1/web", |info| info["value"] == 0);
-    let last = scene.broker.records_in("info/docker/p1/web").pop().expect("an info").sample;
+fn a_container_recreated_during_a_disconnect_has_the_last_info_record() {
+    let (mut fixture, producer) = Fixture::with_web_container();
+    fixture.engine.stop();
+    wait_for_disconnect(&producer);
+    fixture.engine.remove(ID);
+    fixture.engine.put("ffff", "web", json!({}));
+    fixture.engine.restart();
+    fixture.wait_for("info/docker/p1/web", |info| info["id"] == "ffff");
+    fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+    let last = fixture.broker.records_in("info/docker/p1/web").pop().expect("an info").sample;
     assert_eq!((&last["id"], &last["value"]), (&"ffff".into(), &1.into()));
 }
 
 #[test]
-fn an_event_that_is_older_than_the_one_before_it_is_told() {
-    let scene = Scene::of(docker_29());
-    scene.engine.put(ID, "web", json!({}));
-    scene.engine.put("dddd", "db", json!({}));
-    let _producer = scene.watch(&[]);
-    scene.wait_for("metrics/docker/p1/web/state", |_| true);
-    scene.wait_for("metrics/docker/p1/db/state", |_| true);
+fn an_out_of_order_event_is_reported() {
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "web", json!({}));
+    fixture.engine.put("dddd", "db", json!({}));
+    let _producer = fixture.watch(&[]);
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    fixture.wait_for("metrics/docker/p1/db/state", |_| true);
     let nanos = 4_000_000_000_000_000_000;
     // The producer must report every event, even one that is not newer than the previous event. The first two events
     // have the same time. The third is half a second older, and the fourth comes from a clock that was set back by an
@@ -466,7 +474,7 @@ fn an_event_that_is_older_than_the_one_before_it_is_told() {
         ("dddd", "db", nanos - 3_600_000_000_000),
     ] {
         let topic = format!("events/docker/p1/{name}");
-        scene.engine.tell(&event("oom", id, nanos, &json!({})));
-        scene.wait_for(&topic, |event| event["ts"] == nanos / 1_000_000);
+        fixture.engine.emit(&event("oom", id, nanos, &json!({})));
+        fixture.wait_for(&topic, |event| event["ts"] == nanos / 1_000_000);
     }
 }

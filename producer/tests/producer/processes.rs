@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{FakeBroker, Producer, alive, send, wait_until};
+use crate::support::{FakeBroker, ProducerProcess, alive, send, wait_until};
 use nix::sys::signal::Signal;
 
 #[test]
 fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let producer = Producer::start("127.0.0.1:1", folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let collectors = producer.collectors();
     for pid in collectors.into_iter().chain([producer.pid()]) {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
@@ -27,9 +27,9 @@ fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
 
 #[test]
 fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let producer = Producer::start(&broker.address(), folder.path());
+    let producer = ProducerProcess::start(&broker.address(), dir.path());
     for (name, metric) in [("cpu_collector", "cpu"), ("mem_collector", "memory")] {
         let before = wait_until(name, || producer.collector(name));
         wait_until("a first sample", || broker.records_of(metric).pop());
@@ -48,8 +48,8 @@ fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
 
 #[test]
 fn a_collector_that_keeps_dying_costs_a_fork_a_second_at_most() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let producer = Producer::start("127.0.0.1:1", folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let started = Instant::now();
     let mut deaths = 0_u32;
     let mut last = 0;
@@ -66,8 +66,8 @@ fn a_collector_that_keeps_dying_costs_a_fork_a_second_at_most() {
 
 #[test]
 fn a_parent_that_is_killed_takes_its_collectors_with_it() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut producer = Producer::start("127.0.0.1:1", folder.path());
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut producer = ProducerProcess::start("127.0.0.1:1", dir.path());
     let collectors = producer.collectors();
     // A suspended collector cannot notice that its pipe is closed, but it must still end when its
     // parent is killed.
@@ -79,24 +79,24 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
 }
 
 #[test]
-fn a_signal_ends_all_and_says_which_it_was() {
+fn a_signal_stops_all_processes_and_sets_the_exit_code() {
     for (signal, code) in [(Signal::SIGTERM, 0), (Signal::SIGINT, 130)] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut producer = Producer::start("127.0.0.1:1", folder.path());
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut producer = ProducerProcess::start("127.0.0.1:1", dir.path());
         let collectors = producer.collectors();
-        let asked = Instant::now();
+        let signalled = Instant::now();
         producer.signal(signal);
         assert_eq!(producer.wait().code(), Some(code));
-        assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+        assert!(signalled.elapsed() < Duration::from_secs(5), "{:?}", signalled.elapsed());
         assert!(collectors.into_iter().all(|pid| !alive(pid)), "the parent waited for them");
     }
 }
 
 #[test]
 fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let broker = FakeBroker::start();
-    let mut producer = Producer::start(&broker.address(), folder.path());
+    let mut producer = ProducerProcess::start(&broker.address(), dir.path());
     let collectors = producer.collectors();
     // A terminal sends SIGINT to the whole process group. The test signals the child processes (collectors) first, to
     // check that they ignore the signal and keep measuring until their parent stops them.
@@ -112,13 +112,13 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
 }
 
 #[test]
-fn a_second_producer_on_the_same_spool_is_refused_with_what_to_do() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let first = Producer::start("127.0.0.1:1", folder.path());
-    wait_until("the lock", || folder.path().join("lock").exists().then_some(()));
+fn a_second_producer_on_the_same_spool_is_refused_with_a_hint() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let first = ProducerProcess::start("127.0.0.1:1", dir.path());
+    wait_until("the lock", || dir.path().join("lock").exists().then_some(()));
     first.collectors();
     wait_until("the first try", || first.log().contains("no broker").then_some(()));
-    let mut second = Producer::start("127.0.0.1:1", folder.path());
+    let mut second = ProducerProcess::start("127.0.0.1:1", dir.path());
     assert_eq!(second.wait().code(), Some(1));
     assert!(second.log().contains("--spool-dir"), "{}", second.log());
 }

@@ -6,92 +6,94 @@ use std::sync::Arc;
 
 use aklight_common::wire::{Command, Reply};
 use aklight_common::{BrokerId, Offset, PartitionId};
-use aklight_oracle::{Event, Outcome, Seen};
+use aklight_oracle::{Event, ObservedRecord, ProduceOutcome};
 use parking_lot::Mutex;
 
-use super::connection::{Connection, Lost};
-use super::{KEYS, Kit, key_name, topic_name};
+use super::connection::{Connection, ConnectionLost};
+use super::{ClientContext, KEYS, key_name, topic_name};
 
 /// A description of what the audit (the final check of all replicas) is waiting for. It is reported if the audit does
 /// not end in time.
-pub type Audit = Arc<Mutex<String>>;
+pub type AuditStatus = Arc<Mutex<String>>;
 
 /// The maximum number of records in one FETCH of the audit.
 const FETCH_RECORDS: u64 = 500;
 
-type Ends = Vec<(PartitionId, Offset, Offset)>;
-type Copies = BTreeMap<(u64, PartitionId), Vec<Seen>>;
+type OffsetRanges = Vec<(PartitionId, Offset, Offset)>;
+type Replicas = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
 
 /// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the test
 /// oracle, which checks them.
-pub async fn audit(mut kit: Kit, brokers: Vec<u64>, waits_for: Audit) {
-    while !kit.progress.is_drained() {
-        say(
-            &waits_for,
+pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
+    while !ctx.progress.is_drained() {
+        set_status(
+            &status,
             format!(
                 "{} producers, senders or workers",
-                kit.progress.producing.load(std::sync::atomic::Ordering::Relaxed)
+                ctx.progress.producing.load(std::sync::atomic::Ordering::Relaxed)
             ),
         );
-        kit.pause_ms(100, 100).await;
+        ctx.pause_ms(100, 100).await;
     }
     for broker in &brokers {
-        say(&waits_for, format!("broker {broker} to take a record for each key"));
-        while probe(&mut kit, *broker).await.is_err() {
-            kit.pause_ms(100, 300).await;
+        set_status(&status, format!("broker {broker} to accept a record for each key"));
+        while probe(&mut ctx, *broker).await.is_err() {
+            ctx.pause_ms(100, 300).await;
         }
     }
-    let (ends, copies) = loop {
-        match read_all(&mut kit, &brokers).await {
+    let (ends, replicas) = loop {
+        match read_all(&mut ctx, &brokers).await {
             Ok(all) => break all,
-            Err(why) => say(&waits_for, why),
+            Err(reason) => set_status(&status, reason),
         }
-        kit.pause_ms(100, 300).await;
+        ctx.pause_ms(100, 300).await;
     };
-    while let Some(behind) = behind(&kit, &copies) {
-        say(&waits_for, behind);
-        kit.pause_ms(100, 100).await;
+    while let Some(lagging) = lagging_consumer(&ctx, &replicas) {
+        set_status(&status, lagging);
+        ctx.pause_ms(100, 100).await;
     }
-    tell(&kit, &ends, &copies);
-    kit.teller.observe(&Event::Settled { at_us: kit.teller.now_us() });
-    say(&waits_for, String::new());
+    report_replicas(&ctx, &ends, &replicas);
+    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    set_status(&status, String::new());
 }
 
-fn say(waits_for: &Audit, text: String) {
-    *waits_for.lock() = text;
+fn set_status(status: &AuditStatus, text: String) {
+    *status.lock() = text;
 }
 
 /// Sends one marker record (probe) for each of the simulation's record keys through `broker`.
-async fn probe(kit: &mut Kit, broker: u64) -> Result<(), Lost> {
-    let mut connection = Connection::to(kit, broker).ok_or(Lost)?;
+async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLost> {
+    let mut connection = Connection::connect(ctx, broker).ok_or(ConnectionLost)?;
     for key in 1..=KEYS {
-        let record = kit.teller.send(connection.number, key, 0, None);
+        let record = ctx.recorder.send(connection.number, key, 0, None);
         let (topic, key, payload) = (topic_name(0), key_name(key), record.0.to_string());
         let (key, payload) = (Cow::Borrowed(key.as_bytes()), Cow::Borrowed(payload.as_bytes()));
         let sent = connection.send(&[Command::Produce { topic: &topic, key, payload }]).await;
-        let answer = match sent {
-            Ok(()) => connection.answer().await,
-            Err(lost) => Err(lost),
+        let response = match sent {
+            Ok(()) => connection.read_response().await,
+            Err(error) => Err(error),
         };
-        let outcome = match answer.as_ref().map(|line| Reply::decode(line)) {
-            Ok(Ok(Reply::Ack { offset, partition, .. })) => Outcome::Acked(partition, offset),
-            _ => Outcome::Unknown,
+        let outcome = match response.as_ref().map(|line| Reply::decode(line)) {
+            Ok(Ok(Reply::Ack { offset, partition, .. })) => {
+                ProduceOutcome::Acked(partition, offset)
+            }
+            _ => ProduceOutcome::Unknown,
         };
-        kit.teller.answered(record, outcome);
-        if outcome == Outcome::Unknown {
-            return Err(Lost);
+        ctx.recorder.complete(record, outcome);
+        if outcome == ProduceOutcome::Unknown {
+            return Err(ConnectionLost);
         }
     }
     Ok(())
 }
 
 /// Returns the start and end offsets of all partitions, if all brokers report the same end offsets.
-async fn same_ends(kit: &mut Kit, brokers: &[u64]) -> Result<Ends, String> {
-    let mut first: Option<Ends> = None;
+async fn same_ends(ctx: &mut ClientContext, brokers: &[u64]) -> Result<OffsetRanges, String> {
+    let mut first: Option<OffsetRanges> = None;
     for broker in brokers {
-        let refused = || format!("broker {broker} to say where partitions end");
-        let mut connection = Connection::to(kit, *broker).ok_or_else(refused)?;
-        let ends = connection.ends(kit).await.ok().flatten().ok_or_else(refused)?;
+        let refused = || format!("broker {broker} to report its end offsets");
+        let mut connection = Connection::connect(ctx, *broker).ok_or_else(refused)?;
+        let ends = connection.fetch_offset_ranges(ctx).await.ok().flatten().ok_or_else(refused)?;
         match &mut first {
             None => first = Some(ends),
             Some(first) if first.len() != ends.len() => return Err(refused()),
@@ -109,30 +111,33 @@ async fn same_ends(kit: &mut Kit, brokers: &[u64]) -> Result<Ends, String> {
 }
 
 /// Reads all replicas. Fails if they do not end at the same offsets, or if retention deletes records in the meantime.
-async fn read_all(kit: &mut Kit, brokers: &[u64]) -> Result<(Ends, Copies), String> {
-    let ends = same_ends(kit, brokers).await?;
-    let mut copies = Copies::new();
+async fn read_all(
+    ctx: &mut ClientContext,
+    brokers: &[u64],
+) -> Result<(OffsetRanges, Replicas), String> {
+    let ends = same_ends(ctx, brokers).await?;
+    let mut replicas = Replicas::new();
     for broker in brokers {
         for (partition, start, end) in &ends {
-            let copy = copy(kit, *broker, *partition, (*start, *end)).await;
+            let replica = read_replica(ctx, *broker, *partition, (*start, *end)).await;
             let failed = || format!("partition {partition} of broker {broker} up to {end}");
-            copies.insert((*broker, *partition), copy.ok_or_else(failed)?);
+            replicas.insert((*broker, *partition), replica.ok_or_else(failed)?);
         }
     }
-    Ok((ends, copies))
+    Ok((ends, replicas))
 }
 
 /// Reads all records of one replica.
-async fn copy(
-    kit: &mut Kit,
+async fn read_replica(
+    ctx: &mut ClientContext,
     broker: u64,
     partition: PartitionId,
     (start, end): (Offset, Offset),
-) -> Option<Vec<Seen>> {
-    let mut connection = Connection::to(kit, broker)?;
+) -> Option<Vec<ObservedRecord>> {
+    let mut connection = Connection::connect(ctx, broker)?;
     let mut all = Vec::new();
     // The pattern `#` does not match the topics of queues.
-    for pattern in ["#"].into_iter().chain(kit.has_queues.then_some("$queue/#")) {
+    for pattern in ["#"].into_iter().chain(ctx.has_queues.then_some("$queue/#")) {
         let mut next = start;
         while next < end {
             let fetched = connection.fetch(pattern, partition, next, FETCH_RECORDS, 100).await;
@@ -143,22 +148,22 @@ async fn copy(
     }
     // With queues, the two patterns are fetched separately, so the results must be merged. Without queues, the records
     // stay unsorted, so that the oracle can check the order in which the broker sent them.
-    if kit.has_queues {
+    if ctx.has_queues {
         all.sort_by_key(|seen| seen.offset);
     }
     Some(all)
 }
 
 /// Returns a description of a persistent consumer that has not received all its records yet, if there is one.
-fn behind(kit: &Kit, copies: &Copies) -> Option<String> {
-    for (consumer, state) in kit.progress.delivered.lock().iter() {
-        for ((_, partition), records) in copies {
-            let wanted = |seen: &&Seen| {
+fn lagging_consumer(ctx: &ClientContext, replicas: &Replicas) -> Option<String> {
+    for (consumer, state) in ctx.progress.delivered.lock().iter() {
+        for ((_, partition), records) in replicas {
+            let is_subscribed = |seen: &&ObservedRecord| {
                 let topics = state.topics.as_ref();
                 !seen.record.is_foreign()
                     && topics.is_none_or(|topics| topics.contains(&seen.topic))
             };
-            let Some(last) = records.iter().rev().find(wanted) else { continue };
+            let Some(last) = records.iter().rev().find(is_subscribed) else { continue };
             let begin = state.begins.get(partition).copied().unwrap_or_default();
             if last.offset >= begin && state.highest.get(partition) < Some(&last.offset) {
                 return Some(format!(
@@ -171,14 +176,14 @@ fn behind(kit: &Kit, copies: &Copies) -> Option<String> {
     None
 }
 
-fn tell(kit: &Kit, ends: &Ends, copies: &Copies) {
-    for ((broker, partition), records) in copies {
+fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &Replicas) {
+    for ((broker, partition), records) in replicas {
         let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else { continue };
         let (broker, partition) = (BrokerId(*broker), *partition);
-        kit.teller.observe(&Event::CopyBegins { broker, partition, start: *start });
+        ctx.recorder.observe(&Event::ReplicaStart { broker, partition, start: *start });
         for seen in records {
-            kit.teller.observe(&Event::Stored { broker, seen: *seen });
+            ctx.recorder.observe(&Event::Stored { broker, seen: *seen });
         }
-        kit.teller.observe(&Event::CopyEnds { broker, partition, end: *end });
+        ctx.recorder.observe(&Event::ReplicaEnd { broker, partition, end: *end });
     }
 }

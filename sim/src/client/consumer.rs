@@ -1,15 +1,15 @@
-//! A simulated consumer. It acknowledges records now and then, sometimes asks whether the acknowledgements are stored,
-//! and reconnects to another broker.
+//! A simulated consumer. It acknowledges records now and then, sometimes checks whether the acknowledgements are
+//! stored, and reconnects to another broker.
 
 use std::collections::BTreeMap;
 
 use aklight_common::wire::{Command, Reply};
 use aklight_common::{Offset, PartitionId};
-use aklight_oracle::{Event, Seen};
+use aklight_oracle::{Event, ObservedRecord};
 use tokio::time::Duration;
 
-use super::connection::{Connection, Lost, seen};
-use super::{Kit, topic_name};
+use super::connection::{Connection, ConnectionLost, observed_record};
+use super::{ClientContext, topic_name};
 
 /// The settings of a consumer.
 #[derive(Debug, Clone)]
@@ -24,50 +24,50 @@ pub struct Consumer {
 
 /// How long a consumer waits for the next line from the broker. After a timeout, a persistent consumer acknowledges the
 /// received records with a probability of one half.
-const GLANCE: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 struct Session {
     consumer: Consumer,
-    kit: Kit,
+    ctx: ClientContext,
     connection: Connection,
     /// The last record of each partition that was received and not yet acknowledged.
-    newest: BTreeMap<PartitionId, Seen>,
-    /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by answering a PING
+    newest: BTreeMap<PartitionId, ObservedRecord>,
+    /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by responding to a PING
     /// with a PONG.
     acked: Vec<(PartitionId, Offset)>,
-    /// The unanswered PINGs. Each item holds the token of a PING, and the acknowledgements that its PONG will confirm.
-    asked: Vec<(u64, Vec<(PartitionId, Offset)>)>,
+    /// The outstanding PINGs. Each item holds the token of a PING, and the acknowledgements that its PONG will confirm.
+    pings: Vec<(u64, Vec<(PartitionId, Offset)>)>,
     tokens: u64,
 }
 
 /// Consumes records until the simulation ends.
-pub async fn consume(consumer: Consumer, mut kit: Kit) {
+pub async fn consume(consumer: Consumer, mut ctx: ClientContext) {
     let mut last_broker = None;
     loop {
-        let Some(connection) = Connection::to_any(&mut kit, last_broker) else {
-            kit.pause_ms(20, 500).await;
+        let Some(connection) = Connection::connect_any(&mut ctx, last_broker) else {
+            ctx.pause_ms(20, 500).await;
             continue;
         };
         last_broker = Some(connection.broker);
         let mut session = Session {
             consumer: consumer.clone(),
-            kit: kit.clone(),
+            ctx: ctx.clone(),
             connection,
             newest: BTreeMap::new(),
             acked: Vec::new(),
-            asked: Vec::new(),
+            pings: Vec::new(),
             tokens: 0,
         };
         // The error is ignored, because it does not matter why the session ended. However it ends, an ACK counts as
-        // confirmed only if the broker has answered a later PING.
+        // confirmed only if the broker has responded to a later PING.
         let _ = session.run().await;
-        kit.dice = session.kit.dice;
-        kit.pause_ms(10, 500).await;
+        ctx.rng = session.ctx.rng;
+        ctx.pause_ms(10, 500).await;
     }
 }
 
 impl Session {
-    async fn run(&mut self) -> Result<(), Lost> {
+    async fn run(&mut self) -> Result<(), ConnectionLost> {
         self.register().await?;
         let patterns = match &self.consumer.topics {
             None => vec!["#".to_owned()],
@@ -76,82 +76,84 @@ impl Session {
         let commands: Vec<_> =
             patterns.iter().map(|pattern| Command::Subscribe { pattern }).collect();
         self.connection.send(&commands).await?;
-        let steps = self.kit.dice.between(20, 1500);
+        let steps = self.ctx.rng.between(20, 1500);
         for _ in 0..steps {
-            match self.connection.line(GLANCE).await? {
-                Some(line) => self.take(&line).await?,
-                None if self.kit.dice.once_in(2) => self.acknowledge().await?,
+            match self.connection.line(POLL_TIMEOUT).await? {
+                Some(line) => self.handle_line(&line).await?,
+                None if self.ctx.rng.one_in(2) => self.acknowledge().await?,
                 None => {}
             }
         }
         Ok(())
     }
 
-    async fn register(&mut self) -> Result<(), Lost> {
+    async fn register(&mut self) -> Result<(), ConnectionLost> {
         let id = format!("c{}", self.consumer.number);
         let persistent = self.consumer.persistent;
         self.connection.send(&[Command::RegisterConsumer { id: &id, persistent }]).await?;
-        let line = self.connection.answer().await?;
-        let Ok(Reply::OkPositions(positions)) = Reply::decode(&line) else { return Err(Lost) };
+        let line = self.connection.read_response().await?;
+        let Ok(Reply::OkPositions(positions)) = Reply::decode(&line) else {
+            return Err(ConnectionLost);
+        };
         if persistent {
-            let mut delivered = self.kit.progress.delivered.lock();
-            delivered.entry(self.consumer.number).or_insert_with(|| super::Delivered {
+            let mut delivered = self.ctx.progress.delivered.lock();
+            delivered.entry(self.consumer.number).or_insert_with(|| super::ConsumerProgress {
                 topics: self.consumer.topics.clone(),
                 begins: positions.iter().copied().collect(),
                 highest: BTreeMap::new(),
             });
             drop(delivered);
             let (consumer, topics) = (self.consumer.number, self.consumer.topics.clone());
-            self.kit.teller.observe(&Event::Registered { consumer, topics, positions });
+            self.ctx.recorder.observe(&Event::Registered { consumer, topics, positions });
         }
         Ok(())
     }
 
-    async fn take(&mut self, line: &[u8]) -> Result<(), Lost> {
+    async fn handle_line(&mut self, line: &[u8]) -> Result<(), ConnectionLost> {
         match Reply::decode(line) {
             Ok(reply @ Reply::Message { .. }) => {
-                let Some(seen) = seen(&reply) else { return Err(Lost) };
+                let Some(seen) = observed_record(&reply) else { return Err(ConnectionLost) };
                 self.deliver(seen);
-                if self.kit.dice.once_in(12) {
+                if self.ctx.rng.one_in(12) {
                     self.acknowledge().await?;
                 }
                 Ok(())
             }
             Ok(Reply::Pong(token)) => {
-                self.confirm(super::number_in(token, "", 0));
+                self.confirm(super::parse_number(token, "", 0));
                 Ok(())
             }
             Ok(Reply::Ok) => Ok(()),
-            _ => Err(Lost),
+            _ => Err(ConnectionLost),
         }
     }
 
-    fn deliver(&mut self, seen: Seen) {
+    fn deliver(&mut self, seen: ObservedRecord) {
         if !self.consumer.persistent {
-            self.kit.teller.observe(&Event::Read(seen));
+            self.ctx.recorder.observe(&Event::Read(seen));
             return;
         }
         self.newest.insert(seen.partition, seen);
         let consumer = self.consumer.number;
-        self.kit.teller.observe(&Event::Delivered { consumer, seen });
-        let mut delivered = self.kit.progress.delivered.lock();
+        self.ctx.recorder.observe(&Event::Delivered { consumer, seen });
+        let mut delivered = self.ctx.progress.delivered.lock();
         let highest = &mut delivered.entry(consumer).or_default().highest;
         let highest = highest.entry(seen.partition).or_insert(seen.offset);
         *highest = (*highest).max(seen.offset);
     }
 
-    /// Acknowledges the records that have arrived. Two times out of three, also sends a PING, whose answer confirms
+    /// Acknowledges the records that have arrived. Two times out of three, also sends a PING, whose response confirms
     /// that the acknowledgements are stored.
-    async fn acknowledge(&mut self) -> Result<(), Lost> {
+    async fn acknowledge(&mut self) -> Result<(), ConnectionLost> {
         if !self.consumer.persistent {
             return Ok(());
         }
         let newest = std::mem::take(&mut self.newest);
         let names: Vec<_> = newest.values().map(|seen| (topic_name(seen.topic), *seen)).collect();
         let mut commands = Vec::new();
-        for (topic, Seen { partition, offset, .. }) in &names {
+        for (topic, ObservedRecord { partition, offset, .. }) in &names {
             let (partition, upto) = (*partition, *offset);
-            self.kit.teller.observe(&Event::Acking {
+            self.ctx.recorder.observe(&Event::Acking {
                 consumer: self.consumer.number,
                 partition,
                 upto,
@@ -160,9 +162,9 @@ impl Session {
             commands.push(Command::Ack { topic, offset: upto, partition });
         }
         let token = (self.tokens + 1).to_string();
-        if !self.acked.is_empty() && self.kit.dice.below(3) > 0 {
+        if !self.acked.is_empty() && self.ctx.rng.below(3) > 0 {
             self.tokens += 1;
-            self.asked.push((self.tokens, self.acked.clone()));
+            self.pings.push((self.tokens, self.acked.clone()));
             commands.push(Command::Ping { token: token.as_bytes() });
         }
         self.connection.send(&commands).await
@@ -170,14 +172,14 @@ impl Session {
 
     fn confirm(&mut self, token: u64) {
         let consumer = self.consumer.number;
-        for (asked, acked) in std::mem::take(&mut self.asked) {
-            if asked != token {
-                self.asked.push((asked, acked));
+        for (ping_token, acked) in std::mem::take(&mut self.pings) {
+            if ping_token != token {
+                self.pings.push((ping_token, acked));
                 continue;
             }
             for (partition, upto) in acked {
                 self.acked.retain(|other| *other != (partition, upto));
-                self.kit.teller.observe(&Event::Confirmed { consumer, partition, upto });
+                self.ctx.recorder.observe(&Event::Confirmed { consumer, partition, upto });
             }
         }
     }

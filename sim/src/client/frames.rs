@@ -6,80 +6,85 @@ use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
-use super::Kit;
-use super::connection::PATIENCE;
-use crate::gates::Protocol;
+use super::ClientContext;
+use super::connection::RESPONSE_TIMEOUT;
+use crate::listeners::Protocol;
 
 /// Why a client leaves its connection.
-pub enum Stop {
+pub enum SessionError {
     /// The connection is lost, or its broker has a problem.
     Lost,
     /// A broker has violated a guarantee. The string describes the violation.
-    Broken(String),
+    Violation(String),
 }
 
-/// Returns [`Stop::Broken`] with the text from `complaint` if `holds` is false.
-pub fn expect(holds: bool, complaint: impl FnOnce() -> String) -> Result<(), Stop> {
-    if holds { Ok(()) } else { Err(Stop::Broken(complaint())) }
+/// Returns [`SessionError::Violation`] with the text from `description` if `condition` is false.
+pub fn expect(condition: bool, description: impl FnOnce() -> String) -> Result<(), SessionError> {
+    if condition { Ok(()) } else { Err(SessionError::Violation(description())) }
 }
 
-pub struct Frames {
+pub struct FramedConnection {
     stream: DuplexStream,
     unread: Vec<u8>,
     /// The number that identifies this connection within the simulation.
     pub number: u32,
 }
 
-/// Connects to a random broker and calls `converse` with the connection. Repeats this until `converse` returns
+/// Connects to a random broker and calls `session` with the connection. Repeats this until `session` returns
 /// `Ok(true)` or reports that a broker has violated a guarantee.
-pub async fn keep_conversing(
-    kit: &mut Kit,
+pub async fn run_sessions(
+    ctx: &mut ClientContext,
     protocol: Protocol,
-    mut converse: impl AsyncFnMut(&mut Kit, Frames) -> Result<bool, Stop>,
+    mut session: impl AsyncFnMut(&mut ClientContext, FramedConnection) -> Result<bool, SessionError>,
 ) {
     loop {
-        let brokers = kit.gates.brokers();
+        let brokers = ctx.listeners.brokers();
         if let Some((stream, _)) =
-            kit.dice.pick(&brokers).and_then(|id| kit.gates.connect(*id, protocol))
+            ctx.rng.pick(&brokers).and_then(|id| ctx.listeners.connect(*id, protocol))
         {
-            let frames = Frames { stream, unread: Vec::new(), number: kit.teller.connection() };
-            match converse(kit, frames).await {
+            let frames = FramedConnection {
+                stream,
+                unread: Vec::new(),
+                number: ctx.recorder.next_connection_id(),
+            };
+            match session(ctx, frames).await {
                 Ok(true) => break,
-                Err(Stop::Broken(complaint)) => {
-                    break kit.progress.complaints.lock().push(complaint);
+                Err(SessionError::Violation(description)) => {
+                    break ctx.progress.violations.lock().push(description);
                 }
-                Ok(false) | Err(Stop::Lost) => {}
+                Ok(false) | Err(SessionError::Lost) => {}
             }
         }
-        kit.pause_ms(1, 300).await;
+        ctx.pause_ms(1, 300).await;
     }
-    kit.progress.producing.fetch_sub(1, Ordering::Relaxed);
+    ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
-impl Frames {
-    pub async fn send(&mut self, bytes: &[u8]) -> Result<(), Stop> {
-        timeout(PATIENCE, self.stream.write_all(bytes))
+impl FramedConnection {
+    pub async fn send(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
+        timeout(RESPONSE_TIMEOUT, self.stream.write_all(bytes))
             .await
             .ok()
             .and_then(Result::ok)
-            .ok_or(Stop::Lost)
+            .ok_or(SessionError::Lost)
     }
 
     /// Returns the next frame. The function `length` computes the length of a frame from its first bytes.
     pub async fn next(
         &mut self,
         length: fn(&[u8]) -> io::Result<Option<usize>>,
-    ) -> Result<Vec<u8>, Stop> {
+    ) -> Result<Vec<u8>, SessionError> {
         loop {
-            let length = length(&self.unread).map_err(|error| Stop::Broken(error.to_string()))?;
+            let length =
+                length(&self.unread).map_err(|error| SessionError::Violation(error.to_string()))?;
             if let Some(length) = length.filter(|length| *length <= self.unread.len()) {
                 return Ok(self.unread.drain(..length).collect());
             }
             if !matches!(
-                timeout(PATIENCE, self.stream.read_buf(&mut self.unread)).await,
+                timeout(RESPONSE_TIMEOUT, self.stream.read_buf(&mut self.unread)).await,
                 Ok(Ok(1..))
             ) {
-                return Err(Stop::Lost);
+                return Err(SessionError::Lost);
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Simulated clients. They report the answers of the brokers to the oracle, and connect to another broker after a
+//! Simulated clients. They report the responses of the brokers to the oracle, and connect to another broker after a
 //! failure. All speak the line protocol, except `kafka` and `mqtt`.
 //!
-//! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the answers
+//! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the responses
 //! that it gets.
 
 mod auditor;
@@ -24,7 +24,7 @@ use aklight_common::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use auditor::{Audit, audit};
+pub use auditor::{AuditStatus, audit};
 pub use consumer::{Consumer, consume};
 pub use producer::{Producer, produce};
 pub use queues::{QUEUES, Queue, create};
@@ -32,9 +32,9 @@ pub use reader::read;
 pub use sender::send;
 pub use worker::{Worker, work};
 
-use crate::dice::Dice;
-use crate::gates::Gates;
-use crate::teller::Teller;
+use crate::listeners::SimListeners;
+use crate::recorder::HistoryRecorder;
+use crate::rng::SimRng;
 
 /// The number of topics. Their names are `t/0`, `t/1` and so on.
 pub const TOPICS: u16 = 4;
@@ -56,13 +56,13 @@ pub enum Stage {
 
 /// The parts of the simulation that a client uses.
 #[derive(Clone)]
-pub struct Kit {
+pub struct ClientContext {
     /// The client's random numbers.
-    pub dice: Dice,
+    pub rng: SimRng,
     /// The ports of the brokers.
-    pub gates: Gates,
+    pub listeners: SimListeners,
     /// Reports to the oracle what the client does and sees. The oracle checks these reports.
-    pub teller: Teller,
+    pub recorder: HistoryRecorder,
     /// The current phase of the simulation.
     pub stage: watch::Receiver<Stage>,
     /// The progress of all clients.
@@ -77,14 +77,14 @@ pub struct Progress {
     /// The number of producers, senders and workers that may still cause a record to be written.
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
-    pub delivered: Mutex<BTreeMap<u32, Delivered>>,
+    pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
     /// The violations of Kafka and MQTT guarantees that clients have found. The oracle does not know these protocols.
-    pub complaints: Mutex<Vec<String>>,
+    pub violations: Mutex<Vec<String>>,
 }
 
 /// The progress of a persistent consumer.
 #[derive(Debug, Clone, Default)]
-pub struct Delivered {
+pub struct ConsumerProgress {
     /// The topics that the consumer reads; `None` for all.
     pub topics: Option<Vec<u16>>,
     /// The offset at which the consumer began in each partition.
@@ -101,13 +101,13 @@ impl Progress {
     }
 }
 
-impl Kit {
+impl ClientContext {
     fn is_draining(&self) -> bool {
         *self.stage.borrow() >= Stage::Drain
     }
 
     async fn pause_ms(&mut self, low: u64, high: u64) {
-        let ms = self.dice.between(low, high);
+        let ms = self.rng.between(low, high);
         tokio::time::sleep(tokio::time::Duration::from_millis(ms)).await;
     }
 }
@@ -122,8 +122,8 @@ fn key_name(key: u32) -> String {
     if key == 0 { String::new() } else { format!("k{key}") }
 }
 
-/// Returns the number in the name of a topic or key, or `other` if the name does not have the expected form.
-fn number_in<T: std::str::FromStr>(name: &[u8], before: &str, other: T) -> T {
-    let text = std::str::from_utf8(name).ok().and_then(|name| name.strip_prefix(before));
-    text.and_then(|text| text.parse().ok()).unwrap_or(other)
+/// Returns the number in the name of a topic or key, or `fallback` if the name does not have the expected form.
+fn parse_number<T: std::str::FromStr>(name: &[u8], prefix: &str, fallback: T) -> T {
+    let text = std::str::from_utf8(name).ok().and_then(|name| name.strip_prefix(prefix));
+    text.and_then(|text| text.parse().ok()).unwrap_or(fallback)
 }

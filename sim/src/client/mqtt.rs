@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use aklight_broker::doors::mqtt::packet::{
     self, CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
-use aklight_oracle::{Once, RecordId};
+use aklight_oracle::{ProducerSequence, RecordId};
 
-use super::frames::{Frames, Stop, expect, keep_conversing};
-use super::{Kit, number_in};
-use crate::gates::Protocol;
+use super::frames::{FramedConnection, SessionError, expect, run_sessions};
+use super::{ClientContext, parse_number};
+use crate::listeners::Protocol;
 
 /// The number of the topic `t/2`.
 const TOPIC: u16 = 2;
@@ -22,13 +22,13 @@ const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 
 /// The maximum number of published messages whose delivery to the broker is not complete. The client numbers them from
 /// 1 to this limit, and reuses a packet identifier as soon as it is free.
-const FLIGHTS_MAX: u16 = 6;
+const IN_FLIGHT_MAX: u16 = 6;
 
 #[derive(Default)]
 struct Client {
     is_subscribed: bool,
     /// The published messages that are not complete yet, by packet identifier. The flag is true once the broker has
-    /// answered with PUBREC.
+    /// responded with PUBREC.
     sent: BTreeMap<u16, (RecordId, bool)>,
     /// The packet identifiers of received messages for which the broker has not yet sent PUBREL.
     received: BTreeSet<u16>,
@@ -37,29 +37,29 @@ struct Client {
     own: HashSet<RecordId>,
 }
 
-/// Publishes and receives until the simulation tells clients to stop.
-pub async fn run(mut kit: Kit) {
+/// Publishes and receives until the simulation stops the clients.
+pub async fn run(mut ctx: ClientContext) {
     let mut client = Client::default();
-    keep_conversing(&mut kit, Protocol::Mqtt, async move |kit, mut frames| {
+    run_sessions(&mut ctx, Protocol::Mqtt, async move |ctx, mut frames| {
         client.open(&mut frames).await?;
-        for _ in 0..kit.dice.between(1, 600) {
-            if kit.is_draining() && client.unread.is_empty() {
+        for _ in 0..ctx.rng.between(1, 600) {
+            if ctx.is_draining() && client.unread.is_empty() {
                 return Ok(true);
             }
-            let free = (1..=FLIGHTS_MAX).find(|id| !client.sent.contains_key(id));
-            if let Some(id) = free.filter(|_| client.is_subscribed && !kit.is_draining()) {
-                let record = kit.teller.send(
+            let free = (1..=IN_FLIGHT_MAX).find(|id| !client.sent.contains_key(id));
+            if let Some(id) = free.filter(|_| client.is_subscribed && !ctx.is_draining()) {
+                let record = ctx.recorder.send(
                     frames.number,
                     0,
                     TOPIC,
-                    Some(Once { producer: 101, sequence: 0 }),
+                    Some(ProducerSequence { producer: 101, sequence: 0 }),
                 );
                 client.sent.insert(id, (record, false));
                 client.unread.push_back(record);
                 client.own.insert(record);
                 frames.send(&publish(id, record)).await?;
             } else {
-                client.hear(&mut frames).await?;
+                client.receive(&mut frames).await?;
             }
         }
         Ok(false)
@@ -77,18 +77,18 @@ fn publish(id: u16, record: RecordId) -> Vec<u8> {
 }
 
 impl Client {
-    async fn open(&mut self, frames: &mut Frames) -> Result<(), Stop> {
+    async fn open(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
         frames.send(CONNECT_PACKET).await?;
-        let [CONNACK, 2, is_present, 0] = frames.next(packet::length).await?[..] else {
-            return Err(Stop::Lost);
+        let [CONNACK, 2, is_present, 0] = frames.next(packet::frame_length).await?[..] else {
+            return Err(SessionError::Lost);
         };
         expect(is_present == 1 || !self.is_subscribed, || "MQTT: the session is lost".to_owned())?;
         if !self.is_subscribed {
             frames.send(SUBSCRIBE_PACKET).await?;
         }
-        let mut again: Vec<_> = self.sent.iter().collect();
-        again.sort_by_key(|(_, (record, _))| *record);
-        for (id, (record, is_received)) in again {
+        let mut resends: Vec<_> = self.sent.iter().collect();
+        resends.sort_by_key(|(_, (record, _))| *record);
+        for (id, (record, is_received)) in resends {
             frames
                 .send(&if *is_received { ack(PUBREL, *id) } else { publish(*id, *record) })
                 .await?;
@@ -96,11 +96,11 @@ impl Client {
         Ok(())
     }
 
-    async fn hear(&mut self, frames: &mut Frames) -> Result<(), Stop> {
-        let frame = frames.next(packet::length).await?;
-        let answer = match packet::decode(&frame, false) {
+    async fn receive(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
+        let frame = frames.next(packet::frame_length).await?;
+        let response = match packet::decode(&frame, false) {
             Ok(Packet::Publish { id, message }) if message.qos == 2 => {
-                let record = RecordId(number_in(message.payload, "", u64::MAX));
+                let record = RecordId(parse_number(message.payload, "", u64::MAX));
                 if self.received.insert(id) && self.own.contains(&record) {
                     let next = self.unread.pop_front();
                     expect(next == Some(record), || {
@@ -129,6 +129,6 @@ impl Client {
                 });
             }
         };
-        frames.send(&answer).await
+        frames.send(&response).await
     }
 }

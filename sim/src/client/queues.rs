@@ -4,8 +4,8 @@
 //! the other one, which often has another leader. A message's payload is its number, and its group is `k1`, `k2` and so
 //! on.
 
-use aklight_common::queue::{QueueName, Settings};
-use aklight_store::{Access, StoreError};
+use aklight_common::queue::{QueueName, QueueSettings};
+use aklight_store::{StoreError, StoreHandle};
 
 /// A queue of the simulation, with its queue for dead letters.
 #[derive(Debug, Clone, Copy)]
@@ -32,14 +32,18 @@ pub const QUEUES: [Queue; 2] = [JOBS, MAIL];
 /// Creates the queues that do not have the default settings.
 ///
 /// # Errors
-/// When the cluster cannot store the settings at the moment. The call can be repeated.
-pub async fn create(access: &Access) -> Result<(), StoreError> {
+/// When the cluster cannot store the settings now. The call can be repeated.
+pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
     let named = |name: &str| name.parse::<QueueName>().expect("the names above are valid");
     let (attempts, dead) = (Some(MAIL.attempts), Some(named(MAIL.dead)));
-    let limited = Settings { attempts, dead, ..Settings::default() };
-    let unlimited = Settings { attempts: None, ..Settings::default() };
-    access.queue(named(MAIL.dead)).create(unlimited).await?;
-    access.queue(named(MAIL.name)).create(limited).await?;
+    let limited = QueueSettings {
+        max_attempts: attempts,
+        dead_letter_queue: dead,
+        ..QueueSettings::default()
+    };
+    let unlimited = QueueSettings { max_attempts: None, ..QueueSettings::default() };
+    store.queue(named(MAIL.dead)).create(unlimited).await?;
+    store.queue(named(MAIL.name)).create(limited).await?;
     Ok(())
 }
 
@@ -50,7 +54,7 @@ mod tests {
 
     #[test]
     fn dead_letters_move_within_a_partition_and_between_partitions() {
-        let homes = [JOBS.name, JOBS.dead, MAIL.name, MAIL.dead];
-        assert_eq!(homes.map(|name| QueueName::partition_of(name, PARTITIONS).0), [1, 1, 0, 1]);
+        let names = [JOBS.name, JOBS.dead, MAIL.name, MAIL.dead];
+        assert_eq!(names.map(|name| QueueName::partition_of(name, PARTITIONS).0), [1, 1, 0, 1]);
     }
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use aklight_common::queue::{TOPIC_PREFIX, header};
-use aklight_common::wire::{Command, ProducerMode, Reply, With};
-use aklight_oracle::QueueEvent;
+use aklight_common::wire::{Command, ProduceOptions, ProducerMode, Reply};
+use aklight_oracle::QueueClientEvent;
 
-use super::connection::{Connection, Lost};
-use super::{Kit, Queue, key_name};
+use super::connection::{Connection, ConnectionLost};
+use super::{ClientContext, Queue, key_name};
 
 /// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
 /// its group.
@@ -19,86 +19,89 @@ const GROUPS: u64 = 6;
 const DELAY_MS_MAX: u64 = 12_000;
 
 /// A message that is not acknowledged yet.
-struct Pending {
+struct PendingMessage {
     group: u32,
     delay_ms: Option<u64>,
 }
 
-struct Run {
+struct SenderState {
     queue: Queue,
-    kit: Kit,
+    ctx: ClientContext,
     /// The messages that are not acknowledged, by their numbers.
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingMessage>,
 }
 
-/// Sends messages until the simulation tells clients to stop, and all messages are acknowledged.
-pub async fn send(queue: Queue, kit: Kit) {
-    let mut run = Run { queue, kit, pending: BTreeMap::new() };
+/// Sends messages until the simulation stops the clients, and all messages are acknowledged.
+pub async fn send(queue: Queue, ctx: ClientContext) {
+    let mut run = SenderState { queue, ctx, pending: BTreeMap::new() };
     let mut last_broker = None;
     while !run.is_done() {
-        if let Some(connection) = Connection::to_any(&mut run.kit, last_broker) {
+        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
             last_broker = Some(connection.broker);
             // After any error, the pending messages are sent again on the next connection.
-            let _ = run.converse(connection).await;
+            let _ = run.run_session(connection).await;
         }
-        run.kit.pause_ms(10, 300).await;
+        run.ctx.pause_ms(10, 300).await;
     }
-    run.kit.progress.producing.fetch_sub(1, Ordering::Relaxed);
+    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
-impl Run {
+impl SenderState {
     fn is_done(&self) -> bool {
-        self.kit.is_draining() && self.pending.is_empty()
+        self.ctx.is_draining() && self.pending.is_empty()
     }
 
-    async fn converse(&mut self, mut connection: Connection) -> Result<(), Lost> {
-        let (id, mode) = (format!("s{}", self.queue.number), ProducerMode::Each);
-        connection.ask_ok(&Command::RegisterProducer { id: &id, mode }).await?;
+    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
+        let (id, mode) = (format!("s{}", self.queue.number), ProducerMode::PerRecord);
+        connection.request_ok(&Command::RegisterProducer { id: &id, mode }).await?;
         let topic = format!("{TOPIC_PREFIX}{}", self.queue.name);
-        for _ in 0..self.kit.dice.between(5, 100) {
+        for _ in 0..self.ctx.rng.between(5, 100) {
             if self.is_done() {
                 break;
             }
             if self.pending.is_empty() {
-                (0..self.kit.dice.between(1, 5)).for_each(|_| self.add());
+                (0..self.ctx.rng.between(1, 5)).for_each(|_| self.add());
             }
             let commands: Vec<_> =
                 self.pending.iter().map(|(number, it)| it.command(&topic, *number)).collect();
             connection.send(&commands).await?;
             while let Some(oldest) = self.pending.first_entry() {
-                let line = connection.answer().await?;
-                let Ok(Reply::Ack { offset, .. }) = Reply::decode(&line) else { return Err(Lost) };
+                let line = connection.read_response().await?;
+                let Ok(Reply::Ack { offset, .. }) = Reply::decode(&line) else {
+                    return Err(ConnectionLost);
+                };
                 let (message, _) = oldest.remove_entry();
-                self.kit.teller.queue(QueueEvent::Accepted { message, id: offset.0 });
+                self.ctx.recorder.queue(QueueClientEvent::Accepted { message, id: offset.0 });
             }
-            self.kit.pause_ms(1, 250).await;
+            self.ctx.pause_ms(1, 250).await;
         }
         Ok(())
     }
 
     fn add(&mut self) {
-        let dice = &mut self.kit.dice;
-        let group = if dice.once_in(2) { 0 } else { dice.between(1, GROUPS) };
+        let rng = &mut self.ctx.rng;
+        let group = if rng.one_in(2) { 0 } else { rng.between(1, GROUPS) };
         let group = u32::try_from(group).unwrap_or(0);
         // A delayed message blocks its group, so only messages without a group get long delays.
         let longest_ms = if group == 0 { DELAY_MS_MAX } else { DELAY_MS_MAX / 10 };
-        let delay_ms = dice.once_in(12).then(|| dice.between(1, longest_ms));
+        let delay_ms = rng.one_in(12).then(|| rng.between(1, longest_ms));
         let (queue, attempts_max) = (self.queue.number, self.queue.attempts);
-        let message = self.kit.teller.queue_counts().sent;
-        self.kit.teller.queue(QueueEvent::Sent { message, queue, group, attempts_max });
-        self.pending.insert(message, Pending { group, delay_ms });
+        let message = self.ctx.recorder.queue_counts().sent;
+        self.ctx.recorder.queue(QueueClientEvent::Sent { message, queue, group, attempts_max });
+        self.pending.insert(message, PendingMessage { group, delay_ms });
     }
 }
 
-impl Pending {
+impl PendingMessage {
     fn command<'a>(&self, topic: &'a str, number: u64) -> Command<'a> {
         let key = key_name(self.group).into_bytes().into();
         let (sequence, payload) = (number + 1, number.to_string().into_bytes().into());
         let Some(delay_ms) = self.delay_ms else {
             return Command::ProduceOnce { sequence, topic, key, payload };
         };
-        let mut with = Box::new(With { sequence: Some(sequence), ..With::default() });
-        with.extras.push(header::DELAY, delay_ms.to_string().as_bytes());
-        Command::ProduceWith { with, topic, key, payload }
+        let mut options =
+            Box::new(ProduceOptions { sequence: Some(sequence), ..ProduceOptions::default() });
+        options.attributes.push(header::DELAY, delay_ms.to_string().as_bytes());
+        Command::ProduceWith { options, topic, key, payload }
     }
 }

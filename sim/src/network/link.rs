@@ -1,6 +1,6 @@
 //! One direction of the connection between two brokers.
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
 /// The properties of a link. The default values describe a quiet local network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,17 +9,17 @@ pub struct Link {
     pub is_cut: bool,
     /// The shortest delay.
     pub delay_us_min: u64,
-    /// The longest normal delay of a message. A few messages are delayed further (see `late_once_in`).
+    /// The longest normal delay of a message. A few messages are delayed further (see `late_one_in`).
     pub delay_us_max: u64,
-    /// Each message is late with a probability of 1 in `late_once_in`; 0 means never. A late message is delayed by up
+    /// Each message is late with a probability of 1 in `late_one_in`; 0 means never. A late message is delayed by up
     /// to [`Self::late_us_max`], so that later messages can overtake it.
-    pub late_once_in: u64,
+    pub late_one_in: u64,
     /// The longest delay of a message that is chosen to arrive late, in microseconds.
     pub late_us_max: u64,
-    /// Each call or answer is lost with a probability of 1 in `lost_once_in`; 0 means never.
-    pub lost_once_in: u64,
-    /// Each call arrives twice with a probability of 1 in `doubled_once_in`; 0 means never.
-    pub doubled_once_in: u64,
+    /// Each call or response is lost with a probability of 1 in `lost_one_in`; 0 means never.
+    pub lost_one_in: u64,
+    /// Each call arrives twice with a probability of 1 in `duplicated_one_in`; 0 means never.
+    pub duplicated_one_in: u64,
 }
 
 impl Default for Link {
@@ -28,34 +28,34 @@ impl Default for Link {
             is_cut: false,
             delay_us_min: 1000,
             delay_us_max: 3000,
-            late_once_in: 0,
+            late_one_in: 0,
             late_us_max: 0,
-            lost_once_in: 0,
-            doubled_once_in: 0,
+            lost_one_in: 0,
+            duplicated_one_in: 0,
         }
     }
 }
 
 impl Link {
     /// Returns the delay of the next message.
-    pub fn delay_us(&self, dice: &mut Dice) -> u64 {
-        if happens(self.late_once_in, dice) {
-            return dice.between(self.delay_us_min, self.late_us_max);
+    pub fn delay_us(&self, rng: &mut SimRng) -> u64 {
+        if happens(self.late_one_in, rng) {
+            return rng.between(self.delay_us_min, self.late_us_max);
         }
-        dice.between(self.delay_us_min, self.delay_us_max)
+        rng.between(self.delay_us_min, self.delay_us_max)
     }
 
     /// Whether the next call is lost.
-    pub fn loses(&self, dice: &mut Dice) -> bool {
-        happens(self.lost_once_in, dice)
+    pub fn loses(&self, rng: &mut SimRng) -> bool {
+        happens(self.lost_one_in, rng)
     }
 
     /// Decides at random whether the next request is delivered twice.
-    pub fn doubles(&self, dice: &mut Dice) -> bool {
-        happens(self.doubled_once_in, dice)
+    pub fn duplicates(&self, rng: &mut SimRng) -> bool {
+        happens(self.duplicated_one_in, rng)
     }
 }
 
-fn happens(once_in: u64, dice: &mut Dice) -> bool {
-    once_in > 0 && dice.once_in(once_in)
+fn happens(one_in: u64, rng: &mut SimRng) -> bool {
+    one_in > 0 && rng.one_in(one_in)
 }

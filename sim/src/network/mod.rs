@@ -1,18 +1,18 @@
 //! The simulated network between brokers.
 //!
 //! A message waits in a queue until it is due. Then the simulation gives it to the receiver, in a task on the
-//! receiver's own runtime. Messages move only when the simulation calls [`Net::step`].
+//! receiver's own runtime. Messages move only when the simulation calls [`SimNetwork::step`].
 //!
 //! ```text
 //! sender ── SimTransport ──▶ Inner { calls, streams } ──── step ──▶ receiver's PeerHandler
 //!    ▲                            │        ▲                                │
-//!    └─────────── step ───────────┘        └───────────── answer ───────────┘
+//!    └─────────── step ───────────┘        └──────────── response ──────────┘
 //! ```
 //!
-//! A *call* is one message and one answer. Either may be lost, duplicated, delayed, or overtaken by another message; a
-//! call that is lost ends when its sender's timeout expires. A *stream* behaves as a TCP connection over the same
+//! A *call* is one message and one response. Either may be lost, duplicated, delayed, or overtaken by another message;
+//! a call that is lost ends when its sender's timeout expires. A *stream* behaves as a TCP connection over the same
 //! links: its messages arrive complete and in order, or the stream breaks. A late message delays the messages after it.
-//! A cut link holds the stream up, and after a while each end decides, at its own time, that the other end is gone.
+//! A cut link stalls the stream, and after a while each end decides, at its own time, that the other end is gone.
 //!
 //! A broker that is stopped (SIGSTOP) receives nothing: messages wait in the kernel's buffers until the broker
 //! continues. A dead broker refuses connections. Each link has one direction, so a network partition may also affect
@@ -33,11 +33,11 @@ use aklight_store::transport::{Envelope, PeerHandler};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::dice::Dice;
-use crate::plants::Plants;
+use crate::injected_bugs::InjectedBugs;
+use crate::rng::SimRng;
 use crate::trace::Trace;
 use call::Calls;
-use stream::Streams;
+use stream::PeerStreams;
 
 pub use link::Link;
 pub use transport::SimTransport;
@@ -48,28 +48,28 @@ const DELAY_US_MIN: u64 = 1000;
 
 /// The network. Clones share it.
 #[derive(Clone)]
-pub struct Net {
+pub struct SimNetwork {
     inner: Arc<Mutex<Inner>>,
     trace: Trace,
 }
 
 /// A running broker that the network can reach.
-pub(crate) struct Station {
-    life: u32,
-    is_stopped: bool,
+pub(crate) struct Endpoint {
+    incarnation: u32,
+    is_paused: bool,
     runtime: Handle,
     handler: Arc<dyn PeerHandler>,
 }
 
 /// Statistics of the network: counts of successful and failed deliveries.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Carried {
+pub struct NetworkStats {
     /// The number of messages that arrived.
     pub arrived: u64,
-    /// The number of calls or answers that were lost.
+    /// The number of calls or responses that were lost.
     pub lost: u64,
     /// The number of calls that arrived twice.
-    pub doubled: u64,
+    pub duplicated: u64,
     /// The number of streams that broke.
     pub broken: u64,
     /// The number of streams that were opened to send a snapshot.
@@ -77,14 +77,14 @@ pub struct Carried {
 }
 
 pub(crate) struct Inner {
-    dice: Dice,
+    rng: SimRng,
     links: BTreeMap<(u64, u64), Link>,
-    stations: BTreeMap<u64, Station>,
-    lives: BTreeMap<u64, u32>,
+    endpoints: BTreeMap<u64, Endpoint>,
+    incarnations: BTreeMap<u64, u32>,
     calls: Calls,
-    streams: Streams,
-    carried: Carried,
-    plants: Plants,
+    streams: PeerStreams,
+    stats: NetworkStats,
+    bugs: InjectedBugs,
     next_id: u64,
 }
 
@@ -92,22 +92,22 @@ pub(crate) struct Inner {
 /// may run code of brokers.
 pub(crate) enum Delivery {
     Call { id: u64, to: u64, message: Envelope },
-    Stream(stream::Opened),
+    Stream(stream::OpenedStream),
 }
 
-impl Net {
+impl SimNetwork {
     /// Returns a network that delivers every message.
     #[must_use]
-    pub fn new(seed: u64, trace: Trace, plants: Plants) -> Self {
+    pub fn new(seed: u64, trace: Trace, bugs: InjectedBugs) -> Self {
         let inner = Inner {
-            dice: Dice::named(seed, "network"),
+            rng: SimRng::for_component(seed, "network"),
             links: BTreeMap::new(),
-            stations: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             calls: Calls::default(),
-            streams: Streams::default(),
-            carried: Carried::default(),
-            plants,
+            streams: PeerStreams::default(),
+            stats: NetworkStats::default(),
+            bugs,
             next_id: 0,
         };
         Self { inner: Arc::new(Mutex::new(inner)), trace }
@@ -116,32 +116,34 @@ impl Net {
     /// Adds a broker that is up and accepts messages. Returns how many times the broker has been started so far.
     pub fn join(&self, broker: u64, runtime: Handle, handler: Arc<dyn PeerHandler>) -> u32 {
         let mut inner = self.inner.lock();
-        let life = inner.lives.entry(broker).or_default();
-        *life += 1;
-        let life = *life;
-        inner.stations.insert(broker, Station { life, is_stopped: false, runtime, handler });
-        life
+        let incarnation = inner.incarnations.entry(broker).or_default();
+        *incarnation += 1;
+        let incarnation = *incarnation;
+        inner
+            .endpoints
+            .insert(broker, Endpoint { incarnation, is_paused: false, runtime, handler });
+        incarnation
     }
 
     /// Removes a broker that has died. Its connections break, and the other brokers notice the break a little
     /// later.
     pub fn leave(&self, broker: u64) {
-        let gone = {
+        let removed = {
             let mut inner = self.inner.lock();
-            let gone = inner.stations.remove(&broker);
+            let removed = inner.endpoints.remove(&broker);
             let now_us = self.trace.now_us();
             inner.break_streams_of(broker, now_us);
-            gone
+            removed
         };
-        // `gone`, the broker's entry in `stations`, is dropped only after the lock is released. It may hold streams,
-        // and dropping a stream takes the same lock.
-        drop(gone);
+        // `removed`, the broker's entry in `endpoints`, is dropped only after the lock is released. It may hold
+        // streams, and dropping a stream takes the same lock.
+        drop(removed);
     }
 
     /// Marks a broker as paused (as by SIGSTOP) or as running again. A paused broker receives no messages.
-    pub fn stop(&self, broker: u64, is_stopped: bool) {
-        if let Some(station) = self.inner.lock().stations.get_mut(&broker) {
-            station.is_stopped = is_stopped;
+    pub fn set_paused(&self, broker: u64, is_paused: bool) {
+        if let Some(endpoint) = self.inner.lock().endpoints.get_mut(&broker) {
+            endpoint.is_paused = is_paused;
         }
     }
 
@@ -164,8 +166,8 @@ impl Net {
 
     /// Returns how many messages have arrived, been lost or been duplicated so far, and how many streams broke.
     #[must_use]
-    pub fn carried(&self) -> Carried {
-        self.inner.lock().carried
+    pub fn stats(&self) -> NetworkStats {
+        self.inner.lock().stats
     }
 
     /// Returns the transport for a broker's messages.
@@ -185,16 +187,16 @@ impl Net {
         };
         for delivery in due {
             match delivery {
-                Delivery::Call { id, to, message } => self.hand_over(id, to, message),
+                Delivery::Call { id, to, message } => self.dispatch_call(id, to, message),
                 Delivery::Stream(opened) => self.serve(opened),
             }
         }
     }
 
-    fn station(&self, broker: u64) -> Option<(Handle, Arc<dyn PeerHandler>)> {
+    fn endpoint(&self, broker: u64) -> Option<(Handle, Arc<dyn PeerHandler>)> {
         let inner = self.inner.lock();
-        let station = inner.stations.get(&broker)?;
-        Some((station.runtime.clone(), station.handler.clone()))
+        let endpoint = inner.endpoints.get(&broker)?;
+        Some((endpoint.runtime.clone(), endpoint.handler.clone()))
     }
 }
 
@@ -205,15 +207,15 @@ impl Inner {
 
     fn delay_us(&mut self, from: u64, to: u64) -> u64 {
         let link = self.link(from, to);
-        link.delay_us(&mut self.dice).max(DELAY_US_MIN)
+        link.delay_us(&mut self.rng).max(DELAY_US_MIN)
     }
 
-    fn is_stopped(&self, broker: u64) -> bool {
-        self.stations.get(&broker).is_some_and(|station| station.is_stopped)
+    fn is_paused(&self, broker: u64) -> bool {
+        self.endpoints.get(&broker).is_some_and(|endpoint| endpoint.is_paused)
     }
 
-    fn life(&self, broker: u64) -> Option<u32> {
-        self.stations.get(&broker).map(|station| station.life)
+    fn incarnation(&self, broker: u64) -> Option<u32> {
+        self.endpoints.get(&broker).map(|endpoint| endpoint.incarnation)
     }
 
     fn new_id(&mut self) -> u64 {
@@ -223,11 +225,11 @@ impl Inner {
 }
 
 /// Records a message between brokers in the simulation's trace of events.
-fn note(trace: &Trace, what: &str, message: &Envelope) {
+fn trace_message(trace: &Trace, event: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
     let numbers = [message.from, message.to, u64::from(message.group), u64::from(message.kind)];
     let [from, to, group, kind] = numbers;
-    trace.note(what, &[from, to, group, kind, message.body.len() as u64, digest]);
+    trace.record(event, &[from, to, group, kind, message.body.len() as u64, digest]);
 }
 
 #[cfg(test)]

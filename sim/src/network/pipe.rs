@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// An item in transit.
-pub(super) enum Item<T> {
+pub(super) enum PipeItem<T> {
     /// A message, and a permit that is released when the receiver takes the message. The permits limit how many
     /// messages are in transit.
     Data(T, OwnedSemaphorePermit),
@@ -17,33 +17,33 @@ pub(super) enum Item<T> {
 
 /// The items in transit to one end of a stream.
 pub(super) struct Pipe<T> {
-    flight: VecDeque<(u64, Item<T>)>,
+    in_flight: VecDeque<(u64, PipeItem<T>)>,
     last_due_us: u64,
-    into: Option<mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>>,
+    receiver: Option<mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>>,
 }
 
 impl<T> Pipe<T> {
-    pub(super) fn new(into: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>) -> Self {
-        Self { flight: VecDeque::new(), last_due_us: 0, into: Some(into) }
+    pub(super) fn new(receiver: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>) -> Self {
+        Self { in_flight: VecDeque::new(), last_due_us: 0, receiver: Some(receiver) }
     }
 
     /// Sends an item. It does not overtake earlier ones.
-    pub(super) fn put(&mut self, due_us: u64, item: Item<T>) {
+    pub(super) fn push(&mut self, due_us: u64, item: PipeItem<T>) {
         self.last_due_us = self.last_due_us.max(due_us);
-        self.flight.push_back((self.last_due_us, item));
+        self.in_flight.push_back((self.last_due_us, item));
     }
 
     /// Swaps the last two items that were sent. TCP never does this; it is a deliberate bug that the simulation must
     /// find.
     pub(super) fn swap_last(&mut self) {
-        let count = self.flight.len();
+        let count = self.in_flight.len();
         if count >= 2
-            && let Some((_, Item::Data(..))) = self.flight.back()
-            && let Some(due_us) = self.flight.get(count - 2).map(|(due_us, _)| *due_us)
+            && let Some((_, PipeItem::Data(..))) = self.in_flight.back()
+            && let Some(due_us) = self.in_flight.get(count - 2).map(|(due_us, _)| *due_us)
         {
-            self.flight.swap(count - 2, count - 1);
-            self.flight.iter_mut().skip(count - 2).for_each(|(due, _)| *due = due_us);
-            if let Some((due, _)) = self.flight.back_mut() {
+            self.in_flight.swap(count - 2, count - 1);
+            self.in_flight.iter_mut().skip(count - 2).for_each(|(due, _)| *due = due_us);
+            if let Some((due, _)) = self.in_flight.back_mut() {
                 *due = self.last_due_us;
             }
         }
@@ -51,26 +51,26 @@ impl<T> Pipe<T> {
 
     /// Returns the messages that [`Self::deliver`] would deliver now.
     pub(super) fn due(&self, now_us: u64) -> impl Iterator<Item = &T> {
-        self.flight.iter().take_while(move |(due_us, _)| *due_us <= now_us).filter_map(
+        self.in_flight.iter().take_while(move |(due_us, _)| *due_us <= now_us).filter_map(
             |(_, item)| match item {
-                Item::Data(data, _) => Some(data),
-                Item::End => None,
+                PipeItem::Data(data, _) => Some(data),
+                PipeItem::End => None,
             },
         )
     }
 
     /// Delivers the items that are due. Returns `true` if the end of the stream was among them.
     pub(super) fn deliver(&mut self, now_us: u64) -> bool {
-        while self.flight.front().is_some_and(|(due_us, _)| *due_us <= now_us) {
-            match self.flight.pop_front() {
-                Some((_, Item::Data(data, permit))) => {
-                    if let Some(into) = &self.into {
+        while self.in_flight.front().is_some_and(|(due_us, _)| *due_us <= now_us) {
+            match self.in_flight.pop_front() {
+                Some((_, PipeItem::Data(data, permit))) => {
+                    if let Some(receiver) = &self.receiver {
                         // The send fails if the receiver no longer exists. The error is ignored, because
                         // other code detects that case.
-                        let _ = into.send((data, permit));
+                        let _ = receiver.send((data, permit));
                     }
                 }
-                Some((_, Item::End)) => {
+                Some((_, PipeItem::End)) => {
                     self.close();
                     return true;
                 }
@@ -82,19 +82,19 @@ impl<T> Pipe<T> {
 
     /// Delivers nothing more, and drops the items in transit.
     pub(super) fn close(&mut self) {
-        self.into = None;
-        self.flight.clear();
+        self.receiver = None;
+        self.in_flight.clear();
     }
 }
 
 impl Pipe<Result<Bytes, PeerError>> {
     /// Delivers this error as the last item. The items in transit are lost.
     pub(super) fn fail(&mut self, error: PeerError) {
-        if let Some(into) = self.into.take()
+        if let Some(receiver) = self.receiver.take()
             && let Ok(permit) = std::sync::Arc::new(Semaphore::new(1)).try_acquire_owned()
         {
-            let _ = into.send((Err(error), permit));
+            let _ = receiver.send((Err(error), permit));
         }
-        self.flight.clear();
+        self.in_flight.clear();
     }
 }

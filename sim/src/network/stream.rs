@@ -1,15 +1,15 @@
 //! Simulates streams between brokers, which behave as TCP connections. Messages arrive complete and in order. They are
-//! held up while the network is cut, and the stream breaks when one of the two brokers dies or its timeout expires.
+//! stalled while the network is cut, and the stream breaks when one of the two brokers dies or its timeout expires.
 //!
 //! Each of the two brokers learns of a break at its own time. So the receiver may continue to process records after the
-//! sender was told that their result is unknown. A broker that handles this case incorrectly duplicates or reorders
+//! sender has learned that their result is unknown. A broker that handles this case incorrectly duplicates or reorders
 //! records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_store::transport::{Answers, Envelope, Kind, PeerError};
+use aklight_store::transport::{Envelope, PeerError, ResponseStream, RpcKind};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream as _, StreamExt};
@@ -17,9 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::pipe::{Item, Pipe};
-use super::{Delivery, Inner, Net, note};
-use crate::plants::with_other_mover;
+use super::pipe::{Pipe, PipeItem};
+use super::{Delivery, Inner, SimNetwork, trace_message};
+use crate::injected_bugs::with_changed_producer;
 use crate::trace::Trace;
 
 /// The maximum number of unread messages in each direction of a stream, including the messages in transit.
@@ -29,90 +29,91 @@ const WINDOW: usize = 32;
 /// The minimum and maximum time that a broker keeps a stream open while the network is cut, in microseconds.
 /// The minimum simulates a lost connection that is detected at once. The maximum simulates a keepalive that
 /// times out (10 s plus 5 s).
-const PATIENCE_US: (u64, u64) = (500_000, 15_000_000);
+const CUT_TIMEOUT_US: (u64, u64) = (500_000, 15_000_000);
 
 /// The open streams.
 #[derive(Default)]
-pub(crate) struct Streams {
-    open: BTreeMap<u64, Stream>,
+pub(crate) struct PeerStreams {
+    open: BTreeMap<u64, PeerStream>,
 }
 
 /// The state of one end of a stream: of the sender or of the receiver.
-struct End {
-    is_here: bool,
+struct StreamEnd {
+    is_open: bool,
     /// The time at which this end of the stream learns that the other end has closed or died.
-    told_at_us: Option<u64>,
-    patience_us: u64,
+    notified_at_us: Option<u64>,
+    timeout_us: u64,
 }
 
-struct Stream {
+struct PeerStream {
     from: u64,
     to: u64,
-    kind: Kind,
+    kind: RpcKind,
     opens_at_us: u64,
-    /// Tells the waiting sender whether the connection was opened.
+    /// Reports to the waiting sender whether the connection was opened.
     connecting: Option<oneshot::Sender<Result<(), PeerError>>>,
     /// The channel from which the receiver reads the messages. The receiver takes it when the stream opens.
     messages: Option<mpsc::UnboundedReceiver<(Envelope, OwnedSemaphorePermit)>>,
-    there: Pipe<Envelope>,
-    back: Pipe<Result<Bytes, PeerError>>,
-    sender: End,
-    receiver: End,
+    forward: Pipe<Envelope>,
+    backward: Pipe<Result<Bytes, PeerError>>,
+    sender: StreamEnd,
+    receiver: StreamEnd,
     serving: Option<AbortHandle>,
     cut_since_us: Option<u64>,
 }
 
 /// A newly opened stream, ready to be passed to the receiving broker.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStream {
     id: u64,
     to: u64,
     messages: BoxStream<'static, Envelope>,
 }
 
-impl End {
-    fn new(patience_us: u64) -> Self {
-        Self { is_here: true, told_at_us: None, patience_us }
+impl StreamEnd {
+    fn new(timeout_us: u64) -> Self {
+        Self { is_open: true, notified_at_us: None, timeout_us }
     }
 
-    fn tell(&mut self, at_us: u64) {
-        self.told_at_us = Some(self.told_at_us.map_or(at_us, |told| told.min(at_us)));
+    fn notify(&mut self, at_us: u64) {
+        self.notified_at_us =
+            Some(self.notified_at_us.map_or(at_us, |notified| notified.min(at_us)));
     }
 }
 
 /// The sender's handle of a stream. Dropping it closes the stream.
-struct Hold {
-    net: Net,
+struct StreamGuard {
+    net: SimNetwork,
     id: u64,
     pump: Option<AbortHandle>,
 }
 
-impl Drop for Hold {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         if let Some(pump) = &self.pump {
             pump.abort();
         }
         let now_us = self.net.trace.now_us();
-        self.net.inner.lock().let_go(self.id, now_us);
+        self.net.inner.lock().close_sender(self.id, now_us);
     }
 }
 
-impl Net {
+impl SimNetwork {
     /// Opens a stream: see `PeerTransport::stream`.
     pub(super) async fn open_stream(
         &self,
         from: u64,
         to: u64,
-        kind: Kind,
+        kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
-    ) -> Result<Answers, PeerError> {
-        let (answered, answers) = mpsc::unbounded_channel();
+    ) -> Result<ResponseStream, PeerError> {
+        let (responses_tx, responses) = mpsc::unbounded_channel();
         let (connecting, connected) = oneshot::channel();
         let id = {
             let now_us = self.trace.now_us();
-            self.inner.lock().new_stream(from, to, kind, now_us, connecting, answered)
+            self.inner.lock().new_stream(from, to, kind, now_us, connecting, responses_tx)
         };
-        let mut hold = Hold { net: self.clone(), id, pump: None };
+        let mut guard = StreamGuard { net: self.clone(), id, pump: None };
         match timeout(ttl, connected).await {
             Ok(Ok(connected)) => connected?,
             Ok(Err(_)) | Err(_) => {
@@ -120,37 +121,39 @@ impl Net {
             }
         }
         let pump = tokio::spawn(pump(self.clone(), id, messages));
-        hold.pump = Some(pump.abort_handle());
-        let state = Some((answers, hold));
-        let answers = stream::unfold(state, |state| async move {
-            let (mut answers, hold): (mpsc::UnboundedReceiver<_>, Hold) = state?;
-            let (answer, permit): (Result<Bytes, PeerError>, OwnedSemaphorePermit) =
-                answers.recv().await?;
+        guard.pump = Some(pump.abort_handle());
+        let state = Some((responses, guard));
+        let responses = stream::unfold(state, |state| async move {
+            let (mut responses, guard): (mpsc::UnboundedReceiver<_>, StreamGuard) = state?;
+            let (response, permit): (Result<Bytes, PeerError>, OwnedSemaphorePermit) =
+                responses.recv().await?;
             drop(permit);
-            let next = answer.is_ok().then_some((answers, hold));
-            Some((answer, next))
+            let next = response.is_ok().then_some((responses, guard));
+            Some((response, next))
         });
-        Ok(answers.boxed())
+        Ok(responses.boxed())
     }
 
     /// Passes a newly opened stream to the receiving broker.
-    pub(super) fn serve(&self, opened: Opened) {
-        let Opened { id, to, messages } = opened;
-        let Some((runtime, handler)) = self.station(to) else { return };
+    pub(super) fn serve(&self, opened: OpenedStream) {
+        let OpenedStream { id, to, messages } = opened;
+        let Some((runtime, handler)) = self.endpoint(to) else { return };
         let net = self.clone();
         let serving = runtime.spawn(async move {
-            let mut answers = handler.stream(messages);
+            let mut responses = handler.stream(messages);
             let window = Arc::new(Semaphore::new(WINDOW));
             while let Ok(permit) = window.clone().acquire_owned().await {
-                let Some(answer) = answers.next().await else { break };
-                let is_last = answer.is_err();
+                let Some(response) = responses.next().await else { break };
+                let is_last = response.is_err();
                 let now_us = net.trace.now_us();
-                if !net.inner.lock().send_back(id, Item::Data(answer, permit), now_us) || is_last {
+                if !net.inner.lock().send_backward(id, PipeItem::Data(response, permit), now_us)
+                    || is_last
+                {
                     break;
                 }
             }
             let now_us = net.trace.now_us();
-            net.inner.lock().send_back(id, Item::End, now_us);
+            net.inner.lock().send_backward(id, PipeItem::End, now_us);
         });
         let mut inner = self.inner.lock();
         if let Some(stream) = inner.streams.open.get_mut(&id) {
@@ -160,18 +163,18 @@ impl Net {
 }
 
 /// Sends `messages` through the simulated stream `id`, with at most `WINDOW` of them in transit.
-async fn pump(net: Net, id: u64, mut messages: BoxStream<'static, Envelope>) {
+async fn pump(net: SimNetwork, id: u64, mut messages: BoxStream<'static, Envelope>) {
     let window = Arc::new(Semaphore::new(WINDOW));
     while let Ok(permit) = window.clone().acquire_owned().await {
         let Some(mut message) = messages.next().await else { break };
-        net.inner.lock().rename_mover(&mut message);
+        net.inner.lock().change_move_producer(&mut message);
         let now_us = net.trace.now_us();
-        if !net.inner.lock().send_there(id, Item::Data(message, permit), now_us) {
+        if !net.inner.lock().send_forward(id, PipeItem::Data(message, permit), now_us) {
             return;
         }
     }
     let now_us = net.trace.now_us();
-    net.inner.lock().send_there(id, Item::End, now_us);
+    net.inner.lock().send_forward(id, PipeItem::End, now_us);
 }
 
 impl Inner {
@@ -179,26 +182,27 @@ impl Inner {
         &mut self,
         from: u64,
         to: u64,
-        kind: Kind,
+        kind: RpcKind,
         now_us: u64,
         connecting: oneshot::Sender<Result<(), PeerError>>,
-        answers: mpsc::UnboundedSender<(Result<Bytes, PeerError>, OwnedSemaphorePermit)>,
+        responses: mpsc::UnboundedSender<(Result<Bytes, PeerError>, OwnedSemaphorePermit)>,
     ) -> u64 {
         let id = self.new_id();
         let opens_at_us = now_us + self.delay_us(from, to);
         let (into, messages) = mpsc::unbounded_channel();
-        let patience =
-            |inner: &mut Self| End::new(inner.dice.between(PATIENCE_US.0, PATIENCE_US.1));
-        let (sender, receiver) = (patience(self), patience(self));
-        let stream = Stream {
+        let new_end = |inner: &mut Self| {
+            StreamEnd::new(inner.rng.between(CUT_TIMEOUT_US.0, CUT_TIMEOUT_US.1))
+        };
+        let (sender, receiver) = (new_end(self), new_end(self));
+        let stream = PeerStream {
             from,
             to,
             kind,
             opens_at_us,
             connecting: Some(connecting),
             messages: Some(messages),
-            there: Pipe::new(into),
-            back: Pipe::new(answers),
+            forward: Pipe::new(into),
+            backward: Pipe::new(responses),
             sender,
             receiver,
             serving: None,
@@ -210,44 +214,49 @@ impl Inner {
 
     /// Implements the deliberate bug `unnumbered_moves`: changes the producer id of messages that move between queues,
     /// so that the receiver cannot detect duplicates.
-    fn rename_mover(&mut self, message: &mut Envelope) {
-        if self.plants.unnumbered_moves && message.kind == Kind::Produce as u32 {
-            let mark = b'a' + u8::try_from(self.dice.below(26)).unwrap_or(0);
-            message.body = with_other_mover(&message.body, mark);
+    fn change_move_producer(&mut self, message: &mut Envelope) {
+        if self.bugs.unnumbered_moves && message.kind == RpcKind::Produce as u32 {
+            let mark = b'a' + u8::try_from(self.rng.below(26)).unwrap_or(0);
+            message.body = with_changed_producer(&message.body, mark);
         }
     }
 
-    fn send_there(&mut self, id: u64, item: Item<Envelope>, now_us: u64) -> bool {
+    fn send_forward(&mut self, id: u64, item: PipeItem<Envelope>, now_us: u64) -> bool {
         let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
         let due_us = now_us + self.delay_us(from, to);
-        let swaps = self.plants.swapped_messages && self.dice.once_in(8);
+        let swaps = self.bugs.swapped_messages && self.rng.one_in(8);
         let Some(stream) = self.streams.open.get_mut(&id) else { return false };
-        stream.there.put(due_us, item);
-        if swaps && stream.kind == Kind::Produce {
-            stream.there.swap_last();
+        stream.forward.push(due_us, item);
+        if swaps && stream.kind == RpcKind::Produce {
+            stream.forward.swap_last();
         }
-        stream.sender.is_here
+        stream.sender.is_open
     }
 
-    fn send_back(&mut self, id: u64, item: Item<Result<Bytes, PeerError>>, now_us: u64) -> bool {
+    fn send_backward(
+        &mut self,
+        id: u64,
+        item: PipeItem<Result<Bytes, PeerError>>,
+        now_us: u64,
+    ) -> bool {
         let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
         let due_us = now_us + self.delay_us(to, from);
         let Some(stream) = self.streams.open.get_mut(&id) else { return false };
-        stream.back.put(due_us, item);
-        stream.receiver.is_here
+        stream.backward.push(due_us, item);
+        stream.receiver.is_open
     }
 
     /// Closes the sender's end of a stream. The receiver learns of this later.
-    fn let_go(&mut self, id: u64, now_us: u64) {
+    fn close_sender(&mut self, id: u64, now_us: u64) {
         let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else { return };
-        let told_at_us = now_us + self.delay_us(from, to);
+        let notified_at_us = now_us + self.delay_us(from, to);
         let Some(stream) = self.streams.open.get_mut(&id) else { return };
-        stream.sender.is_here = false;
-        stream.receiver.tell(told_at_us);
+        stream.sender.is_open = false;
+        stream.receiver.notify(notified_at_us);
     }
 
     /// Breaks the streams of a broker that has died. The brokers at the other ends learn of this later.
@@ -255,24 +264,24 @@ impl Inner {
         for mut stream in std::mem::take(&mut self.streams.open) {
             let (from, to) = (stream.1.from, stream.1.to);
             if from == broker {
-                stream.1.sender.is_here = false;
-                stream.1.receiver.tell(now_us + self.delay_us(from, to));
+                stream.1.sender.is_open = false;
+                stream.1.receiver.notify(now_us + self.delay_us(from, to));
             }
             if to == broker {
-                stream.1.receiver.is_here = false;
+                stream.1.receiver.is_open = false;
                 stream.1.serving = None;
-                stream.1.sender.tell(now_us + self.delay_us(to, from));
+                stream.1.sender.notify(now_us + self.delay_us(to, from));
             }
             self.streams.open.insert(stream.0, stream.1);
         }
     }
 
-    /// Delivers the messages and answers that are due now. Returns the streams that have just opened.
+    /// Delivers the messages and responses that are due now. Returns the streams that have just opened.
     pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<Delivery> {
         let mut deliveries = Vec::new();
         for (id, mut stream) in std::mem::take(&mut self.streams.open) {
             deliveries.extend(self.step_stream(id, &mut stream, now_us, trace));
-            if stream.sender.is_here || stream.receiver.is_here {
+            if stream.sender.is_open || stream.receiver.is_open {
                 self.streams.open.insert(id, stream);
             }
         }
@@ -282,99 +291,106 @@ impl Inner {
     fn step_stream(
         &mut self,
         id: u64,
-        stream: &mut Stream,
+        stream: &mut PeerStream,
         now_us: u64,
         trace: &Trace,
     ) -> Option<Delivery> {
         let (from, to) = (stream.from, stream.to);
-        let (there_cut, back_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
+        let (forward_cut, backward_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
         // A cut in either direction stops the stream, because TCP sends data in one direction and
         // acknowledgements in the other.
-        let is_cut = there_cut || back_cut;
+        let is_cut = forward_cut || backward_cut;
         stream.cut_since_us = is_cut.then(|| stream.cut_since_us.unwrap_or(now_us));
         let mut opened = None;
         if stream.connecting.is_some() {
             opened = self.connect(id, stream, is_cut, now_us, trace);
         }
-        if stream.receiver.is_here && !there_cut && !self.is_stopped(to) {
-            for message in stream.there.due(now_us) {
-                note(trace, "stream", message);
-                self.carried.arrived += 1;
+        if stream.receiver.is_open && !forward_cut && !self.is_paused(to) {
+            for message in stream.forward.due(now_us) {
+                trace_message(trace, "stream", message);
+                self.stats.arrived += 1;
             }
-            stream.there.deliver(now_us);
+            stream.forward.deliver(now_us);
         }
-        if stream.sender.is_here && !back_cut && !self.is_stopped(from) {
-            for answer in stream.back.due(now_us) {
-                let digest = answer.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
-                trace.note("stream answer", &[from, to, stream.kind as u64, digest]);
+        if stream.sender.is_open && !backward_cut && !self.is_paused(from) {
+            for response in stream.backward.due(now_us) {
+                let digest = response.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
+                trace.record("stream response", &[from, to, stream.kind as u64, digest]);
             }
-            if stream.back.deliver(now_us) {
-                // The receiver has sent all its answers, so the stream ends for both brokers.
-                stream.sender.is_here = false;
-                stream.receiver.is_here = false;
+            if stream.backward.deliver(now_us) {
+                // The receiver has sent all its responses, so the stream ends for both brokers.
+                stream.sender.is_open = false;
+                stream.receiver.is_open = false;
             }
         }
-        self.notice(stream, is_cut, now_us, trace);
+        self.detect_failure(stream, is_cut, now_us, trace);
         opened
     }
 
     fn connect(
         &mut self,
         id: u64,
-        stream: &mut Stream,
+        stream: &mut PeerStream,
         is_cut: bool,
         now_us: u64,
         trace: &Trace,
     ) -> Option<Delivery> {
-        if stream.opens_at_us > now_us || is_cut || self.is_stopped(stream.to) {
+        if stream.opens_at_us > now_us || is_cut || self.is_paused(stream.to) {
             return None;
         }
         let connecting = stream.connecting.take()?;
-        if !self.stations.contains_key(&stream.to) {
+        if !self.endpoints.contains_key(&stream.to) {
             let refused = PeerError::Unreachable("connection refused".to_owned());
             let _ = connecting.send(Err(refused));
-            stream.receiver.is_here = false;
+            stream.receiver.is_open = false;
             return None;
         }
-        trace.note("open", &[stream.from, stream.to, stream.kind as u64]);
-        self.carried.snapshots += u64::from(stream.kind == Kind::Snapshot);
+        trace.record("open", &[stream.from, stream.to, stream.kind as u64]);
+        self.stats.snapshots += u64::from(stream.kind == RpcKind::Snapshot);
         let _ = connecting.send(Ok(()));
         let messages = stream.messages.take()?;
-        Some(Delivery::Stream(Opened { id, to: stream.to, messages: received(messages) }))
+        Some(Delivery::Stream(OpenedStream { id, to: stream.to, messages: received(messages) }))
     }
 
     /// Checks whether the sender or the receiver detects a failure of the stream now. If so, breaks the stream
     /// for that end. An end detects a failure when it learns that the other end has closed or died, or when the
     /// network has been cut for longer than the end's timeout.
-    fn notice(&mut self, stream: &mut Stream, is_cut: bool, now_us: u64, trace: &Trace) {
+    fn detect_failure(
+        &mut self,
+        stream: &mut PeerStream,
+        is_cut: bool,
+        now_us: u64,
+        trace: &Trace,
+    ) {
         let cut_us = stream.cut_since_us.map_or(0, |since| now_us - since);
         let (from, to) = (stream.from, stream.to);
-        let hears = |end: &End| {
-            let is_told = end.told_at_us.is_some_and(|at| at <= now_us && !is_cut);
-            end.is_here && (is_told || cut_us > end.patience_us)
+        let detects = |end: &StreamEnd| {
+            let is_notified = end.notified_at_us.is_some_and(|at| at <= now_us && !is_cut);
+            end.is_open && (is_notified || cut_us > end.timeout_us)
         };
-        if hears(&stream.sender) && !self.is_stopped(from) {
-            stream.sender.is_here = false;
-            trace.note("broken for its sender", &[from, to, stream.kind as u64]);
-            self.carried.broken += 1;
-            let gone = PeerError::Unreachable("the connection broke".to_owned());
-            stream.back.fail(gone);
-            stream.receiver.tell(now_us + self.delay_us(from, to));
+        if detects(&stream.sender) && !self.is_paused(from) {
+            stream.sender.is_open = false;
+            trace.record("broken for its sender", &[from, to, stream.kind as u64]);
+            self.stats.broken += 1;
+            let error = PeerError::Unreachable("the connection broke".to_owned());
+            stream.backward.fail(error);
+            stream.receiver.notify(now_us + self.delay_us(from, to));
             return;
         }
-        if hears(&stream.receiver) && !self.is_stopped(to) {
-            stream.receiver.is_here = false;
-            trace.note("broken for its receiver", &[from, to, stream.kind as u64]);
+        if detects(&stream.receiver) && !self.is_paused(to) {
+            stream.receiver.is_open = false;
+            trace.record("broken for its receiver", &[from, to, stream.kind as u64]);
             if let Some(serving) = stream.serving.take() {
                 serving.abort();
             }
-            stream.there.close();
-            stream.sender.tell(now_us + self.delay_us(to, from));
+            stream.forward.close();
+            stream.sender.notify(now_us + self.delay_us(to, from));
         }
     }
 }
 
-/// Returns the messages as a stream for the receiver. Each message that the receiver takes makes room for another one.
+/// Returns the messages as a stream for the receiver. Each message that the receiver takes frees a permit for another
+/// one.
 fn received(
     messages: mpsc::UnboundedReceiver<(Envelope, OwnedSemaphorePermit)>,
 ) -> BoxStream<'static, Envelope> {

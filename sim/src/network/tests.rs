@@ -1,11 +1,11 @@
-//! Tests the simulated network with a handler that returns each message as its answer.
+//! Tests the simulated network with a handler that returns each message as its response.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::BrokerId;
 use aklight_store::transport::{
-    Answers, Envelope, Kind, Peer, PeerError, PeerHandler, PeerTransport, WIRE_VERSION,
+    Envelope, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -13,8 +13,8 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use tokio::runtime::Runtime;
 
-use super::{Link, Net};
-use crate::plants::Plants;
+use super::{Link, SimNetwork};
+use crate::injected_bugs::InjectedBugs;
 use crate::trace::Trace;
 
 struct Echo;
@@ -24,13 +24,13 @@ impl PeerHandler for Echo {
         async move { Ok(message.body) }.boxed()
     }
 
-    fn stream(&self, messages: BoxStream<'static, Envelope>) -> Answers {
+    fn stream(&self, messages: BoxStream<'static, Envelope>) -> ResponseStream {
         messages.map(|message| Ok(message.body)).boxed()
     }
 }
 
-struct Two {
-    net: Net,
+struct TwoBrokers {
+    net: SimNetwork,
     trace: Trace,
     runtimes: [Runtime; 2],
 }
@@ -40,10 +40,10 @@ fn runtime() -> Runtime {
     builder.enable_time().start_paused(true).build().expect("a runtime")
 }
 
-impl Two {
+impl TwoBrokers {
     fn new(seed: u64) -> Self {
         let trace = Trace::new(false);
-        let net = Net::new(seed, trace.clone(), Plants::default());
+        let net = SimNetwork::new(seed, trace.clone(), InjectedBugs::default());
         let runtimes = [runtime(), runtime()];
         for (broker, runtime) in (1..).zip(&runtimes) {
             net.join(broker, runtime.handle().clone(), Arc::new(Echo));
@@ -52,7 +52,7 @@ impl Two {
     }
 
     fn message(body: &str) -> Envelope {
-        let (from, to, kind) = (1, 2, Kind::Produce as u32);
+        let (from, to, kind) = (1, 2, RpcKind::Produce as u32);
         let (version, body) = (WIRE_VERSION, Bytes::copy_from_slice(body.as_bytes()));
         Envelope { version, cluster: String::new(), from, to, group: 1, kind, body }
     }
@@ -61,7 +61,7 @@ impl Two {
         Peer { id: BrokerId(2), address: "two:1".to_owned() }
     }
 
-    fn pass_ms(&self, ms: u64) {
+    fn advance_ms(&self, ms: u64) {
         for _ in 0..ms {
             self.trace.set_now_us(self.trace.now_us() + 1000);
             self.net.step();
@@ -82,7 +82,7 @@ impl Two {
         self.runtimes[0].block_on(task).expect("did not panic")
     }
 
-    /// Sends numbers over a stream, one each millisecond. Returns the answers, and whether the
+    /// Sends numbers over a stream, one each millisecond. Returns the responses, and whether the
     /// stream broke.
     fn stream(&self, count: u64) -> tokio::task::JoinHandle<(Vec<Bytes>, bool)> {
         let transport = self.net.transport(1);
@@ -94,11 +94,11 @@ impl Two {
             .boxed();
         self.runtimes[0].spawn(async move {
             let ttl = Duration::from_secs(1);
-            let opened = transport.stream(&Self::to(), Kind::Produce, messages, ttl).await;
-            let Ok(mut answers) = opened else { return (Vec::new(), true) };
+            let opened = transport.stream(&Self::to(), RpcKind::Produce, messages, ttl).await;
+            let Ok(mut responses) = opened else { return (Vec::new(), true) };
             let mut got = Vec::new();
-            while let Some(answer) = answers.next().await {
-                match answer {
+            while let Some(response) = responses.next().await {
+                match response {
                     Ok(bytes) => got.push(bytes),
                     Err(_) => return (got, true),
                 }
@@ -113,79 +113,79 @@ fn numbers(count: u64) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_call_is_answered_and_a_dead_broker_refuses() {
-    let two = Two::new(1);
+fn a_call_gets_a_response_and_a_dead_broker_refuses() {
+    let two = TwoBrokers::new(1);
     let call = two.call("hello");
-    two.pass_ms(20);
+    two.advance_ms(20);
     assert_eq!(two.result(call), Ok(Bytes::from("hello")));
     two.net.leave(2);
     let call = two.call("hello");
-    two.pass_ms(20);
+    two.advance_ms(20);
     assert!(matches!(two.result(call), Err(PeerError::Unreachable(_))));
 }
 
 #[test]
-fn a_call_over_a_cut_link_ends_with_patience_only() {
+fn a_call_over_a_cut_link_ends_only_by_timeout() {
     for (from, to) in [(1, 2), (2, 1)] {
-        let two = Two::new(1);
+        let two = TwoBrokers::new(1);
         two.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
         let call = two.call("hello");
-        two.pass_ms(500);
+        two.advance_ms(500);
         assert!(!call.is_finished());
-        two.pass_ms(600);
+        two.advance_ms(600);
         assert!(matches!(two.result(call), Err(PeerError::Unreachable(_))));
     }
 }
 
 #[test]
 fn a_stream_keeps_its_order_whatever_is_late() {
-    let two = Two::new(3);
-    let link = Link { late_once_in: 3, late_us_max: 50_000, ..Link::default() };
+    let two = TwoBrokers::new(3);
+    let link = Link { late_one_in: 3, late_us_max: 50_000, ..Link::default() };
     two.net.set_link(1, 2, link.clone());
     two.net.set_link(2, 1, link);
     let stream = two.stream(200);
-    two.pass_ms(5000);
+    two.advance_ms(5000);
     assert_eq!(two.result(stream), (numbers(200), false));
 }
 
 #[test]
-fn a_stopped_broker_gets_everything_later() {
-    let two = Two::new(3);
-    two.net.stop(2, true);
+fn a_paused_broker_gets_everything_later() {
+    let two = TwoBrokers::new(3);
+    two.net.set_paused(2, true);
     let (call, stream) = (two.call("hello"), two.stream(10));
-    two.pass_ms(500);
+    two.advance_ms(500);
     assert!(!call.is_finished() && !stream.is_finished());
-    two.net.stop(2, false);
-    two.pass_ms(100);
+    two.net.set_paused(2, false);
+    two.advance_ms(100);
     assert_eq!(two.result(call), Ok(Bytes::from("hello")));
     assert_eq!(two.result(stream), (numbers(10), false));
 }
 
 #[test]
-fn a_short_cut_holds_a_stream_up_and_a_long_one_breaks_it() {
+fn a_short_cut_stalls_a_stream_and_a_long_one_breaks_it() {
     let cut = |ms| {
-        let two = Two::new(4);
+        let two = TwoBrokers::new(4);
         let stream = two.stream(100);
-        two.pass_ms(50);
+        two.advance_ms(50);
         two.net.set_link(2, 1, Link { is_cut: true, ..Link::default() });
-        two.pass_ms(ms);
+        two.advance_ms(ms);
         two.net.set_link(2, 1, Link::default());
-        two.pass_ms(2000);
+        two.advance_ms(2000);
         two.result(stream)
     };
     assert_eq!(cut(200), (numbers(100), false));
     let (some, is_broken) = cut(20_000);
     assert!(is_broken && some.len() < 100);
-    assert_eq!(some, numbers(some.len() as u64), "the first answers, in order");
+    assert_eq!(some, numbers(some.len() as u64), "the first responses, in order");
 }
 
 #[test]
 fn a_stream_to_a_dying_broker_breaks() {
-    let two = Two::new(5);
+    let two = TwoBrokers::new(5);
     let stream = two.stream(1000);
-    two.pass_ms(50);
+    two.advance_ms(50);
     two.net.leave(2);
-    two.pass_ms(50);
+    two.advance_ms(50);
     let (some, is_broken) = two.result(stream);
     assert!(is_broken && !some.is_empty());
 }
@@ -193,14 +193,14 @@ fn a_stream_to_a_dying_broker_breaks() {
 #[test]
 fn one_seed_has_one_trace() {
     let digest = |seed| {
-        let two = Two::new(seed);
-        let link = Link { lost_once_in: 3, doubled_once_in: 3, ..Link::default() };
+        let two = TwoBrokers::new(seed);
+        let link = Link { lost_one_in: 3, duplicated_one_in: 3, ..Link::default() };
         two.net.set_link(1, 2, link);
         let calls: Vec<_> = (0..50).map(|n| two.call(&n.to_string())).collect();
-        two.pass_ms(3000);
+        two.advance_ms(3000);
         assert!(calls.iter().all(tokio::task::JoinHandle::is_finished));
-        let carried = two.net.carried();
-        assert!(carried.lost > 0 && carried.doubled > 0, "{carried:?}");
+        let stats = two.net.stats();
+        assert!(stats.lost > 0 && stats.duplicated > 0, "{stats:?}");
         two.trace.digest()
     };
     assert_eq!(digest(1), digest(1));

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use aklight_store::transport::{Answers, Envelope, Kind, Peer, PeerError, PeerTransport};
+use aklight_store::transport::{Envelope, Peer, PeerError, PeerTransport, ResponseStream, RpcKind};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use tokio::time::timeout;
 
-use super::Net;
+use super::SimNetwork;
 
 /// The transport that one broker uses to reach the others.
 pub struct SimTransport {
-    net: Net,
+    net: SimNetwork,
     from: u64,
 }
 
 impl SimTransport {
-    pub(super) const fn new(net: Net, from: u64) -> Self {
+    pub(super) const fn new(net: SimNetwork, from: u64) -> Self {
         Self { net, from }
     }
 }
@@ -38,9 +38,9 @@ impl PeerTransport for SimTransport {
                 net.inner.lock().send_call(message, now_us)
             };
             match timeout(ttl, waiting).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(response)) => response,
                 Ok(Err(_)) => Err(PeerError::Unreachable("the connection broke".to_owned())),
-                Err(_) => Err(PeerError::Unreachable("no answer in time".to_owned())),
+                Err(_) => Err(PeerError::Unreachable("no response in time".to_owned())),
             }
         }
         .boxed()
@@ -49,10 +49,10 @@ impl PeerTransport for SimTransport {
     fn stream(
         &self,
         to: &Peer,
-        kind: Kind,
+        kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let (net, from, to) = (self.net.clone(), self.from, to.id.0);
         async move { net.open_stream(from, to, kind, messages, ttl).await }.boxed()
     }

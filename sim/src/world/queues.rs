@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use aklight_common::queue::QueueView;
-use aklight_store::{Access, StoreError};
+use aklight_store::{StoreError, StoreHandle};
 use tokio::sync::{oneshot, watch};
 
 use super::World;
@@ -21,8 +21,8 @@ const EMPTY_US_MAX: u64 = 60_000_000;
 /// The interval between two requests for the queues' counts, in microseconds.
 const COUNT_US: u64 = 250_000;
 
-/// How long the simulation waits for the answer to its own request, in microseconds. A broker takes at most 5 s.
-const ASK_US_MAX: u64 = 8_000_000;
+/// How long the simulation waits for the response to its own request, in microseconds. A broker takes at most 5 s.
+const REQUEST_US_MAX: u64 = 8_000_000;
 
 impl World {
     /// Creates the queues, and starts their senders and workers. Returns false if the queues cannot be created.
@@ -31,20 +31,20 @@ impl World {
         stage: &watch::Sender<Stage>,
         progress: &Arc<Progress>,
     ) -> std::io::Result<bool> {
-        while self.ask(|access| async move { client::create(&access).await })?.is_none() {
+        while self.request(|store| async move { client::create(&store).await })?.is_none() {
             if self.now_us() > super::FORM_US_MAX {
                 return Ok(false);
             }
         }
         for queue in QUEUES {
-            let kit = |name: &str| {
+            let ctx = |name: &str| {
                 progress.producing.fetch_add(1, Ordering::Relaxed);
-                self.kit(&format!("{name} of {}", queue.name), stage, progress)
+                self.client_context(&format!("{name} of {}", queue.name), stage, progress)
             };
-            self.clients.spawn(client::send(queue, kit("sender")));
+            self.clients.spawn(client::send(queue, ctx("sender")));
             for (number, is_dead) in [false, false, false, true].into_iter().enumerate() {
-                let kit = kit(&format!("worker {number}"));
-                self.clients.spawn(client::work(Worker { queue, is_dead }, kit));
+                let ctx = ctx(&format!("worker {number}"));
+                self.clients.spawn(client::work(Worker { queue, is_dead }, ctx));
             }
         }
         Ok(true)
@@ -56,9 +56,9 @@ impl World {
         let until_us = self.now_us() + EMPTY_US_MAX;
         let (mut before, mut views) = (None, None);
         while self.now_us() < until_us {
-            views = self.ask(|access| async move { access.queues().await })?;
-            // Two consecutive answers must agree. A single answer can miss a message that moves between partitions,
-            // because the partitions are asked at different moments.
+            views = self.request(|store| async move { store.queues().await })?;
+            // Two consecutive responses must agree. A single response can miss a message that moves between partitions,
+            // because the partitions are queried at different times.
             if views == before && views.as_ref().is_some_and(|views| self.are_empty(views)) {
                 return Ok(None);
             }
@@ -67,7 +67,7 @@ impl World {
         }
         let counts: Vec<_> =
             views.iter().flatten().map(|view| (view.name.as_str(), view.counts)).collect();
-        let seen = self.teller.queue_counts();
+        let seen = self.recorder.queue_counts();
         Ok(Some(format!(
             "the queues did not become empty: clients count {seen:?}, brokers {counts:?}"
         )))
@@ -75,33 +75,33 @@ impl World {
 
     /// Whether every message has left its queue, and brokers and clients agree about the number of messages.
     fn are_empty(&self, views: &[QueueView]) -> bool {
-        let seen = self.teller.queue_counts();
+        let seen = self.recorder.queue_counts();
         let sent: u64 = views.iter().map(|view| view.counts.sent).sum();
         views.iter().all(|view| view.counts.done == view.counts.sent)
             && (seen.finished, sent) == (seen.sent, seen.sent + seen.dead)
     }
 
-    /// Makes a request at a random broker, and runs the simulation until it is answered. Returns `None` if it fails.
-    pub(super) fn ask<T, F>(
+    /// Makes a request at a random broker, and runs the simulation until it completes. Returns `None` if it fails.
+    pub(super) fn request<T, F>(
         &mut self,
-        request: impl FnOnce(Access) -> F,
+        make_request: impl FnOnce(StoreHandle) -> F,
     ) -> std::io::Result<Option<T>>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let (answer, mut answered) = oneshot::channel();
-        let work = |access| {
-            let request = request(access);
-            async move { _ = answer.send(request.await) }
+        let (response, mut receiver) = oneshot::channel();
+        let work = |store| {
+            let make_request = make_request(store);
+            async move { _ = response.send(make_request.await) }
         };
-        let Some(host) = self.dice.pick(&self.hosts) else { return Ok(None) };
+        let Some(host) = self.rng.pick(&self.hosts) else { return Ok(None) };
         host.spawn(work);
-        for _ in 0..ASK_US_MAX / super::TICK_US {
+        for _ in 0..REQUEST_US_MAX / super::TICK_US {
             self.tick()?;
-            match answered.try_recv() {
+            match receiver.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {}
-                answer => return Ok(answer.ok().and_then(Result::ok)),
+                response => return Ok(response.ok().and_then(Result::ok)),
             }
         }
         Ok(None)

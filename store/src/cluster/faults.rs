@@ -1,8 +1,8 @@
-//! Faults that are set on purpose, to show and to test how the other brokers react: `aklight fault`.
+//! Fault injection, to show and to test how the other brokers react: `aklight fault`.
 //!
-//! A broker that allows faults ([`Faults::allowed`]) has at most one at a time. A fault affects outgoing messages
-//! ([`FaultyTransport`]) and incoming messages ([`super::Door`] checks [`Faults::cut_off`]). The messages that set or
-//! clear a fault always pass.
+//! A broker that allows faults ([`FaultInjector::allowed`]) has at most one at a time. A fault affects outgoing
+//! messages ([`FaultyTransport`]) and incoming messages ([`super::PeerRpcHandler`] checks
+//! [`FaultInjector::is_isolated`]). The messages that set or clear a fault always pass.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::replication::{Answers, Envelope, Kind, Peer, PeerError, PeerTransport};
+use crate::replication::{Envelope, Peer, PeerError, PeerTransport, ResponseStream, RpcKind};
 
 /// The maximum delay that can be requested, in milliseconds. With a longer delay, a broker would in effect be isolated.
 pub const SLOW_MS_MAX: u64 = 60_000;
@@ -24,7 +24,7 @@ pub const SLOW_MS_MAX: u64 = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// The broker answers neither clients nor other brokers.
+    /// The broker responds to neither clients nor other brokers.
     Dead,
     /// The broker and the other brokers cannot reach each other. Clients can reach it.
     Isolate,
@@ -44,33 +44,33 @@ impl std::fmt::Display for Fault {
 
 /// The current fault of a broker, if any.
 #[derive(Debug)]
-pub struct Faults {
-    allowed: bool,
+pub struct FaultInjector {
+    enabled: bool,
     fault: watch::Sender<Option<Fault>>,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Creates the state of a broker without a fault. `allowed` is whether faults may be set.
     #[must_use]
-    pub fn new(allowed: bool) -> Self {
-        Self { allowed, fault: watch::channel(None).0 }
+    pub fn new(enabled: bool) -> Self {
+        Self { enabled, fault: watch::channel(None).0 }
     }
 
     /// Whether faults may be set on this broker.
     #[must_use]
-    pub const fn allowed(&self) -> bool {
-        self.allowed
+    pub const fn is_enabled(&self) -> bool {
+        self.enabled
     }
 
     /// Returns the current fault.
     #[must_use]
-    pub fn now(&self) -> Option<Fault> {
+    pub fn current(&self) -> Option<Fault> {
         *self.fault.borrow()
     }
 
     /// Returns a channel that holds the current fault and reports every change of it.
     #[must_use]
-    pub fn follow(&self) -> watch::Receiver<Option<Fault>> {
+    pub fn subscribe(&self) -> watch::Receiver<Option<Fault>> {
         self.fault.subscribe()
     }
 
@@ -81,34 +81,34 @@ impl Faults {
 
     /// Whether a fault cuts this broker off from the other brokers.
     #[must_use]
-    pub fn cut_off(&self) -> bool {
-        matches!(self.now(), Some(Fault::Dead | Fault::Isolate))
+    pub fn is_isolated(&self) -> bool {
+        matches!(self.current(), Some(Fault::Dead | Fault::Isolate))
     }
 }
 
 /// Sends messages to other brokers, and applies the current fault to them.
 pub struct FaultyTransport {
     inner: Arc<dyn PeerTransport>,
-    faults: Arc<Faults>,
+    faults: Arc<FaultInjector>,
 }
 
 impl FaultyTransport {
     /// Returns a transport that sends its messages through `inner`.
     #[must_use]
-    pub fn new(inner: Arc<dyn PeerTransport>, faults: Arc<Faults>) -> Self {
+    pub fn new(inner: Arc<dyn PeerTransport>, faults: Arc<FaultInjector>) -> Self {
         Self { inner, faults }
     }
 }
 
-async fn delay(faults: &Faults) -> Result<(), PeerError> {
-    if let Some(Fault::Slow(ms)) = faults.now() {
+async fn delay(faults: &FaultInjector) -> Result<(), PeerError> {
+    if let Some(Fault::Slow(ms)) = faults.current() {
         sleep(Duration::from_millis(ms)).await;
     }
-    if faults.cut_off() { Err(broken()) } else { Ok(()) }
+    if faults.is_isolated() { Err(injected_error()) } else { Ok(()) }
 }
 
-fn broken() -> PeerError {
-    PeerError::Unreachable("broken on purpose (aklight fault)".to_owned())
+fn injected_error() -> PeerError {
+    PeerError::Unreachable("injected fault (aklight fault)".to_owned())
 }
 
 impl PeerTransport for FaultyTransport {
@@ -120,7 +120,7 @@ impl PeerTransport for FaultyTransport {
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
         async move {
-            if message.kind != Kind::Fault as u32 {
+            if message.kind != RpcKind::Fault as u32 {
                 delay(&faults).await?;
             }
             inner.call(&to, message, ttl).await
@@ -131,10 +131,10 @@ impl PeerTransport for FaultyTransport {
     fn stream(
         &self,
         to: &Peer,
-        kind: Kind,
+        kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
         async move {
             delay(&faults).await?;
@@ -147,16 +147,16 @@ impl PeerTransport for FaultyTransport {
                 // A message that cannot be sent ends the stream, as a broken connection would.
                 .scan((), |(), message| std::future::ready(message))
                 .boxed();
-            let answers = inner.stream(&to, kind, messages, ttl).await?;
-            let mut fault = faults.follow();
-            let cut = async move {
-                let is_cut =
+            let responses = inner.stream(&to, kind, messages, ttl).await?;
+            let mut fault = faults.subscribe();
+            let isolated = async move {
+                let is_isolated =
                     |fault: &Option<Fault>| matches!(fault, Some(Fault::Dead | Fault::Isolate));
-                if fault.wait_for(is_cut).await.is_err() {
+                if fault.wait_for(is_isolated).await.is_err() {
                     std::future::pending::<()>().await;
                 }
             };
-            Ok(answers.take_until(cut.boxed()).boxed())
+            Ok(responses.take_until(isolated.boxed()).boxed())
         }
         .boxed()
     }

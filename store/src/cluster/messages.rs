@@ -5,19 +5,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::replication::PeerError;
 
-/// The number of characters of a cluster's id that are shown to tell clusters apart.
+/// The number of characters of a cluster's id that are shown to distinguish clusters.
 const SHORT_NAME_CHARS: usize = 8;
 
-/// A request for a range of log entries, to repair a damaged log.
+/// A request for a range of log entries, to repair a corrupt log.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct EntriesWanted {
+pub(crate) struct FetchEntriesRequest {
     pub(crate) from: u64,
     pub(crate) to: u64,
 }
 
 /// A request to make a broker the leader of a Raft group.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct MoveLeader {
+pub(crate) struct TransferLeaderRequest {
     pub(crate) to: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Writes the entries of the audit log to the topic `$SYS/audit`.
 //!
-//! Entries are written after the action, so a broker that is killed may lose the entries of its last moments. While no
-//! partition accepts records, the entries are kept and tried again. An entry may then be stored twice.
+//! Entries are written after the action, so a broker that is killed may lose its last entries. While no partition
+//! accepts records, the entries are kept and tried again. An entry may then be stored twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tokio::time::sleep;
 
 use crate::error::StoreError;
 use crate::store::Store;
-use crate::writer::Writer;
+use crate::writer::BatchWriter;
 
 /// The pause before entries that were not stored are tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 struct Payload<'a> {
@@ -26,16 +26,16 @@ struct Payload<'a> {
 }
 
 /// Writes this broker's audit entries to the audit topic, until the broker stops.
-pub async fn keep_audit(store: Arc<Store>) {
+pub async fn run_audit_writer(store: Arc<Store>) {
     let rounds = async {
         loop {
-            let entries = store.gate.audit_entries().await;
-            let mut is_told = false;
+            let entries = store.authenticator.audit_entries().await;
+            let mut warned = false;
             while let Err(error) = write(&store, &entries).await {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut warned, true) {
                     store.events.warn("audit", format!("the audit log is delayed: {error}"));
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_INTERVAL).await;
             }
         }
     };
@@ -43,15 +43,15 @@ pub async fn keep_audit(store: Arc<Store>) {
 }
 
 async fn write(store: &Arc<Store>, entries: &[AuditEntry]) -> Result<(), StoreError> {
-    let mut writer = Writer::new(store.clone(), None);
+    let mut writer = BatchWriter::new(store.clone(), None);
     for entry in entries {
         let payload = serde_json::to_vec(&Payload { entry, broker: store.broker.0 });
-        let payload = payload.map_err(|error| StoreError::Broken(error.to_string()))?;
+        let payload = payload.map_err(|error| StoreError::Internal(error.to_string()))?;
         // All entries have one key, so that they are in one partition and in order.
         writer.add(&Record::new(AUDIT_TOPIC, b"audit", &payload))?;
     }
-    for ticket in writer.hand_in().await {
-        ticket.settled().await?;
+    for append in writer.submit().await {
+        append.wait().await?;
     }
     Ok(())
 }

@@ -14,16 +14,16 @@ use aklight_auth::BUILT_IN_KEYS;
 use aklight_log::Disk;
 use tokio::time::sleep;
 
-use super::level::allow_accounts;
+use super::format_version::enable_accounts;
 use crate::data_dir;
 use crate::error::StoreError;
-use crate::read::barrier::READ_WAIT;
-use crate::replication::off_the_runtime;
-use crate::sessions::{MetaCommand, SessionError};
+use crate::metadata::{MetadataCommand, MetadataError};
+use crate::read::barrier::READ_TIMEOUT;
+use crate::replication::spawn_blocking_io;
 use crate::store::Store;
 
 /// The pause between two checks. A client is refused for about this long after its key was renewed.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Checks the built-in keys and their files in `dir`, until the broker stops.
 pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir: PathBuf) {
@@ -38,7 +38,7 @@ pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir:
                 }
                 *last_error = error;
             }
-            sleep(CHECK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
         }
     };
     store.stopping.run_until_cancelled(checks).await;
@@ -50,29 +50,31 @@ async fn check(
     id: &str,
     file: PathBuf,
 ) -> Result<(), StoreError> {
-    let Store { gate, sessions, events, .. } = store;
-    let file_error = |error| StoreError::Broken(format!("{}: {error}", file.display()));
+    let Store { authenticator, metadata, events, .. } = store;
+    let file_error = |error| StoreError::Internal(format!("{}: {error}", file.display()));
     let (from, path) = (disk.clone(), file.clone());
-    let stored = match off_the_runtime(move || data_dir::read(&*from, &path)).await {
+    let stored = match spawn_blocking_io(move || data_dir::read(&*from, &path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
     };
-    if gate.built_in_repair(id).is_none() && gate.built_in_replacement(id, &stored).is_none() {
+    if authenticator.built_in_repair(id).is_none()
+        && authenticator.built_in_replacement(id, &stored).is_none()
+    {
         return Ok(());
     }
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
-    sessions.group().barrier(READ_WAIT).await.map_err(SessionError::from)?;
-    if let Some(change) = gate.built_in_repair(id) {
-        allow_accounts(store, &change).await?;
-        sessions.write(&MetaCommand::Accounts(change)).await?;
+    metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?;
+    if let Some(change) = authenticator.built_in_repair(id) {
+        enable_accounts(store, &change).await?;
+        metadata.write(&MetadataCommand::Accounts(change)).await?;
         let text = format!(
             "the built-in key {id} had been deleted or restricted, and was restored with a new secret"
         );
         events.warn("keys", text);
     }
-    if let Some(key) = gate.built_in_replacement(id, &stored) {
+    if let Some(key) = authenticator.built_in_replacement(id, &stored) {
         let (disk, path) = (disk.clone(), file.clone());
-        off_the_runtime(move || overwrite(&*disk, &path, &key)).await.map_err(file_error)?;
+        spawn_blocking_io(move || overwrite(&*disk, &path, &key)).await.map_err(file_error)?;
         events.info("keys", format!("wrote the current key {id} to {}", file.display()));
     }
     Ok(())

@@ -8,36 +8,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_log::Health;
+use aklight_log::LogHealth;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::keeper::groups;
+use super::reconciler::groups;
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::replication::off_the_runtime;
+use crate::replication::spawn_blocking_io;
 use crate::store::Store;
-use crate::writer::Writer;
+use crate::writer::BatchWriter;
 
 /// How long a broker must run without another error before the alert is resolved. A disk that fails every few minutes
 /// then causes one alert, and not one for each error.
 const RESOLVE_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// The pause before a sample that was not stored is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the error after which one of the broker's logs refuses writes, if there is one.
 fn log_error(store: &Store) -> Option<String> {
     groups(store).find_map(|group| match group.log().health() {
-        Health::Failed(error) => Some(error),
-        Health::Writable => None,
+        LogHealth::Failed(error) => Some(error),
+        LogHealth::Writable => None,
     })
 }
 
 /// Saves the error of a failed log for the next start. Does nothing if no log has failed.
 pub async fn save_disk_error(store: &Store, data_dir: Arc<DataDir>) {
     let Some(error) = log_error(store) else { return };
-    if let Err(error) = off_the_runtime(move || data_dir.set_disk_error(Some(&error))).await {
+    if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(Some(&error))).await {
         tracing::warn!(%error, "cannot save the disk error, so no alert will report it");
     }
 }
@@ -54,7 +54,7 @@ pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
             return;
         }
         store_sample(&store, None).await;
-        if let Err(error) = off_the_runtime(move || data_dir.set_disk_error(None)).await {
+        if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(None)).await {
             tracing::warn!(%error, "cannot remove the saved disk error: the next start reports it again");
         }
     };
@@ -64,18 +64,18 @@ pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
 async fn store_sample(store: &Arc<Store>, error: Option<&str>) {
     while let Err(error) = try_store_sample(store, error).await {
         tracing::debug!(%error, "the sample about a disk error is not stored yet");
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 async fn try_store_sample(store: &Arc<Store>, error: Option<&str>) -> Result<(), StoreError> {
     let topic = format!("brokers/{}/disk", store.broker);
-    let (ts, value) = (store.stamp.now_us() / 1000, u8::from(error.is_some()));
+    let (ts, value) = (store.timestamps.now_us() / 1000, u8::from(error.is_some()));
     let payload = json!({ "ts": ts, "value": value, "error": error }).to_string();
-    let mut writer = Writer::new(store.clone(), None);
+    let mut writer = BatchWriter::new(store.clone(), None);
     writer.add(&Record::new(&topic, topic.as_bytes(), payload.as_bytes()))?;
-    for ticket in writer.hand_in().await {
-        ticket.settled().await?;
+    for append in writer.submit().await {
+        append.wait().await?;
     }
     Ok(())
 }

@@ -6,10 +6,10 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{BrokerId, Pattern};
 use serde::Deserialize;
 
-use super::keeper::groups;
+use super::reconciler::groups;
 use crate::error::StoreError;
-use crate::read::newest::{newest, show};
-use crate::replication::off_the_runtime;
+use crate::read::latest::{find_latest, read_latest};
+use crate::replication::spawn_blocking_io;
 use crate::store::Store;
 
 /// The age, in microseconds, above which a consumer's status record shows that it makes no progress. A consumer that
@@ -44,7 +44,7 @@ pub async fn readiness_failures(
     let mut failures = write_failures(store);
     if alerting != AlertingCheck::Skip {
         let (permit, store) = (store.readiness.clone().lock_owned().await, store.clone());
-        let checked = off_the_runtime(move || {
+        let checked = spawn_blocking_io(move || {
             let _permit = permit;
             alerting_problem(&store, alerting).map_err(std::io::Error::other)
         });
@@ -68,25 +68,27 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         if let Some(error) = group.status().failed {
             let summary = "writes are refused: a log has failed, for example after a disk error";
             add(summary, format!("{}: {error}", group.id()));
-        } else if let Err(error) = group.log().check_room(LINE_BYTES_MAX as u64) {
+        } else if let Err(error) = group.log().check_space(LINE_BYTES_MAX as u64) {
             add("writes are refused: the disk is full", format!("{}: {error}", group.id()));
         }
     }
     // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
     // voters must be alive.
-    let is_deserted = store.pulse.own().groups.iter().any(|group| {
-        let alive = group.voters.iter().filter(|id| store.pulse.is_alive(BrokerId(**id)));
+    let has_lost_quorum = store.failure_detector.local_status().groups.iter().any(|group| {
+        let alive =
+            group.voters.iter().filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
         !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
     });
-    if is_deserted {
-        let detail = "`aklight cluster` shows which brokers do not answer".to_owned();
+    if has_lost_quorum {
+        let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
         add("writes are refused: no majority of the brokers is alive", detail);
     }
     for partition in store.partitions.iter() {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
-        let is_led = status.leader.is_some_and(|leader| store.pulse.is_alive(leader));
-        if !is_led && status.failed.is_none() {
+        let has_leader =
+            status.leader.is_some_and(|leader| store.failure_detector.is_alive(leader));
+        if !has_leader && status.failed.is_none() {
             let detail = format!("partition {}", partition.id);
             add("writes are refused: a partition has no leader", detail);
         }
@@ -104,18 +106,18 @@ struct ConsumerStatus {
 
 /// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
 fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String>, StoreError> {
-    let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Broken(it.to_string()))?;
-    let mut records = newest(&store.partitions, &[pattern]);
+    let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Internal(it.to_string()))?;
+    let mut records = find_latest(&store.partitions, &[pattern]);
     records.sort_by_key(|record| std::cmp::Reverse(record.time_us));
     let mut problem = None;
     for record in records {
         let mut status = None;
-        show(&store.partitions, std::slice::from_ref(&record), &mut |_, _, stored| {
+        read_latest(&store.partitions, std::slice::from_ref(&record), &mut |_, _, stored| {
             status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
         })?;
         let ConsumerStatus { state, evaluating } = status.unwrap_or_default();
         // The broker's own timestamp is used, because a consumer's clock may be wrong.
-        let age_us = store.stamp.now_us().saturating_sub(record.time_us);
+        let age_us = store.timestamps.now_us().saturating_sub(record.time_us);
         let is_recent = age_us <= CONSUMER_TIMEOUT_US;
         if is_recent && state == "working" && evaluating != Some(false) {
             return Ok(None);

@@ -1,8 +1,10 @@
 //! Stores in the metadata that a topic was created or deleted.
 
-use super::level::raise;
+use super::format_version::raise_format_version;
 use crate::error::StoreError;
-use crate::sessions::{Deleted, LEVEL_QUEUES, MetaCommand, NOTES_MAX, TopicChange};
+use crate::metadata::{
+    DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange,
+};
 use crate::store::Store;
 
 /// Stores in the metadata whether a topic exists, and which of its records count as deleted.
@@ -14,17 +16,17 @@ pub async fn change_topic(
     store: &Store,
     name: &str,
     exists: bool,
-    deleted: Vec<Deleted>,
+    deleted: Vec<DeletedRange>,
 ) -> Result<(), StoreError> {
-    raise(store, LEVEL_QUEUES).await?;
+    raise_format_version(store, FORMAT_QUEUES).await?;
     let starts = store.partitions.iter().map(|partition| partition.start().0).collect();
     let change = TopicChange { name: name.to_owned(), exists, deleted, starts };
-    store.sessions.write(&MetaCommand::Topic(change.clone())).await?;
-    store.sessions.checkpoint_soon();
-    if store.sessions.metadata().topics(|topics| topics.has_applied(&change)) {
+    store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
+    store.metadata.checkpoint_soon();
+    if store.metadata.state().topics(|topics| topics.has_applied(&change)) {
         return Ok(());
     }
     Err(StoreError::Refused(format!(
-        "another request has changed the topic at the same time, or the cluster has reached its limit of {NOTES_MAX} created and deleted topics: a topic can be used without being created"
+        "another request has changed the topic at the same time, or the cluster has reached its limit of {TOPIC_MARKERS_MAX} created and deleted topics: a topic can be used without being created"
     )))
 }

@@ -1,5 +1,5 @@
 //! The cluster as it is shown to users: its brokers, its Raft groups (one for each partition, one for the metadata),
-//! and which entries each copy has.
+//! and which entries each replica has.
 //!
 //! Any broker can create this view. It combines the metadata, the last status that each broker reported, and for each
 //! Raft group the status from its leader. A broker that has lost its connection to the others shows an old state, and
@@ -9,10 +9,10 @@ use aklight_common::{BrokerId, Offset, PartitionId};
 use serde::Serialize;
 
 use crate::cluster::{GroupStatus, short_name};
+use crate::metadata::BrokerInfo;
 use crate::partition::Partition;
 use crate::read::barrier;
 use crate::replication::GroupId;
-use crate::sessions::BrokerInfo;
 use crate::store::Store;
 
 /// The cluster, as one of its brokers sees it.
@@ -86,14 +86,14 @@ pub struct GroupView {
     pub replicas: Vec<ReplicaView>,
 }
 
-/// A broker's copy of a Raft group's log.
+/// A broker's replica of a Raft group's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ReplicaView {
-    /// The broker that has the copy.
+    /// The broker that has the replica.
     pub broker: u64,
-    /// The index of the last entry in the copy, as far as the leader knows.
+    /// The index of the last entry in the replica, as far as the leader knows.
     pub last: Option<u64>,
-    /// The number of entries that the leader has and this copy lacks.
+    /// The number of entries that the leader has and this replica lacks.
     pub behind: u64,
 }
 
@@ -108,7 +108,7 @@ pub struct PartitionView {
     pub start: Offset,
     /// The offset after the last record that readers may see.
     pub end: Offset,
-    /// The size of this broker's copy of the partition, in bytes.
+    /// The size of the local replica of the partition, in bytes.
     pub bytes: u64,
 }
 
@@ -125,14 +125,13 @@ pub fn partitions(store: &Store) -> Vec<PartitionView> {
     store.partitions.iter().map(view).collect()
 }
 
-/// Returns the partitions, after asking each partition's leader for its commit index. If a leader does not
-/// reply, its partition is returned without a leader, and with the end offset that this broker knows. The true
-/// end offset may be higher.
-pub async fn partitions_led(store: &Store) -> Vec<PartitionView> {
-    let known = barrier::caught_up(&store.partitions, barrier::GLANCE_WAIT).await;
+/// Returns the partitions, after fetching the commit index from each leader. If a leader does not reply, its partition
+/// is returned without a leader, and with the end offset that this broker knows. The true end offset may be higher.
+pub async fn partitions_with_live_leaders(store: &Store) -> Vec<PartitionView> {
+    let caught_up = barrier::caught_up(&store.partitions, barrier::SHORT_READ_TIMEOUT).await;
     let mut partitions = partitions(store);
-    for (partition, is_known) in partitions.iter_mut().zip(known) {
-        partition.leader = partition.leader.filter(|_| is_known);
+    for (partition, is_caught_up) in partitions.iter_mut().zip(caught_up) {
+        partition.leader = partition.leader.filter(|_| is_caught_up);
     }
     partitions
 }
@@ -140,13 +139,14 @@ pub async fn partitions_led(store: &Store) -> Vec<PartitionView> {
 /// The cluster as this broker sees it.
 #[must_use]
 pub fn status(store: &Store) -> ClusterView {
-    let mut groups: Vec<_> = group_ids(store).map(|id| store.pulse.group(id)).collect();
+    let mut groups: Vec<_> = group_ids(store).map(|id| store.failure_detector.group(id)).collect();
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.
-        group.leader = group.leader.filter(|leader| store.pulse.is_alive(BrokerId(*leader)));
+        group.leader =
+            group.leader.filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
     }
-    let voters = groups.first().map(|metadata| metadata.voters.clone()).unwrap_or_default();
+    let voters = groups.first().map(|group| group.voters.clone()).unwrap_or_default();
     ClusterView {
         cluster: short_name(&store.peers.cluster()),
         answered_by: store.broker.0,
@@ -163,17 +163,17 @@ pub(super) fn group_ids(store: &Store) -> impl Iterator<Item = GroupId> {
 }
 
 fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
-    let seen = store.pulse.seen();
-    let of = |id: BrokerId| {
+    let heartbeats = store.failure_detector.heartbeats();
+    let status_of = |id: BrokerId| {
         if id == store.broker {
-            return (BrokerState::Alive, Some(store.pulse.own()));
+            return (BrokerState::Alive, Some(store.failure_detector.local_status()));
         }
-        match seen.get(&id) {
-            Some((seen, true)) => (BrokerState::Alive, Some(seen.status.clone())),
+        match heartbeats.get(&id) {
+            Some((heartbeats, true)) => (BrokerState::Alive, Some(heartbeats.status.clone())),
             _ => (BrokerState::Dead, None),
         }
     };
-    let mut brokers = store.sessions.metadata().brokers();
+    let mut brokers = store.metadata.state().brokers();
     if brokers.is_empty() {
         // The cluster was just created, and this broker has not announced its addresses yet.
         let incarnation = "unknown".to_owned();
@@ -182,16 +182,16 @@ fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
         brokers.insert(store.broker, own);
     }
     let view = brokers.into_iter().map(|(id, info)| {
-        let (state, said) = of(id);
-        let fault = said.as_ref().and_then(|said| said.fault);
-        let bytes = said.map(|said| said.groups.iter().map(|group| group.bytes).sum());
-        let has_come = !info.incarnation.is_empty();
+        let (state, status) = status_of(id);
+        let fault = status.as_ref().and_then(|status| status.fault);
+        let bytes = status.map(|status| status.groups.iter().map(|group| group.bytes).sum());
+        let has_joined = !info.incarnation.is_empty();
         BrokerView {
             id: id.0,
             address: info.client,
             peer: info.peer,
             http: info.http,
-            state: if has_come { state } else { BrokerState::Expected },
+            state: if has_joined { state } else { BrokerState::Expected },
             voter: voters.contains(&id.0),
             disk_bytes: bytes,
             fault: fault.map(|fault| fault.to_string()),
@@ -202,14 +202,14 @@ fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {
 
 fn group(status: GroupStatus) -> GroupView {
     let last = status.last.unwrap_or(0);
-    let mut copies = status.copies;
-    if let (true, Some(leader)) = (status.leads, status.leader) {
-        copies.insert(leader, status.last);
+    let mut last_indexes = status.replicas;
+    if let (true, Some(leader)) = (status.is_leader, status.leader) {
+        last_indexes.insert(leader, status.last);
     }
-    let replicas = copies.into_iter().map(|(broker, copy)| ReplicaView {
+    let replicas = last_indexes.into_iter().map(|(broker, last_index)| ReplicaView {
         broker,
-        last: copy,
-        behind: last.saturating_sub(copy.unwrap_or(0)),
+        last: last_index,
+        behind: last.saturating_sub(last_index.unwrap_or(0)),
     });
     GroupView {
         group: GroupId::from_number(status.group).to_string(),
@@ -220,7 +220,7 @@ fn group(status: GroupStatus) -> GroupView {
         committed: status.committed,
         start: status.start,
         end: status.end,
-        replicas: if status.leads { replicas.collect() } else { Vec::new() },
+        replicas: if status.is_leader { replicas.collect() } else { Vec::new() },
     }
 }
 
@@ -229,20 +229,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_shown_as_the_leader_knows_them() {
-        let leads = GroupStatus {
+    fn replicas_are_shown_as_the_leader_reports_them() {
+        let leader = GroupStatus {
             group: 1,
             leader: Some(2),
-            leads: true,
+            is_leader: true,
             last: Some(90),
-            copies: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
+            replicas: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
             ..GroupStatus::default()
         };
-        let shown = group(leads.clone());
-        assert_eq!(shown.group, "partition 0");
-        let lag: Vec<_> = shown.replicas.iter().map(|r| (r.broker, r.behind)).collect();
+        let view = group(leader.clone());
+        assert_eq!(view.group, "partition 0");
+        let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.behind)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
-        let follows = GroupStatus { leads: false, ..leads };
-        assert!(group(follows).replicas.is_empty(), "a follower does not know the other copies");
+        let follower = GroupStatus { is_leader: false, ..leader };
+        assert!(group(follower).replicas.is_empty(), "a follower does not know the other replicas");
     }
 }

@@ -3,16 +3,16 @@
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 
-use super::month::Month;
-use super::{HOUR_MS, MONTHS};
+use super::month::MonthlyRollup;
+use super::{HOUR_MS, ROLLUP_30D};
 use crate::error::StoreError;
-use crate::read::newest::show_named;
-use crate::read::span;
+use crate::read::latest::read_latest_by_name;
+use crate::read::time_range;
 use crate::store::Store;
 
 /// A summary of the field `value` over one hour of a topic's samples.
 #[derive(Debug, Clone, Copy)]
-pub struct Hour {
+pub struct HourlyRollup {
     /// The end of the hour, in Unix milliseconds.
     pub end_ms: u64,
     /// The mean.
@@ -23,34 +23,39 @@ pub struct Hour {
 
 /// Passes to `sink` the hourly summaries of these topics. An hour is included only if it ends at or after `from_ms`,
 /// and before the oldest record that the partition still has.
-pub(crate) fn deleted_hours(
+pub(crate) fn hourly_rollups(
     store: &Store,
     topics: &[&str],
     from_ms: u64,
-    sink: &mut dyn FnMut(&str, Hour),
+    sink: &mut dyn FnMut(&str, HourlyRollup),
 ) -> Result<(), StoreError> {
     for partition in store.partitions.iter().filter(|partition| partition.start().0 > 0) {
-        let deleted = from_ms..span::first_us(partition).unwrap_or_default() / 1000;
+        let deleted = from_ms..time_range::first_us(partition).unwrap_or_default() / 1000;
         if deleted.is_empty() {
             continue;
         }
-        let here = partition.topics.among(topics);
-        let months: Vec<_> =
-            here.iter().map(|(place, _)| format!("{}{}", MONTHS.prefix, topics[*place])).collect();
+        let present = partition.topics.lookup_many(topics);
+        let months: Vec<_> = present
+            .iter()
+            .map(|(index, _)| format!("{}{}", ROLLUP_30D.prefix, topics[*index]))
+            .collect();
         let months: Vec<_> = months.iter().map(String::as_str).collect();
         let mut add = |_, record: &Record<'_>| {
-            let Some(month) = Month::read(record.payload) else { return };
-            for (place, begin_ms) in month.hours() {
+            let Some(month) = MonthlyRollup::decode(record.payload) else { return };
+            for (index, begin_ms) in month.hours() {
                 let end_ms = begin_ms.saturating_add(HOUR_MS);
                 if let (Some(mean), Some(max)) =
-                    (month.number(VALUE, place), month.number("max", place))
+                    (month.value(VALUE, index), month.value("max", index))
                     && deleted.contains(&end_ms)
                 {
-                    sink(MONTHS.topic_of_samples(record.topic), Hour { end_ms, mean, max });
+                    sink(
+                        ROLLUP_30D.topic_of_samples(record.topic),
+                        HourlyRollup { end_ms, mean, max },
+                    );
                 }
             }
         };
-        show_named(&store.partitions, &months, &mut add)?;
+        read_latest_by_name(&store.partitions, &months, &mut add)?;
     }
     Ok(())
 }

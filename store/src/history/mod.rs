@@ -15,15 +15,15 @@
 //! begins where an interval begins. Values that are missing in these rollups are read from the next finer kind, and
 //! finally from the samples. A topic without rollups is read from its samples.
 //!
-//! All records of a kind are read if they take no more than `Kind::read_bytes_max`. Otherwise that limit is divided
-//! among the steps, and only the first records of each step are read (`"source": "sampled"`). A short event may
+//! All records of a kind are read if they take no more than `Resolution::read_bytes_max`. Otherwise that limit is
+//! divided among the steps, and only the first records of each step are read (`"source": "sampled"`). A short event may
 //! then be missing.
 
-mod definitions;
+mod downsampler;
 mod hours;
-mod keeper;
 mod month;
 mod series;
+mod table_refresh;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -35,20 +35,20 @@ use serde_json::Value;
 
 use crate::error::StoreError;
 use crate::partition::Partition;
-use crate::read::newest::{newest, show};
-use crate::read::span::{self, Names};
+use crate::read::latest::{find_latest, read_latest};
+use crate::read::time_range::{self, TopicSet};
 use crate::store::Store;
-use month::Month;
+use month::MonthlyRollup;
 use series::SAMPLED;
 
-pub use hours::Hour;
-pub(crate) use hours::deleted_hours;
-pub use keeper::keep;
-pub use series::{Grid, Series};
+pub use downsampler::run_downsampler;
+pub use hours::HourlyRollup;
+pub(crate) use hours::hourly_rollups;
+pub use series::{SeriesSet, TimeGrid};
 
-/// A kind of records that values are read from: the samples themselves, or one of the rollups (summaries) of them.
+/// The resolution that values are read at: the raw samples, or one of the rollups.
 #[derive(Debug, Clone, Copy)]
-struct Kind {
+struct Resolution {
     /// The topic prefix, such as `rollup/30d/`. The full topic name is this prefix plus the topic name of the samples.
     prefix: &'static str,
     /// The name by which replies to clients identify this kind of record, such as `rollup/30d`.
@@ -68,287 +68,307 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 /// The 30-day rollups. One record holds the hourly values of 30 days, so only the newest record of each topic is
 /// read.
-const MONTHS: Kind =
-    Kind { prefix: "rollup/30d/", source: "rollup/30d", ms: HOUR_MS, read_bytes_max: usize::MAX };
-const FIVES: Kind = Kind {
+const ROLLUP_30D: Resolution = Resolution {
+    prefix: "rollup/30d/",
+    source: "rollup/30d",
+    ms: HOUR_MS,
+    read_bytes_max: usize::MAX,
+};
+const ROLLUP_5M: Resolution = Resolution {
     prefix: "rollup/5m/",
     source: "rollup/5m",
     ms: 5 * MINUTE_MS,
     read_bytes_max: 256 << 20,
 };
-const MINUTES: Kind =
-    Kind { prefix: "rollup/1m/", source: "rollup/1m", ms: MINUTE_MS, read_bytes_max: 256 << 20 };
-const SAMPLES: Kind = Kind { prefix: "", source: "samples", ms: 0, read_bytes_max: 64 << 20 };
+const ROLLUP_1M: Resolution = Resolution {
+    prefix: "rollup/1m/",
+    source: "rollup/1m",
+    ms: MINUTE_MS,
+    read_bytes_max: 256 << 20,
+};
+const SAMPLES: Resolution =
+    Resolution { prefix: "", source: "samples", ms: 0, read_bytes_max: 64 << 20 };
 
 /// The longest period that is read from raw samples alone, without rollups.
 const SAMPLES_MS_MAX: u64 = 15 * MINUTE_MS;
 
 /// How long after the end of its period a rollup may arrive, in milliseconds. This limit includes a margin for
 /// differences between clocks. Until a rollup has arrived, the records that it summarizes are read instead.
-const TAIL_MS: u64 = 3 * MINUTE_MS;
+const ROLLUP_DELAY_MS: u64 = 3 * MINUTE_MS;
 
 /// Queries assume that a value reaches a broker at most this many milliseconds after it was measured. A query may miss
-/// values that arrive later. Values can be late because a producer buffers them while no broker answers.
-const LATE_MS: u64 = 10 * MINUTE_MS;
+/// values that arrive later. Values can be late because a producer buffers them while no broker responds.
+const LATE_ARRIVAL_MS: u64 = 10 * MINUTE_MS;
 
 /// Divides a period of time into at most `points` steps, and chooses the kind of rollup to read. Each step covers a
 /// whole number of that rollup's intervals.
 #[must_use]
-pub fn grid(store: &Store, patterns: &[Pattern], span: Range<u64>, points: u64) -> Grid {
-    let grid = |unit_ms| Grid::new(span.clone(), points, unit_ms);
-    let long_ms = span.end - span.start;
-    let deleted_ms = deleted_until_ms(store, patterns).min(span.end).saturating_sub(span.start);
-    // Retention may have deleted the oldest records of `span`. The 30-day rollups (`MONTHS`) still cover that time, but
-    // only with hourly values. They are used despite this loss of detail in two cases: more than half of `span` is
+pub fn grid(store: &Store, patterns: &[Pattern], range: Range<u64>, points: u64) -> TimeGrid {
+    let grid = |unit_ms| TimeGrid::new(range.clone(), points, unit_ms);
+    let duration_ms = range.end - range.start;
+    let deleted_ms = deleted_until_ms(store, patterns).min(range.end).saturating_sub(range.start);
+    // Retention may have deleted the oldest records of `span`. The 30-day rollups (`ROLLUP_30D`) still cover that time,
+    // but only with hourly values. They are used despite this loss of detail in two cases: more than half of `span` is
     // deleted, or `span` is at least a day long and any part of it is deleted.
-    if deleted_ms > long_ms / 2 || (deleted_ms > 0 && long_ms >= 24 * HOUR_MS) {
-        return grid(MONTHS.ms);
+    if deleted_ms > duration_ms / 2 || (deleted_ms > 0 && duration_ms >= 24 * HOUR_MS) {
+        return grid(ROLLUP_30D.ms);
     }
-    if long_ms <= SAMPLES_MS_MAX {
+    if duration_ms <= SAMPLES_MS_MAX {
         return grid(1);
     }
-    let units = [MINUTES.ms, FIVES.ms, MONTHS.ms];
+    let units = [ROLLUP_1M.ms, ROLLUP_5M.ms, ROLLUP_30D.ms];
     let is_longest = |[unit, longer]: &[u64; 2]| grid(*unit).step_ms < *longer;
-    grid(units.array_windows().find(|pair| is_longest(pair)).map_or(MONTHS.ms, |[unit, _]| *unit))
+    grid(
+        units
+            .array_windows()
+            .find(|pair| is_longest(pair))
+            .map_or(ROLLUP_30D.ms, |[unit, _]| *unit),
+    )
 }
 
 /// Returns the time up to which retention has deleted records, in Unix milliseconds. Only partitions that
 /// contain a matching topic are considered. Returns 0 if no records were deleted.
 fn deleted_until_ms(store: &Store, patterns: &[Pattern]) -> u64 {
-    let patterns = [patterns.to_vec(), MONTHS.patterns(patterns)].concat();
+    let patterns = [patterns.to_vec(), ROLLUP_30D.patterns(patterns)].concat();
     let has_topics = |partition: &&Partition| {
         patterns.iter().any(|pattern| !partition.topics.matching(pattern).is_empty())
     };
-    let shortened = store.partitions.iter().filter(|partition| partition.start().0 > 0);
-    let first_us = shortened.filter(has_topics).filter_map(span::first_us).max();
+    let truncated = store.partitions.iter().filter(|partition| partition.start().0 > 0);
+    let first_us = truncated.filter(has_topics).filter_map(time_range::first_us).max();
     first_us.unwrap_or_default() / 1000
 }
 
 /// Returns how many lines a chart that begins at `from_ms` will have: one for each matching topic that has had a record
 /// since then.
 #[must_use]
-pub fn lines(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
-    let of_samples = newest(&store.partitions, patterns);
+pub fn series_count(store: &Store, patterns: &[Pattern], from_ms: u64) -> usize {
+    let of_samples = find_latest(&store.partitions, patterns);
     // If retention has deleted samples newer than `from_ms`, topics are also found through their 30-day rollups
-    // (`MONTHS`). Otherwise the rollups are not used. They are still written after a topic's samples have stopped, so
-    // they can make such a topic look active.
+    // (`ROLLUP_30D`). Otherwise the rollups are not used. They are still written after a topic's samples have stopped,
+    // so they can make such a topic look active.
     let is_past = from_ms < deleted_until_ms(store, patterns);
-    let months = if is_past { MONTHS.patterns(patterns) } else { Vec::new() };
-    let of_months = newest(&store.partitions, &months);
+    let months = if is_past { ROLLUP_30D.patterns(patterns) } else { Vec::new() };
+    let of_months = find_latest(&store.partitions, &months);
     let all = of_samples.into_iter().chain(of_months);
     let recent = all.filter(|newest| newest.time_us / 1000 >= from_ms);
-    let names = recent.map(|newest| MONTHS.topic_of_samples(&newest.topic).to_owned());
+    let names = recent.map(|newest| ROLLUP_30D.topic_of_samples(&newest.topic).to_owned());
     names.collect::<HashSet<_>>().len()
 }
 
 /// A request for the values of some topics over a period of time.
 #[derive(Debug, Clone)]
-pub struct HistoryQuestion {
+pub struct HistoryQuery {
     /// The topics whose values are requested.
     pub patterns: Vec<Pattern>,
     /// The JSON fields to read from each sample. Each field is returned as one line of a chart.
     pub fields: Vec<String>,
     /// The time steps to which the values are reduced.
-    pub grid: Grid,
-    /// How far the clock of the measuring machine is behind the broker's clock, in milliseconds. This value is added to
+    pub grid: TimeGrid,
+    /// How far the clock of the measuring host is behind the broker's clock, in milliseconds. This value is added to
     /// the timestamps of the samples.
-    pub behind_ms: i64,
+    pub clock_offset_ms: i64,
 }
 
 /// Reads the requested values.
 ///
 /// # Errors
 /// When the disk cannot be read.
-pub fn read(store: &Store, question: &HistoryQuestion) -> Result<Vec<Series>, StoreError> {
-    let came_in_ms = question.grid.to_ms.saturating_add(LATE_MS);
-    let reading = Reading { store, question, came_in_ms };
-    reading.lines(reading.kinds())
+pub fn read(store: &Store, query: &HistoryQuery) -> Result<Vec<SeriesSet>, StoreError> {
+    let ingest_cutoff_ms = query.grid.to_ms.saturating_add(LATE_ARRIVAL_MS);
+    let execution = QueryExecution { store, query, ingest_cutoff_ms };
+    execution.execute(execution.resolutions())
 }
 
-/// A query for past values ([`HistoryQuestion`]) that is being executed.
-struct Reading<'a> {
+/// A [`HistoryQuery`] that is being executed.
+struct QueryExecution<'a> {
     store: &'a Store,
-    question: &'a HistoryQuestion,
+    query: &'a HistoryQuery,
     /// Records that the broker received after this time are not read.
-    came_in_ms: u64,
+    ingest_cutoff_ms: u64,
 }
 
-/// The topics to read. A topic is read if it matches one of `patterns` and `test` returns true for it.
-struct Wanted<'a> {
+/// The topics to read. A topic is read if it matches one of `patterns` and `predicate` returns true for it.
+struct TopicSelector<'a> {
     patterns: &'a [Pattern],
-    test: &'a dyn Fn(&str) -> bool,
+    predicate: &'a dyn Fn(&str) -> bool,
 }
 
-/// A group of chart lines that have the same main source of data (`kind`): the raw samples, or one type of rollup. Gaps
-/// are filled from the other sources.
-struct Part {
-    kind: Kind,
-    lines: Series,
+/// A group of chart lines that have the same main source of data (`resolution`): the raw samples, or one type of
+/// rollup. Gaps are filled from the other sources.
+struct PartialResult {
+    resolution: Resolution,
+    lines: SeriesSet,
     /// For each topic, the periods that are already covered by five-minute or 30-day rollups. The inner map goes
     /// from the start of a period to its end.
-    told: HashMap<String, BTreeMap<u64, u64>>,
+    covered: HashMap<String, BTreeMap<u64, u64>>,
     /// For each topic, the end of the period that the values read so far cover, in Unix milliseconds.
     ends: HashMap<String, u64>,
 }
 
-impl Reading<'_> {
+impl QueryExecution<'_> {
     /// Returns the kinds of records to read for this query: the coarsest rollups first, and the samples last.
-    fn kinds(&self) -> Vec<Kind> {
-        let Grid { from_ms, to_ms, step_ms } = self.question.grid;
+    fn resolutions(&self) -> Vec<Resolution> {
+        let TimeGrid { from_ms, to_ms, step_ms } = self.query.grid;
         let is_long = to_ms - from_ms > SAMPLES_MS_MAX;
-        let is_kept = |field: &String| charted_fields().any(|charted| charted == field);
-        let has_kept = self.question.fields.iter().any(is_kept);
-        let months = (step_ms >= MONTHS.ms && has_kept).then_some(MONTHS);
-        let fives = (is_long && step_ms >= FIVES.ms).then_some(FIVES);
-        let minutes = is_long.then_some(MINUTES);
+        let is_charted = |field: &String| charted_fields().any(|charted| charted == field);
+        let has_charted = self.query.fields.iter().any(is_charted);
+        let months = (step_ms >= ROLLUP_30D.ms && has_charted).then_some(ROLLUP_30D);
+        let fives = (is_long && step_ms >= ROLLUP_5M.ms).then_some(ROLLUP_5M);
+        let minutes = is_long.then_some(ROLLUP_1M);
         months.into_iter().chain(fives).chain(minutes).chain([SAMPLES]).collect()
     }
 
-    /// Reads the chart's lines. `kinds` lists the sources (samples or rollups). Each topic is read from the first
+    /// Reads the chart's lines. `resolutions` lists the sources (samples or rollups). Each topic is read from the first
     /// source that has values for it. Gaps in these values are filled from the sources that follow in the list.
-    fn lines(&self, kinds: Vec<Kind>) -> Result<Vec<Series>, StoreError> {
-        let mut parts: Vec<Part> = Vec::new();
-        for kind in kinds {
+    fn execute(&self, resolutions: Vec<Resolution>) -> Result<Vec<SeriesSet>, StoreError> {
+        let mut parts: Vec<PartialResult> = Vec::new();
+        for resolution in resolutions {
             for part in &mut parts {
-                match kind.ms {
-                    0 => self.read_newest(part)?,
-                    _ => self.read_gaps(kind, part)?,
+                match resolution.ms {
+                    0 => self.read_recent_samples(part)?,
+                    _ => self.read_gaps(resolution, part)?,
                 }
             }
             let is_new = |topic: &str| parts.iter().all(|part| !part.ends.contains_key(topic));
-            let mut part = Part::new(kind, self.series(kind.source));
-            if kind.ms == MONTHS.ms {
-                self.read_months(&mut part)?;
+            let mut part = PartialResult::new(resolution, self.series(resolution.source));
+            if resolution.ms == ROLLUP_30D.ms {
+                self.read_30d_rollups(&mut part)?;
             } else {
-                let span = self.question.grid.from_ms..self.came_in_ms;
-                self.read(kind, &mut part, &is_new, &|_, _| true, span)?;
+                let range = self.query.grid.from_ms..self.ingest_cutoff_ms;
+                self.read(resolution, &mut part, &is_new, &|_, _| true, range)?;
             }
             parts.push(part);
         }
         Ok(parts.into_iter().map(|part| part.lines).collect())
     }
 
-    fn series(&self, source: &'static str) -> Series {
-        Series::new(self.question.grid, self.question.fields.clone(), source)
+    fn series(&self, source: &'static str) -> SeriesSet {
+        SeriesSet::new(self.query.grid, self.query.fields.clone(), source)
     }
 
     /// Reads the hourly values from each topic's newest 30-day rollup.
-    fn read_months(&self, part: &mut Part) -> Result<(), StoreError> {
-        let patterns = MONTHS.patterns(&self.question.patterns);
-        let by_our_clock = |ts: u64| ts.saturating_add_signed(self.question.behind_ms);
+    fn read_30d_rollups(&self, part: &mut PartialResult) -> Result<(), StoreError> {
+        let patterns = ROLLUP_30D.patterns(&self.query.patterns);
+        let to_broker_time = |ts: u64| ts.saturating_add_signed(self.query.clock_offset_ms);
         let mut add = |_, _, record: &Record<'_>| {
-            let topic = MONTHS.topic_of_samples(record.topic);
-            let Some(month) = Month::read(record.payload) else { return };
-            let mut told: BTreeMap<u64, u64> = BTreeMap::new();
-            for (place, ts) in month.hours() {
-                let ts = by_our_clock(ts);
-                let field = |name: &str| month.number(name, place);
-                let has_value = self.question.grid.holds(ts)
+            let topic = ROLLUP_30D.topic_of_samples(record.topic);
+            let Some(month) = MonthlyRollup::decode(record.payload) else { return };
+            let mut covered: BTreeMap<u64, u64> = BTreeMap::new();
+            for (index, ts) in month.hours() {
+                let ts = to_broker_time(ts);
+                let field = |name: &str| month.value(name, index);
+                let has_value = self.query.grid.contains(ts)
                     && part.lines.add_rollup(topic, ts, month.unit.as_deref(), &field);
-                let end = ts.saturating_add(MONTHS.ms);
-                match told.last_entry() {
+                let end = ts.saturating_add(ROLLUP_30D.ms);
+                match covered.last_entry() {
                     _ if !has_value => {}
-                    // This is the first hour with a value, so the earlier hours of the 30-day rollup are empty. `told`
-                    // holds the time ranges that need no further reads. The empty hours are added to it too, so that no
-                    // other rollups or samples are read for them.
-                    None => drop(told.insert(by_our_clock(month.begin()).min(ts), end)),
+                    // This is the first hour with a value, so the earlier hours of the 30-day rollup are empty.
+                    // `covered` holds the time ranges that need no further reads. The empty hours are added to it too,
+                    // so that no other rollups or samples are read for them.
+                    None => drop(covered.insert(to_broker_time(month.begin()).min(ts), end)),
                     Some(mut last) if *last.get() == ts => *last.get_mut() = end,
-                    Some(_) => drop(told.insert(ts, end)),
+                    Some(_) => drop(covered.insert(ts, end)),
                 }
             }
-            if !told.is_empty() {
-                part.told.insert(topic.to_owned(), told);
-                part.ends.insert(topic.to_owned(), by_our_clock(month.until));
+            if !covered.is_empty() {
+                part.covered.insert(topic.to_owned(), covered);
+                part.ends.insert(topic.to_owned(), to_broker_time(month.until));
             }
         };
         let partitions = &self.store.partitions;
-        show(partitions, &newest(partitions, &patterns), &mut add).map(drop)
+        read_latest(partitions, &find_latest(partitions, &patterns), &mut add).map(drop)
     }
 
-    /// Calls `add` for each wanted record that the broker received within `span` (in Unix milliseconds). Returns
+    /// Calls `add` for each selected record that the broker received within `span` (in Unix milliseconds). Returns
     /// whether all of them were read.
-    fn walk(
+    fn scan(
         &self,
-        wanted: &Wanted<'_>,
-        span: Range<u64>,
+        selector: &TopicSelector<'_>,
+        range: Range<u64>,
         budget: usize,
         add: &mut dyn FnMut(&str, u64, &Value),
     ) -> Result<bool, StoreError> {
-        let span = span.start.saturating_mul(1000)..span.end.saturating_mul(1000);
-        let mut whole = true;
+        let range = range.start.saturating_mul(1000)..range.end.saturating_mul(1000);
+        let mut complete = true;
         for partition in self.store.partitions.iter() {
-            let Wanted { patterns, test } = wanted;
-            let names = Names::of(partition, patterns, span.start, test);
-            let mut look = |_, _, record: &Record<'_>| {
+            let TopicSelector { patterns, predicate } = selector;
+            let names = TopicSet::from_patterns(partition, patterns, range.start, predicate);
+            let mut visit = |_, _, record: &Record<'_>| {
                 if let Ok(payload) = serde_json::from_slice::<Value>(record.payload) {
                     let ts = payload.get("ts").and_then(Value::as_u64);
                     let ts = ts.filter(|ts| is_unix_ms(record.topic, *ts));
-                    let ts = ts.map(|ts| ts.saturating_add_signed(self.question.behind_ms));
+                    let ts = ts.map(|ts| ts.saturating_add_signed(self.query.clock_offset_ms));
                     add(record.topic, ts.unwrap_or(record.time_us / 1000), &payload);
                 }
             };
             let mut budget = budget;
-            whole &= span::walk(partition, &names, span.clone(), &mut budget, &mut look)?;
+            complete &=
+                time_range::read_range(partition, &names, range.clone(), &mut budget, &mut visit)?;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
-    /// Reads the records in `span` and adds their values to `into`. A value is added only if `test` accepts its topic
-    /// and `is_new` accepts its topic and time. For a rollup, the topic checked is that of the samples it summarizes.
-    /// If there is too much to read, only the first records of each time step are read.
+    /// Reads the records in `span` and adds their values to `into`. A value is added only if `predicate` accepts its
+    /// topic and `is_new` accepts its topic and time. For a rollup, the topic checked is that of the samples it
+    /// summarizes. If there is too much to read, only the first records of each time step are read.
     fn read(
         &self,
-        kind: Kind,
-        into: &mut Part,
-        test: &dyn Fn(&str) -> bool,
+        resolution: Resolution,
+        into: &mut PartialResult,
+        predicate: &dyn Fn(&str) -> bool,
         is_new: &dyn Fn(&str, u64) -> bool,
-        span: Range<u64>,
+        range: Range<u64>,
     ) -> Result<(), StoreError> {
-        let grid = self.question.grid;
-        let patterns = kind.patterns(&self.question.patterns);
-        let test = |topic: &str| test(kind.topic_of_samples(topic));
-        let wanted = Wanted { patterns: &patterns, test: &test };
-        let add = |part: &mut Part, topic: &str, ts: u64, payload: &Value| {
-            let topic = kind.topic_of_samples(topic);
-            if is_new(topic, ts) && grid.holds(ts) {
-                part.add(kind, topic, ts, payload);
+        let grid = self.query.grid;
+        let patterns = resolution.patterns(&self.query.patterns);
+        let predicate = |topic: &str| predicate(resolution.topic_of_samples(topic));
+        let selector = TopicSelector { patterns: &patterns, predicate: &predicate };
+        let add = |part: &mut PartialResult, topic: &str, ts: u64, payload: &Value| {
+            let topic = resolution.topic_of_samples(topic);
+            if is_new(topic, ts) && grid.contains(ts) {
+                part.add(resolution, topic, ts, payload);
             }
         };
-        let budget = kind.read_bytes_max;
-        let mut part = Part::new(kind, self.series(kind.source));
+        let budget = resolution.read_bytes_max;
+        let mut part = PartialResult::new(resolution, self.series(resolution.source));
         let mut put = |topic: &str, ts: u64, payload: &Value| add(&mut part, topic, ts, payload);
-        if self.walk(&wanted, span.clone(), budget, &mut put)? {
-            into.join(part);
+        if self.scan(&selector, range.clone(), budget, &mut put)? {
+            into.merge(part);
             return Ok(());
         }
-        let mut part = Part::new(kind, self.series(SAMPLED));
+        let mut part = PartialResult::new(resolution, self.series(SAMPLED));
         let steps = grid.starts().map(|start| start..start + grid.step_ms);
-        let pieces = steps.chain(std::iter::once(grid.to_ms..span.end));
-        let pieces = pieces.map(|piece| piece.start.max(span.start)..piece.end.min(span.end));
+        let pieces = steps.chain(std::iter::once(grid.to_ms..range.end));
+        let pieces = pieces.map(|piece| piece.start.max(range.start)..piece.end.min(range.end));
         let pieces: Vec<_> = pieces.filter(|piece| !piece.is_empty()).collect();
         for piece in &pieces {
             let mut put =
                 |topic: &str, ts: u64, payload: &Value| add(&mut part, topic, ts, payload);
-            self.walk(&wanted, piece.clone(), budget / pieces.len(), &mut put)?;
+            self.scan(&selector, piece.clone(), budget / pieces.len(), &mut put)?;
         }
-        into.join(part);
+        into.merge(part);
         Ok(())
     }
 
     /// Fills the gaps in `part`, a partial query result that was read from coarse rollups. The missing values come from
-    /// the finer rollups of `kind`. Gaps occur before the first coarse rollup, after the last one, and where the
+    /// the finer rollups of `resolution`. Gaps occur before the first coarse rollup, after the last one, and where the
     /// producer started or stopped.
-    fn read_gaps(&self, kind: Kind, part: &mut Part) -> Result<(), StoreError> {
-        let Grid { from_ms, to_ms, .. } = self.question.grid;
-        let latest = self.latest(kind);
+    fn read_gaps(
+        &self,
+        resolution: Resolution,
+        part: &mut PartialResult,
+    ) -> Result<(), StoreError> {
+        let TimeGrid { from_ms, to_ms, .. } = self.query.grid;
+        let latest = self.latest(resolution);
         let mut gaps: Vec<(Range<u64>, String)> = Vec::new();
-        for (topic, told) in &part.told {
-            // The search for gaps ends `TAIL_MS` after the topic's latest record, because there are no values to fill a
-            // later gap with.
-            let latest = latest.get(topic).map_or(0, |ms| ms + TAIL_MS);
+        for (topic, covered) in &part.covered {
+            // The search for gaps ends `ROLLUP_DELAY_MS` after the topic's latest record, because there are no values
+            // to fill a later gap with.
+            let latest = latest.get(topic).map_or(0, |ms| ms + ROLLUP_DELAY_MS);
             let end = to_ms.min(latest);
             let mut from = from_ms;
-            for (begin, until) in told.iter().map(|(begin, end)| (*begin, *end)).chain([(end, end)])
+            for (begin, until) in
+                covered.iter().map(|(begin, end)| (*begin, *end)).chain([(end, end)])
             {
                 if from < begin {
                     gaps.push((from..begin, topic.clone()));
@@ -357,22 +377,22 @@ impl Reading<'_> {
             }
         }
         gaps.sort_unstable_by_key(|(gap, _)| gap.start);
-        let told = part.told.clone();
+        let covered = part.covered.clone();
         let is_new = |topic: &str, ts: u64| {
-            let before = told.get(topic).and_then(|told| told.range(..=ts).next_back());
+            let before = covered.get(topic).and_then(|covered| covered.range(..=ts).next_back());
             before.is_none_or(|(_, end)| ts >= *end)
         };
-        // Gaps (times without values) that overlap or are at most `LATE_MS` apart are merged into one `span`, and
-        // filled with a single read of the log.
+        // Gaps (times without values) that overlap or are at most `LATE_ARRIVAL_MS` apart are merged into one `span`,
+        // and filled with a single read of the log.
         let mut gaps = gaps.into_iter().peekable();
-        while let Some((mut span, topic)) = gaps.next() {
+        while let Some((mut range, topic)) = gaps.next() {
             let mut topics = HashSet::from([topic]);
-            span.end += LATE_MS;
-            while let Some((gap, topic)) = gaps.next_if(|(gap, _)| gap.start <= span.end) {
-                span.end = span.end.max(gap.end + LATE_MS);
+            range.end += LATE_ARRIVAL_MS;
+            while let Some((gap, topic)) = gaps.next_if(|(gap, _)| gap.start <= range.end) {
+                range.end = range.end.max(gap.end + LATE_ARRIVAL_MS);
                 topics.insert(topic);
             }
-            self.read(kind, part, &|topic| topics.contains(topic), &is_new, span)?;
+            self.read(resolution, part, &|topic| topics.contains(topic), &is_new, range)?;
         }
         Ok(())
     }
@@ -380,98 +400,98 @@ impl Reading<'_> {
     /// Adds the samples that are too new to be in a rollup. For a topic with one-minute rollups, only the last few
     /// minutes are read. For a topic with only 30-day rollups, all samples since its newest rollup are read. The second
     /// case applies to topics that users publish themselves.
-    fn read_newest(&self, part: &mut Part) -> Result<(), StoreError> {
-        let Grid { from_ms, to_ms, .. } = self.question.grid;
+    fn read_recent_samples(&self, part: &mut PartialResult) -> Result<(), StoreError> {
+        let TimeGrid { from_ms, to_ms, .. } = self.query.grid;
         let recent_ms = to_ms.saturating_sub(SAMPLES_MS_MAX).max(from_ms);
-        if part.kind.ms != MONTHS.ms {
+        if part.resolution.ms != ROLLUP_30D.ms {
             return self.read_tail(part, recent_ms, &|_| true);
         }
-        let rollups = self.latest(MINUTES);
+        let rollups = self.latest(ROLLUP_1M);
         self.read_tail(part, recent_ms, &|topic| rollups.contains_key(topic))?;
         self.read_tail(part, from_ms, &|topic| !rollups.contains_key(topic))
     }
 
-    /// For each wanted topic, adds the samples that are newer than the topic's last rollup. Samples that arrived before
-    /// `since_ms` are left out.
+    /// For each selected topic, adds the samples that are newer than the topic's last rollup. Samples that arrived
+    /// before `since_ms` are left out.
     fn read_tail(
         &self,
-        part: &mut Part,
+        part: &mut PartialResult,
         since_ms: u64,
-        wanted: &dyn Fn(&str) -> bool,
+        selector: &dyn Fn(&str) -> bool,
     ) -> Result<(), StoreError> {
-        let to_ms = self.question.grid.to_ms;
+        let to_ms = self.query.grid.to_ms;
         let latest = self.latest(SAMPLES);
-        // `goes_on` tells whether a topic may have samples that are newer than its last rollup, which ends at `end`.
-        // `TAIL_MS` is a margin for differences between clocks.
-        let goes_on =
-            |topic: &str, end: u64| latest.get(topic).is_some_and(|ms| ms + TAIL_MS >= end);
-        let mut behind = part.ends.clone();
-        behind.retain(|topic, end| wanted(topic) && goes_on(topic, *end));
-        let Some(oldest) = behind.values().min().copied() else { return Ok(()) };
-        let start = oldest.min(to_ms.saturating_sub(TAIL_MS));
+        // `has_newer` returns whether a topic may have samples that are newer than its last rollup, which ends at
+        // `end`. `ROLLUP_DELAY_MS` is a margin for differences between clocks.
+        let has_newer =
+            |topic: &str, end: u64| latest.get(topic).is_some_and(|ms| ms + ROLLUP_DELAY_MS >= end);
+        let mut pending = part.ends.clone();
+        pending.retain(|topic, end| selector(topic) && has_newer(topic, *end));
+        let Some(oldest) = pending.values().min().copied() else { return Ok(()) };
+        let start = oldest.min(to_ms.saturating_sub(ROLLUP_DELAY_MS));
         let start = start.max(since_ms);
-        let is_new = |topic: &str, ts: u64| behind.get(topic).is_some_and(|end| ts >= *end);
-        let span = start..self.came_in_ms;
-        self.read(SAMPLES, part, &|topic| behind.contains_key(topic), &is_new, span)
+        let is_new = |topic: &str, ts: u64| pending.get(topic).is_some_and(|end| ts >= *end);
+        let range = start..self.ingest_cutoff_ms;
+        self.read(SAMPLES, part, &|topic| pending.contains_key(topic), &is_new, range)
     }
 
     /// Returns, for each topic, when its newest record of this kind was stored, in Unix milliseconds.
-    fn latest(&self, kind: Kind) -> HashMap<String, u64> {
-        let patterns = kind.patterns(&self.question.patterns);
+    fn latest(&self, resolution: Resolution) -> HashMap<String, u64> {
+        let patterns = resolution.patterns(&self.query.patterns);
         let partitions = self.store.partitions.iter();
-        let known = partitions
+        let topics = partitions
             .flat_map(|partition| patterns.iter().flat_map(|p| partition.topics.matching(p)));
         let mut latest: HashMap<String, u64> = HashMap::new();
-        for (topic, stats) in known {
-            let ms = latest.entry(kind.topic_of_samples(&topic).to_owned()).or_default();
+        for (topic, stats) in topics {
+            let ms = latest.entry(resolution.topic_of_samples(&topic).to_owned()).or_default();
             *ms = (*ms).max(stats.last_time_us / 1000);
         }
         latest
     }
 }
 
-impl Part {
-    fn new(kind: Kind, lines: Series) -> Self {
-        Self { kind, lines, told: HashMap::new(), ends: HashMap::new() }
+impl PartialResult {
+    fn new(resolution: Resolution, lines: SeriesSet) -> Self {
+        Self { resolution, lines, covered: HashMap::new(), ends: HashMap::new() }
     }
 
-    fn add(&mut self, kind: Kind, topic: &str, ts: u64, payload: &Value) {
+    fn add(&mut self, resolution: Resolution, topic: &str, ts: u64, payload: &Value) {
         let unit = payload.get("unit").and_then(Value::as_str);
         let field = |name: &str| payload.get(name).and_then(Value::as_f64);
-        let has_value = match kind.ms {
+        let has_value = match resolution.ms {
             0 => self.lines.add(topic, ts, payload),
             _ => self.lines.add_rollup(topic, ts, unit, &field),
         };
-        // `told` and `ends` track the periods for which values were found. If a record lacks the requested fields, its
-        // period is not added, because finer rollups of that period may still have these fields.
+        // `covered` and `ends` track the periods for which values were found. If a record lacks the requested fields,
+        // its period is not added, because finer rollups of that period may still have these fields.
         if !has_value {
             return;
         }
-        if kind.ms == FIVES.ms {
-            self.told.entry(topic.to_owned()).or_default().insert(ts, ts + kind.ms);
+        if resolution.ms == ROLLUP_5M.ms {
+            self.covered.entry(topic.to_owned()).or_default().insert(ts, ts + resolution.ms);
         }
         let end = self.ends.entry(topic.to_owned()).or_default();
-        *end = (*end).max(ts + kind.ms);
+        *end = (*end).max(ts + resolution.ms);
     }
 
-    fn join(&mut self, further: Self) {
-        self.lines.join(further.lines);
-        for (topic, told) in further.told {
-            self.told.entry(topic).or_default().extend(told);
+    fn merge(&mut self, other: Self) {
+        self.lines.merge(other.lines);
+        for (topic, covered) in other.covered {
+            self.covered.entry(topic).or_default().extend(covered);
         }
-        for (topic, further) in further.ends {
+        for (topic, other) in other.ends {
             let end = self.ends.entry(topic).or_default();
-            *end = (*end).max(further);
+            *end = (*end).max(other);
         }
     }
 }
 
-impl Kind {
+impl Resolution {
     /// Adds the topic prefix of this kind of rollup (such as `rollup/1m/`) to each pattern. A pattern that becomes too
     /// long is left out, because no topic can match it.
     fn patterns(self, of_samples: &[Pattern]) -> Vec<Pattern> {
-        let whole = |pattern| Pattern::new(&format!("{}{pattern}", self.prefix)).ok();
-        of_samples.iter().filter_map(whole).collect()
+        let complete = |pattern| Pattern::new(&format!("{}{pattern}", self.prefix)).ok();
+        of_samples.iter().filter_map(complete).collect()
     }
 
     /// Converts the topic of a rollup to the topic of the samples that the rollup summarizes.

@@ -14,7 +14,7 @@ use aklight_common::metrics::{VALUE, charted_fields};
 use serde::{Deserialize, Serialize};
 
 use super::HOUR_MS;
-use super::series::{Series, extremes, rounded};
+use super::series::{SeriesSet, min_max_names, rounded};
 
 /// The number of hours that a 30-day rollup holds.
 const HOURS: usize = 30 * 24;
@@ -23,7 +23,7 @@ const COUNT: &str = "count";
 
 /// The hourly values of one topic over 30 days.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Month {
+pub(super) struct MonthlyRollup {
     ts: u64,
     /// The end of the 30-day period, in Unix milliseconds. The hourly values cover the records up to this time.
     pub(super) until: u64,
@@ -32,9 +32,9 @@ pub(super) struct Month {
     hours: BTreeMap<String, Vec<Option<f64>>>,
 }
 
-impl Month {
+impl MonthlyRollup {
     /// Decodes a payload. Returns `None` if it is not a 30-day rollup.
-    pub(super) fn read(payload: &[u8]) -> Option<Self> {
+    pub(super) fn decode(payload: &[u8]) -> Option<Self> {
         serde_json::from_slice(payload).ok()
     }
 
@@ -55,21 +55,21 @@ impl Month {
     pub(super) fn hours(&self) -> impl Iterator<Item = (usize, u64)> + use<> {
         let count = self.hours.values().map(Vec::len).max().unwrap_or_default();
         let ts = self.ts;
-        (0..count).map(move |place| (place, ts.saturating_add(place as u64 * HOUR_MS)))
+        (0..count).map(move |index| (index, ts.saturating_add(index as u64 * HOUR_MS)))
     }
 
     /// Returns the value of the field `name` in the hour with the index `place`.
-    pub(super) fn number(&self, name: &str, place: usize) -> Option<f64> {
-        *self.hours.get(name)?.get(place)?
+    pub(super) fn value(&self, name: &str, index: usize) -> Option<f64> {
+        *self.hours.get(name)?.get(index)?
     }
 
     /// Copies the hourly values of `older` into this rollup. Hours outside this rollup's 30 days are left out.
-    pub(super) fn add_older(&mut self, older: &Self) {
+    pub(super) fn merge_previous(&mut self, older: &Self) {
         self.unit = self.unit.take().or_else(|| older.unit.clone());
         let names = charted_fields().flat_map(names_of).chain([COUNT.to_owned()]);
         for name in names.filter(|name| older.hours.contains_key(name)) {
-            for (place, at) in older.hours() {
-                if let Some(number) = older.number(&name, place) {
+            for (index, at) in older.hours() {
+                if let Some(number) = older.value(&name, index) {
                     self.set(at, &name, number);
                 }
             }
@@ -78,23 +78,23 @@ impl Month {
 
     /// Updates this rollup with the hourly values of `topic` in `series`, which was just computed from the log. An hour
     /// is not updated if its sample count would go down, because some of its records have then been deleted.
-    pub(super) fn add_read(&mut self, series: &Series, topic: &str) {
-        let mut taken = Vec::new();
+    pub(super) fn merge_series(&mut self, series: &SeriesSet, topic: &str) {
+        let mut accepted = Vec::new();
         for (field, unit, steps) in series.lines_of(topic) {
             self.unit = unit.map(str::to_owned).or_else(|| self.unit.take());
             let [mean, min, max] = names_of(field);
             for (at, step) in steps {
                 // An hour (`at`) is copied with all its fields, or not at all. The field `value` is processed first,
-                // and its sample count decides. `taken` lists the hours to copy, so that the other fields follow the
+                // and its sample count decides. `accepted` lists the hours to copy, so that the other fields follow the
                 // same decision.
                 if field == VALUE {
-                    let known = self.place(at).and_then(|place| self.number(COUNT, place));
-                    if known.is_some_and(|known| known > step.count) {
+                    let stored = self.index_of(at).and_then(|index| self.value(COUNT, index));
+                    if stored.is_some_and(|stored| stored > step.count) {
                         continue;
                     }
-                    taken.push(at);
+                    accepted.push(at);
                     self.set(at, COUNT, step.count);
-                } else if taken.binary_search(&at).is_err() {
+                } else if accepted.binary_search(&at).is_err() {
                     continue;
                 }
                 self.set(at, &mean, rounded(step.mean()));
@@ -118,24 +118,24 @@ impl Month {
         serde_json::to_vec(&self).ok()
     }
 
-    fn place(&self, at: u64) -> Option<usize> {
-        let place = usize::try_from(at.checked_sub(self.ts)? / HOUR_MS).ok()?;
-        (place < HOURS && at < self.until).then_some(place)
+    fn index_of(&self, at: u64) -> Option<usize> {
+        let index = usize::try_from(at.checked_sub(self.ts)? / HOUR_MS).ok()?;
+        (index < HOURS && at < self.until).then_some(index)
     }
 
     fn set(&mut self, at: u64, name: &str, number: f64) {
-        let Some(place) = self.place(at) else { return };
+        let Some(index) = self.index_of(at) else { return };
         let line = self.hours.entry(name.to_owned()).or_default();
-        if line.len() <= place {
-            line.resize(place + 1, None);
+        if line.len() <= index {
+            line.resize(index + 1, None);
         }
-        line[place] = Some(number);
+        line[index] = Some(number);
     }
 }
 
 /// Returns the names of the mean, minimum and maximum of a field.
 fn names_of(field: &str) -> [String; 3] {
-    let [min, max] = extremes(field);
+    let [min, max] = min_max_names(field);
     [field.to_owned(), min, max]
 }
 
@@ -143,24 +143,24 @@ fn names_of(field: &str) -> [String; 3] {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::series::Grid;
+    use super::super::series::TimeGrid;
     use super::*;
 
     const DAY_MS: u64 = 24 * HOUR_MS;
 
-    fn month(value: &Value) -> Month {
-        Month::read(value.to_string().as_bytes()).expect("a month")
+    fn month(value: &Value) -> MonthlyRollup {
+        MonthlyRollup::decode(value.to_string().as_bytes()).expect("a month")
     }
 
-    fn shown(month: Month) -> Value {
+    fn to_json(month: MonthlyRollup) -> Value {
         serde_json::from_slice(&month.into_payload().expect("a value")).expect("JSON")
     }
 
     /// Returns a series with these samples, each given as its time and its value.
-    fn series(samples: &[(u64, f64)]) -> Series {
-        let grid = Grid { from_ms: 0, to_ms: 100 * DAY_MS, step_ms: HOUR_MS };
+    fn series(samples: &[(u64, f64)]) -> SeriesSet {
+        let grid = TimeGrid { from_ms: 0, to_ms: 100 * DAY_MS, step_ms: HOUR_MS };
         let mut series =
-            Series::new(grid, charted_fields().map(str::to_owned).collect(), "samples");
+            SeriesSet::new(grid, charted_fields().map(str::to_owned).collect(), "samples");
         for (ts, value) in samples {
             series.add(
                 "t",
@@ -172,11 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn a_month_goes_on_and_forgets_what_is_older() {
+    fn a_rollup_advances_and_drops_hours_older_than_30_days() {
         let hour = |n: u64| 40 * DAY_MS + n * HOUR_MS;
-        let mut first = Month::new(hour(3));
-        first.add_read(&series(&[(hour(0), 1.0), (hour(0) + 1, 2.0), (hour(2), 4.0)]), "t");
-        let first = shown(first);
+        let mut first = MonthlyRollup::new(hour(3));
+        first.merge_series(&series(&[(hour(0), 1.0), (hour(0) + 1, 2.0), (hour(2), 4.0)]), "t");
+        let first = to_json(first);
         let expect = json!({
             "ts": hour(0), "until": hour(3), "unit": "percent", "hours": {
                 "value": [1.5, null, 4.0], "min": [1.0, null, 4.0], "max": [2.0, null, 4.0], "count": [2.0, null, 1.0],
@@ -185,33 +185,33 @@ mod tests {
         });
         assert_eq!(first, expect);
 
-        let mut second = Month::new(hour(3) + 30 * DAY_MS - 2 * HOUR_MS);
-        second.add_older(&month(&first));
-        second.add_read(&series(&[(hour(5), 7.0)]), "t");
-        let second = shown(second);
+        let mut second = MonthlyRollup::new(hour(3) + 30 * DAY_MS - 2 * HOUR_MS);
+        second.merge_previous(&month(&first));
+        second.merge_series(&series(&[(hour(5), 7.0)]), "t");
+        let second = to_json(second);
         assert_eq!((&second["ts"], &second["unit"]), (&json!(hour(2)), &json!("percent")));
         assert_eq!(second["hours"]["value"], json!([4.0, null, null, 7.0]));
 
-        let mut third = Month::new(hour(6) + 30 * DAY_MS);
-        third.add_older(&month(&second));
+        let mut third = MonthlyRollup::new(hour(6) + 30 * DAY_MS);
+        third.merge_previous(&month(&second));
         assert_eq!(third.into_payload(), None, "nothing of the last 30 days");
     }
 
     #[test]
-    fn an_hour_is_replaced_by_one_of_as_many_samples_only() {
+    fn an_hour_is_replaced_only_by_one_with_at_least_as_many_samples() {
         let older = json!({"ts": 0, "until": 2 * HOUR_MS, "unit": null, "hours": {
             "value": [5.0, 6.0], "min": [5.0, 6.0], "max": [5.0, 6.0], "count": [2.0, 2.0],
             "rx_bytes_s": [1.0, 1.0], "made_up": [1.0, 1.0],
         }});
-        let mut month = Month::new(2 * HOUR_MS);
-        month.add_older(&self::month(&older));
+        let mut month = MonthlyRollup::new(2 * HOUR_MS);
+        month.merge_previous(&self::month(&older));
         // The older rollup counted two samples in each hour. An hour's values are replaced only if at least that many
         // samples are read now. So the first hour (one sample) keeps its old values, and the second hour (two samples)
         // gets new ones.
-        month.add_read(&series(&[(1, 9.0), (HOUR_MS, 8.0), (HOUR_MS + 1, 8.0)]), "t");
-        let shown = shown(month);
-        assert_eq!(shown["hours"]["value"], json!([5.0, 8.0]));
-        assert_eq!(shown["hours"]["rx_bytes_s"], json!([1.0, 16.0]));
-        assert_eq!(shown["hours"].get("made_up"), None);
+        month.merge_series(&series(&[(1, 9.0), (HOUR_MS, 8.0), (HOUR_MS + 1, 8.0)]), "t");
+        let json = to_json(month);
+        assert_eq!(json["hours"]["value"], json!([5.0, 8.0]));
+        assert_eq!(json["hours"]["rx_bytes_s"], json!([1.0, 16.0]));
+        assert_eq!(json["hours"].get("made_up"), None);
     }
 }

@@ -1,9 +1,8 @@
 //! Values over time, reduced to steps of one length. Each step keeps the mean, the minimum, the maximum, and
 //! the number of samples.
 //!
-//! Adding a rollup (a record that summarizes samples) has the same effect as adding its samples, so a step may
-//! combine rollups and samples. A value belongs to the step in which it was measured (`ts`), no matter when it
-//! came in.
+//! Adding a rollup has the same effect as adding its samples, so a step may combine rollups and samples. A value
+//! belongs to the step in which it was measured (`ts`), no matter when it arrived.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +14,7 @@ pub(super) const SAMPLED: &str = "sampled";
 
 /// The steps of equal length into which a period of time is divided.
 #[derive(Debug, Clone, Copy)]
-pub struct Grid {
+pub struct TimeGrid {
     /// Where the first step begins, in Unix milliseconds.
     pub from_ms: u64,
     /// The end of the last time step, in Unix milliseconds. That step may be shorter than `step_ms`.
@@ -26,7 +25,7 @@ pub struct Grid {
 
 /// The values of one time step.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Step {
+pub(super) struct StepAggregate {
     sum: f64,
     pub(super) min: f64,
     pub(super) max: f64,
@@ -36,30 +35,30 @@ pub(super) struct Step {
 
 /// The values of one field of one topic.
 #[derive(Debug, Default)]
-struct Line {
+struct FieldSeries {
     unit: Option<String>,
-    steps: BTreeMap<u64, Step>,
+    steps: BTreeMap<u64, StepAggregate>,
 }
 
 /// The lines of a chart, by topic and field.
-pub struct Series {
-    grid: Grid,
+pub struct SeriesSet {
+    grid: TimeGrid,
     fields: Vec<String>,
     source: &'static str,
-    lines: BTreeMap<(String, usize), Line>,
+    lines: BTreeMap<(String, usize), FieldSeries>,
 }
 
-impl Grid {
-    /// Divides `span` into at most `points` steps. The length and the start time of each step are multiples of
+impl TimeGrid {
+    /// Divides `range` into at most `points` steps. The length and the start time of each step are multiples of
     /// `unit_ms`.
-    pub(super) fn new(span: Range<u64>, points: u64, unit_ms: u64) -> Self {
-        let from_ms = span.start - span.start % unit_ms;
-        let step_ms = (span.end - from_ms).div_ceil(points).next_multiple_of(unit_ms);
-        Self { from_ms, to_ms: span.end, step_ms }
+    pub(super) fn new(range: Range<u64>, points: u64, unit_ms: u64) -> Self {
+        let from_ms = range.start - range.start % unit_ms;
+        let step_ms = (range.end - from_ms).div_ceil(points).next_multiple_of(unit_ms);
+        Self { from_ms, to_ms: range.end, step_ms }
     }
 
     /// Returns whether the time `ts` lies within one of the grid's time steps.
-    pub(super) fn holds(&self, ts: u64) -> bool {
+    pub(super) fn contains(&self, ts: u64) -> bool {
         self.step_of(ts).is_some()
     }
 
@@ -77,16 +76,16 @@ impl Grid {
     }
 }
 
-impl Step {
+impl StepAggregate {
     pub(super) fn mean(&self) -> f64 {
         // The sum may overflow. The maximum is then returned in place of the mean.
         Some(self.sum / self.count).filter(|mean| mean.is_finite()).unwrap_or(self.max)
     }
 }
 
-impl Line {
-    fn add(&mut self, at: u64, more: Step) {
-        let step = self.steps.entry(at).or_insert(Step { sum: 0.0, count: 0.0, ..more });
+impl FieldSeries {
+    fn add(&mut self, at: u64, more: StepAggregate) {
+        let step = self.steps.entry(at).or_insert(StepAggregate { sum: 0.0, count: 0.0, ..more });
         step.sum += more.sum;
         step.count += more.count;
         step.min = step.min.min(more.min);
@@ -94,9 +93,9 @@ impl Line {
     }
 }
 
-impl Series {
+impl SeriesSet {
     /// Creates a series without values. `source` names the records that the values will be read from.
-    pub(super) fn new(grid: Grid, fields: Vec<String>, source: &'static str) -> Self {
+    pub(super) fn new(grid: TimeGrid, fields: Vec<String>, source: &'static str) -> Self {
         Self { grid, fields, source, lines: BTreeMap::new() }
     }
 
@@ -108,13 +107,13 @@ impl Series {
     /// Adds the values of a sample. Returns whether the sample has any of the requested fields.
     pub(super) fn add(&mut self, topic: &str, ts: u64, sample: &Value) -> bool {
         let mut has_value = false;
-        for place in 0..self.fields.len() {
-            let field = &self.fields[place];
+        for index in 0..self.fields.len() {
+            let field = &self.fields[index];
             // A payload may be a plain number instead of an object.
-            let alone = sample.as_f64().filter(|_| field == "value");
-            if let Some(value) = sample.get(field).and_then(Value::as_f64).or(alone) {
-                let step = Step { sum: value, min: value, max: value, count: 1.0 };
-                self.put(topic, place, ts, step, sample.get("unit").and_then(Value::as_str));
+            let scalar = sample.as_f64().filter(|_| field == "value");
+            if let Some(value) = sample.get(field).and_then(Value::as_f64).or(scalar) {
+                let step = StepAggregate { sum: value, min: value, max: value, count: 1.0 };
+                self.put(topic, index, ts, step, sample.get("unit").and_then(Value::as_str));
                 has_value = true;
             }
         }
@@ -132,22 +131,22 @@ impl Series {
     ) -> bool {
         let count = number("count").unwrap_or(1.0).max(1.0);
         let mut has_value = false;
-        for place in 0..self.fields.len() {
-            let field = &self.fields[place];
+        for index in 0..self.fields.len() {
+            let field = &self.fields[index];
             let Some(mean) = number(field) else { continue };
-            let [min, max] = extremes(field).map(|name| number(&name).unwrap_or(mean));
-            let step = Step { sum: mean * count, min, max, count };
-            self.put(topic, place, ts, step, unit);
+            let [min, max] = min_max_names(field).map(|name| number(&name).unwrap_or(mean));
+            let step = StepAggregate { sum: mean * count, min, max, count };
+            self.put(topic, index, ts, step, unit);
             has_value = true;
         }
         has_value
     }
 
-    fn put(&mut self, topic: &str, place: usize, ts: u64, more: Step, unit: Option<&str>) {
+    fn put(&mut self, topic: &str, index: usize, ts: u64, more: StepAggregate, unit: Option<&str>) {
         let Some(at) = self.grid.step_of(ts) else { return };
-        let line = self.lines.entry((topic.to_owned(), place)).or_default();
+        let line = self.lines.entry((topic.to_owned(), index)).or_default();
         // A sample's unit applies only to its field `value`. Other fields have their units in their names.
-        if line.unit.is_none() && self.fields[place] == "value" {
+        if line.unit.is_none() && self.fields[index] == "value" {
             line.unit = unit.map(str::to_owned);
         }
         line.add(at, more);
@@ -158,37 +157,38 @@ impl Series {
     pub(super) fn lines_of(
         &self,
         topic: &str,
-    ) -> impl Iterator<Item = (&str, Option<&str>, impl Iterator<Item = (u64, &Step)>)> {
+    ) -> impl Iterator<Item = (&str, Option<&str>, impl Iterator<Item = (u64, &StepAggregate)>)>
+    {
         let all = (topic.to_owned(), 0)..=(topic.to_owned(), self.fields.len());
-        self.lines.range(all).map(|((_, place), line)| {
+        self.lines.range(all).map(|((_, index), line)| {
             let steps = line.steps.iter().map(|(at, step)| (self.grid.start_of(*at), step));
-            (self.fields[*place].as_str(), line.unit.as_deref(), steps)
+            (self.fields[*index].as_str(), line.unit.as_deref(), steps)
         })
     }
 
-    /// Merges the values of `further` into this series. If `further` is based on only some of the records (`SAMPLED`),
+    /// Merges the values of `other` into this series. If `other` is based on only some of the records (`SAMPLED`),
     /// the merged series is marked that way too.
-    pub(super) fn join(&mut self, further: Self) {
-        if further.source == SAMPLED {
+    pub(super) fn merge(&mut self, other: Self) {
+        if other.source == SAMPLED {
             self.source = SAMPLED;
         }
-        for (name, line) in further.lines {
-            let known = self.lines.entry(name).or_default();
-            known.unit = known.unit.take().or(line.unit);
-            line.steps.into_iter().for_each(|(at, step)| known.add(at, step));
+        for (name, line) in other.lines {
+            let existing = self.lines.entry(name).or_default();
+            existing.unit = existing.unit.take().or(line.unit);
+            line.steps.into_iter().for_each(|(at, step)| existing.add(at, step));
         }
     }
 
     /// Appends the chart's lines, one for each topic and field, to a JSON array. They are written one by one, because
     /// there may be many. Each point of a line is `[start time, mean, minimum, maximum]`.
     pub fn put_json(&self, out: &mut Vec<u8>) {
-        for ((topic, place), line) in &self.lines {
+        for ((topic, index), line) in &self.lines {
             if !out.ends_with(b"[") {
                 out.push(b',');
             }
             let head = json!({
                 "topic": topic,
-                "field": self.fields[*place],
+                "field": self.fields[*index],
                 "unit": line.unit,
                 "source": self.source,
             });
@@ -210,7 +210,7 @@ impl Series {
 }
 
 /// Returns the names of the minimum and the maximum of a field in a rollup.
-pub(super) fn extremes(field: &str) -> [String; 2] {
+pub(super) fn min_max_names(field: &str) -> [String; 2] {
     match field {
         "value" => ["min", "max"].map(str::to_owned),
         field => ["min", "max"].map(|end| format!("{field}_{end}")),
@@ -229,36 +229,36 @@ pub(super) fn rounded(value: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn shown(series: &Series) -> Value {
+    fn to_json(series: &SeriesSet) -> Value {
         let mut out = b"[".to_vec();
         series.put_json(&mut out);
         out.push(b']');
         serde_json::from_slice(&out).expect("JSON")
     }
 
-    fn add(series: &mut Series, topic: &str, ts: u64, rollup: &Value) {
+    fn add(series: &mut SeriesSet, topic: &str, ts: u64, rollup: &Value) {
         series.add_rollup(topic, ts, None, &|name| rollup.get(name).and_then(Value::as_f64));
     }
 
-    fn points(series: &Series) -> Value {
-        shown(series)[0]["points"].clone()
+    fn points(series: &SeriesSet) -> Value {
+        to_json(series)[0]["points"].clone()
     }
 
     #[test]
-    fn a_step_keeps_the_mean_and_both_ends() {
-        let grid = Grid::new(1000..3000, 2, 1);
-        let mut series = Series::new(grid, vec!["value".into()], "samples");
+    fn a_step_has_mean_min_and_max() {
+        let grid = TimeGrid::new(1000..3000, 2, 1);
+        let mut series = SeriesSet::new(grid, vec!["value".into()], "samples");
         for (ts, value) in [(999, 50.0), (1000, 1.0), (1500, 3.0), (2999, 8.0), (3000, 50.0)] {
             series.add("t", ts, &json!({"value": value, "unit": "percent"}));
         }
         assert_eq!(points(&series), json!([[1000, 2.0, 1.0, 3.0], [2000, 8.0, 8.0, 8.0]]));
-        assert_eq!(shown(&series)[0]["unit"], "percent");
+        assert_eq!(to_json(&series)[0]["unit"], "percent");
     }
 
     #[test]
-    fn a_minute_weighs_as_much_as_its_samples() {
+    fn a_rollup_is_weighted_by_its_sample_count() {
         let mut series =
-            Series::new(Grid::new(0..120_000, 1, 1), vec!["value".into()], "rollup/1m");
+            SeriesSet::new(TimeGrid::new(0..120_000, 1, 1), vec!["value".into()], "rollup/1m");
         add(&mut series, "t", 0, &json!({"value": 10.0, "min": 1.0, "max": 90.0, "count": 30}));
         let second = json!({"value": 40.0, "min": 20.0, "max": 50.0, "count": 10});
         add(&mut series, "t", 60_000, &second);
@@ -266,9 +266,9 @@ mod tests {
     }
 
     #[test]
-    fn a_minute_has_a_line_for_each_field_that_it_holds() {
+    fn a_rollup_yields_a_series_for_each_of_its_fields() {
         let fields = ["value", "rx_bytes_s", "tx_bytes_s"].map(str::to_owned).to_vec();
-        let mut series = Series::new(Grid::new(0..120_000, 1, 1), fields, "rollup/1m");
+        let mut series = SeriesSet::new(TimeGrid::new(0..120_000, 1, 1), fields, "rollup/1m");
         let mut minute = json!({"value": 3.0, "count": 1});
         add(&mut series, "before", 0, &minute);
         minute["rx_bytes_s"] = json!(2.0);
@@ -278,17 +278,17 @@ mod tests {
         minute["rx_bytes_s"] = json!(6.0);
         minute["count"] = json!(3);
         add(&mut series, "t", 60_000, &minute);
-        let shown = shown(&series);
-        let lines: Vec<_> = shown.as_array().expect("a list").iter().collect();
+        let json = to_json(&series);
+        let lines: Vec<_> = json.as_array().expect("a list").iter().collect();
         let names: Vec<_> = lines.iter().map(|line| (&line["topic"], &line["field"])).collect();
         assert_eq!(json!(names), json!([["before", "value"], ["t", "value"], ["t", "rx_bytes_s"]]));
         assert_eq!(lines[2]["points"], json!([[0, 5.0, 0.0, 9.0]]));
     }
 
     #[test]
-    fn steps_cover_the_stretch_and_are_never_more_than_wanted() {
+    fn steps_cover_the_range_and_never_exceed_the_requested_points() {
         let starts =
-            |span, points, unit| Grid::new(span, points, unit).starts().collect::<Vec<_>>();
+            |range, points, unit| TimeGrid::new(range, points, unit).starts().collect::<Vec<_>>();
         assert_eq!(starts(0..10, 3, 1), [0, 4, 8]);
         assert_eq!(starts(5..7, 100, 1), [5, 6]);
         // The last argument makes each step (the time span of one point of a chart) begin at a whole minute. The first
@@ -298,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn values_at_the_edge_of_what_a_number_holds_are_shown_as_numbers() {
-        let mut series = Series::new(Grid::new(0..2, 2, 1), vec!["value".into()], "samples");
+    fn extreme_values_are_encoded_as_numbers() {
+        let mut series = SeriesSet::new(TimeGrid::new(0..2, 2, 1), vec!["value".into()], "samples");
         for (ts, value) in [(0, f64::MAX), (0, f64::MAX), (1, f64::MAX), (1, f64::MIN)] {
             series.add("t", ts, &json!({"value": value}));
         }
         add(&mut series, "u", 0, &json!({"value": 9e307, "count": 1e300}));
         assert_eq!(points(&series)[0], json!([0, f64::MAX, f64::MAX, f64::MAX]));
-        for line in shown(&series).as_array().expect("lines") {
+        for line in to_json(&series).as_array().expect("lines") {
             let numbers = line["points"].as_array().expect("steps").iter();
             assert!(numbers.flat_map(|step| step.as_array()).flatten().all(Value::is_number));
         }

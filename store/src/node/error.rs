@@ -1,16 +1,16 @@
 //! Why a node does not start, and what to do about it.
 
-use aklight_log::{MendError, OpenError};
+use aklight_log::{OpenError, RepairError};
 
 use crate::cluster::JoinError;
 use crate::data_dir::DataDirError;
+use crate::metadata::MetadataError;
 use crate::replication::GroupError;
-use crate::sessions::SessionError;
 
 /// Why a broker does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// The cluster does not accept this broker.
@@ -24,20 +24,20 @@ pub enum NodeError {
         /// Why the log cannot be opened.
         cause: OpenError,
     },
-    /// A damaged log cannot be repaired.
+    /// A corrupt log cannot be repaired.
     #[error(transparent)]
-    Mend(#[from] MendError),
-    /// The metadata's log is damaged, and no checkpoint covers the damaged part.
+    Repair(#[from] RepairError),
+    /// The metadata's log is corrupt, and no checkpoint covers the corrupt part.
     #[error(
-        "the metadata is damaged, so the consumers and their positions are not known: {0}; restore the folder metadata.log from a backup, or move that folder away: then the records are kept, and the consumers start again at the end of the log"
+        "the metadata is corrupt, so the consumers and their positions are not known: {0}; restore the directory metadata.log from a backup, or move that directory away: then the records are kept, and the consumers start again at the end of the log"
     )]
-    MetadataDamaged(String),
+    MetadataCorrupt(String),
     /// The Raft group of a partition or of the metadata cannot start.
     #[error(transparent)]
     Group(#[from] GroupError),
     /// The metadata cannot be written.
     #[error("the metadata cannot be written: {0}")]
-    Metadata(SessionError),
+    Metadata(MetadataError),
     /// The cluster has other brokers, but `--peers` is missing.
     #[error(
         "broker {broker} shares its cluster with brokers {others}, and cannot reach them without --peers: start it with --peers ID@HOST:PORT,… for all brokers, including itself"
@@ -52,7 +52,7 @@ pub enum NodeError {
     #[error(
         "this cluster was created with {stored} partitions, but --partitions is {given}: omit the flag, or create a new cluster in another --data-dir"
     )]
-    OtherPartitions {
+    PartitionCountMismatch {
         /// The number of partitions with which the cluster was created.
         stored: u32,
         /// The value of `--partitions`.
@@ -61,8 +61,8 @@ pub enum NodeError {
 }
 
 // With `#[from]`, a report that lists the causes of an error would show the inner text twice.
-impl From<SessionError> for NodeError {
-    fn from(error: SessionError) -> Self {
+impl From<MetadataError> for NodeError {
+    fn from(error: MetadataError) -> Self {
         Self::Metadata(error)
     }
 }

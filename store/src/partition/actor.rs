@@ -24,35 +24,35 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::MAILBOX_BATCHES_MAX;
-use super::following::Following;
-use super::leading::{Leading, Sequencer, nobody_leads};
-use super::machine::Learnt;
+use super::append_result::ProduceError;
+use super::follower::FollowerState;
+use super::forward_session::ForwardSessions;
+use super::leader::{LeaderState, Sequencer, no_leader_error};
 use super::mailbox::Inbox;
-use super::parcel::{Parcel, Waiting};
-use super::placed::ProduceError;
-use super::streams::Streams;
+use super::pending_batch::{PendingBatch, Waiter};
+use super::state_machine::AppliedState;
 use crate::replication::{GroupId, Peers, Role};
 
-/// The maximum size in bytes of a batch that is made by joining small batches. It is large enough to make
-/// the cost per batch negligible, and small enough that reading a whole batch for one record wastes little.
-const JOINED_BYTES_MAX: usize = 256 << 10;
+/// The maximum size in bytes of a batch that is made by merging small batches. It is large enough to make the cost per
+/// batch negligible, and small enough that reading a whole batch for one record wastes little.
+const MERGED_BYTES_MAX: usize = 256 << 10;
 
-/// A batch of this many bytes or more is not joined with others, because joining would copy its bytes for no gain. The
+/// A batch of this many bytes or more is not merged with others, because merging would copy its bytes for no gain. The
 /// value must not be much lower: with a value of 32 KiB, the throughput is halved when many clients send batches of
 /// just over 32 KiB and wait for each sync.
-const ALONE_BYTES: usize = 64 << 10;
+const LARGE_BATCH_BYTES: usize = 64 << 10;
 
 /// The pause before batches are sent to the same leader again. A leader refuses batches immediately while it hands over
 /// its role or has no contact with the majority. That state can last as long as an election, so without the pause this
 /// broker would retry in a tight loop.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The task that decides the order of a partition's records.
-pub struct Actor {
+pub struct PartitionActor {
     pub(super) group: GroupId,
     pub(super) sequencer: Arc<dyn Sequencer>,
-    pub(super) learnt: Arc<Learnt>,
-    pub(super) streams: Arc<Streams>,
+    pub(super) applied_state: Arc<AppliedState>,
+    pub(super) forward_sessions: Arc<ForwardSessions>,
     pub(super) peers: Arc<Peers>,
     pub(super) roles: watch::Receiver<Role>,
     pub(super) inbox: Inbox,
@@ -60,15 +60,15 @@ pub struct Actor {
     pub(super) state: ActorState,
 }
 
-/// The state of a partition's actor (the task that handles its writes): the queued batches, and where they go.
+/// The state of a partition's actor: the queued batches, and where they go.
 pub(super) struct ActorState {
-    queue: VecDeque<Parcel>,
-    way: Way,
+    queue: VecDeque<PendingBatch>,
+    route: Route,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
-    /// The actor's pause after it failed to send batches to the partition's leader. Holds this broker's Raft role at
-    /// the time of the failure, and the time at which the pause ends. The pause ends early if the role changes.
-    tired: Option<(Role, Instant)>,
+    /// The backoff after it failed to send batches to the partition's leader. Holds this broker's Raft role at the time
+    /// of the failure, and the time at which the backoff ends. It ends early if the role changes.
+    backoff: Option<(Role, Instant)>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
 }
@@ -77,29 +77,29 @@ impl Default for ActorState {
     fn default() -> Self {
         Self {
             queue: VecDeque::new(),
-            way: Way::Nowhere,
-            role: Role::Nobody,
-            tired: None,
+            route: Route::Unavailable,
+            role: Role::NoLeader,
+            backoff: None,
             is_closed: false,
         }
     }
 }
 
-/// Where an actor sends batches: to its own Raft group, to the leader on another broker, or nowhere at the moment.
+/// Where an actor sends batches: to its own Raft group, to the leader on another broker, or nowhere.
 #[derive(Default)]
-enum Way {
+enum Route {
     #[default]
-    Nowhere,
-    Leading(Leading),
-    Following(Following),
+    Unavailable,
+    Leader(LeaderState),
+    Follower(FollowerState),
 }
 
-impl Actor {
-    /// Accepts and stores records until it is told to stop and every caller has a reply.
+impl PartitionActor {
+    /// Accepts and stores records until it is stopped and every caller has a reply.
     pub async fn run(mut self) {
         loop {
-            self.tell_late();
-            self.steer();
+            self.expire_waiters();
+            self.update_route();
             self.send().await;
             if self.is_done() {
                 return;
@@ -111,56 +111,58 @@ impl Actor {
     /// Waits until there is something to do. While the actor waits, callers may store records directly in their own
     /// threads, but only if no earlier batch is still waiting for its result.
     async fn wait(&mut self) {
-        let due = self.due();
-        let is_lent = self.state.queue.is_empty() && !self.inbox.is_closed() && self.lend().await;
-        let ActorState { queue, way, is_closed, .. } = &mut self.state;
-        let has_room = !*is_closed && queue.len() < MAILBOX_BATCHES_MAX;
+        let deadline = self.next_deadline();
+        let is_inline = self.state.queue.is_empty()
+            && !self.inbox.is_closed()
+            && self.share_leader_state().await;
+        let ActorState { queue, route, is_closed, .. } = &mut self.state;
+        let has_capacity = !*is_closed && queue.len() < MAILBOX_BATCHES_MAX;
         tokio::select! {
             biased;
-            () = way.next() => {}
+            () = route.next() => {}
             Ok(()) = self.roles.changed() => {}
-            () = self.inbox.woken(), if is_lent => {}
-            batch = self.inbox.next(), if has_room && !is_lent => match batch {
-                Some(batch) => self.take_in(batch),
+            () = self.inbox.notified(), if is_inline => {}
+            batch = self.inbox.recv(), if has_capacity && !is_inline => match batch {
+                Some(batch) => self.enqueue(batch),
                 None => *is_closed = true,
             },
             // The broker is shutting down, so `inbox` is closed. Batches that are already in it still get a reply.
             () = self.stop.cancelled(), if !self.inbox.is_closed() => self.inbox.close(),
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }
-        if is_lent {
-            self.take_back().await;
+        if is_inline {
+            self.reclaim_leader_state().await;
         }
     }
 
-    /// Takes back the partition's writer (`Leading`), which an idle actor lends to callers. This can take long if a
-    /// caller is writing to a disk that hangs. While it waits, the actor queues new batches and fails those that time
-    /// out. No caller can write ahead of the queued batches, because the actor is next in line for the writer's lock.
-    async fn take_back(&mut self) {
-        let mut leading = std::pin::pin!(self.inbox.take_back());
+    /// Reclaims the `Leading`, which an idle actor shares with callers. This can take long if a caller is writing to a
+    /// disk that hangs. While it waits, the actor queues new batches and fails those that time out. No caller can write
+    /// ahead of the queued batches, because the actor is next in line for its lock.
+    async fn reclaim_leader_state(&mut self) {
+        let mut leader = std::pin::pin!(self.inbox.reclaim());
         loop {
-            let due = self.due();
-            let has_room = self.state.queue.len() < MAILBOX_BATCHES_MAX;
+            let deadline = self.next_deadline();
+            let has_capacity = self.state.queue.len() < MAILBOX_BATCHES_MAX;
             tokio::select! {
                 biased;
-                leading = &mut leading => {
-                    self.state.way = leading.map_or(Way::Nowhere, Way::Leading);
+                leader = &mut leader => {
+                    self.state.route = leader.map_or(Route::Unavailable, Route::Leader);
                     return;
                 }
-                Some(batch) = self.inbox.next(), if has_room => self.take_in(batch),
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.tell_late(),
+                Some(batch) = self.inbox.recv(), if has_capacity => self.enqueue(batch),
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => self.expire_waiters(),
             }
         }
     }
 
-    async fn lend(&mut self) -> bool {
-        match std::mem::take(&mut self.state.way) {
-            Way::Leading(leading) if leading.may_be_lent() => {
-                self.inbox.lend(leading).await;
+    async fn share_leader_state(&mut self) -> bool {
+        match std::mem::take(&mut self.state.route) {
+            Route::Leader(leader) if leader.allows_inline_append() => {
+                self.inbox.share(leader).await;
                 true
             }
-            way => {
-                self.state.way = way;
+            route => {
+                self.state.route = route;
                 false
             }
         }
@@ -168,88 +170,92 @@ impl Actor {
 
     /// Returns when the partition's task must next wake up even if nothing arrives, for example because a queued batch
     /// reaches its deadline.
-    fn due(&self) -> Option<Instant> {
-        let way = match &self.state.way {
-            Way::Nowhere => {
-                self.state.tired.map(|(_, until)| until).filter(|until| *until > Instant::now())
+    fn next_deadline(&self) -> Option<Instant> {
+        let route = match &self.state.route {
+            Route::Unavailable => {
+                self.state.backoff.map(|(_, until)| until).filter(|until| *until > Instant::now())
             }
-            Way::Leading(leading) => leading.deadline(),
-            Way::Following(following) => following.deadline(),
+            Route::Leader(leader) => leader.deadline(),
+            Route::Follower(follower) => follower.deadline(),
         };
-        // Only the first batch (`Parcel`) in the queue is checked. The others were accepted later, so their deadlines
-        // are later.
-        self.state.queue.front().and_then(Parcel::deadline).into_iter().chain(way).min()
+        // Only the first batch in the queue is checked. The others were accepted later, so their deadlines are later.
+        self.state.queue.front().and_then(PendingBatch::deadline).into_iter().chain(route).min()
     }
 
     /// Replies with an error to the callers whose deadline has passed.
-    fn tell_late(&mut self) {
+    fn expire_waiters(&mut self) {
         let now = Instant::now();
-        match &mut self.state.way {
-            Way::Nowhere => {}
-            Way::Leading(leading) => leading.tell_late(now),
-            Way::Following(following) => following.tell_late(now),
+        match &mut self.state.route {
+            Route::Unavailable => {}
+            Route::Leader(leader) => leader.expire_waiters(now),
+            Route::Follower(follower) => follower.expire_waiters(now),
         }
         while let Some(first) = self.state.queue.front()
             && first.deadline().is_none_or(|deadline| deadline <= now)
         {
             let Some(first) = self.state.queue.pop_front() else { break };
-            let error = |_: &Waiting| nobody_leads(&*self.sequencer);
-            if let Some(left) = first.keep(|waiting| waiting.deadline > now, error) {
-                self.state.queue.push_front(left);
+            let error = |_: &Waiter| no_leader_error(&*self.sequencer);
+            if let Some(remaining) = first.retain(|waiter| waiter.deadline > now, error) {
+                self.state.queue.push_front(remaining);
             }
         }
     }
 
     /// Handles a change of leader: stops sending batches to the old leader, and starts sending them to the
     /// new leader.
-    fn steer(&mut self) {
+    fn update_route(&mut self) {
         let (role, now) = (*self.roles.borrow_and_update(), Instant::now());
-        let ended = match &mut self.state.way {
-            Way::Nowhere => false,
-            Way::Leading(leading) => {
-                if role != Role::Leads(leading.term()) {
-                    leading.leave();
+        let ended = match &mut self.state.route {
+            Route::Unavailable => false,
+            Route::Leader(leader) => {
+                if role != Role::Leader(leader.term()) {
+                    leader.stop();
                 }
-                leading.has_ended()
+                leader.has_ended()
             }
-            Way::Following(following) => {
-                following.leads(role == Role::Follows(following.leader()), now);
-                following.has_ended()
+            Route::Follower(follower) => {
+                follower.set_peer_is_leader(role == Role::Follower(follower.leader()), now);
+                follower.has_ended()
             }
         };
         if ended {
-            self.leave(now);
+            self.close_route(now);
         }
         if std::mem::replace(&mut self.state.role, role) != role {
-            self.send_back();
+            self.revalidate_queue();
         }
-        let is_tired = self.state.tired.is_some_and(|(of, until)| of == role && now < until);
-        if matches!(self.state.way, Way::Nowhere) && !is_tired {
-            self.state.way = match role {
-                Role::Leads(term) => {
-                    Way::Leading(Leading::new(term, self.sequencer.clone(), self.learnt.clone()))
+        let is_backing_off = self
+            .state
+            .backoff
+            .is_some_and(|(failed_role, until)| failed_role == role && now < until);
+        if matches!(self.state.route, Route::Unavailable) && !is_backing_off {
+            self.state.route = match role {
+                Role::Leader(term) => Route::Leader(LeaderState::new(
+                    term,
+                    self.sequencer.clone(),
+                    self.applied_state.clone(),
+                )),
+                Role::Follower(leader) => {
+                    Route::Follower(FollowerState::new(&self.peers, self.group, leader, now))
                 }
-                Role::Follows(leader) => {
-                    Way::Following(Following::new(&self.peers, self.group, leader, now))
-                }
-                Role::Nobody => Way::Nowhere,
+                Role::NoLeader => Route::Unavailable,
             };
         }
     }
 
     /// Stops sending batches to the partition's current leader, which may be this broker. Batches that the leader
     /// refused return to the front of the queue.
-    fn leave(&mut self, now: Instant) {
-        let (role, refused) = match std::mem::take(&mut self.state.way) {
-            Way::Nowhere => return,
-            Way::Leading(leading) => (Role::Leads(leading.term()), leading.into_refused()),
-            Way::Following(following) => {
-                (Role::Follows(following.leader()), following.into_refused())
+    fn close_route(&mut self, now: Instant) {
+        let (role, refused) = match std::mem::take(&mut self.state.route) {
+            Route::Unavailable => return,
+            Route::Leader(leader) => (Role::Leader(leader.term()), leader.into_rejected()),
+            Route::Follower(follower) => {
+                (Role::Follower(follower.leader()), follower.into_rejected())
             }
         };
-        self.state.tired = Some((role, now + RETRY_PAUSE));
-        for parcel in refused.into_iter().rev() {
-            let own = parcel.keep(|waiting| waiting.from.is_none(), |other| self.turn_away(other));
+        self.state.backoff = Some((role, now + RETRY_BACKOFF));
+        for batch in refused.into_iter().rev() {
+            let own = batch.retain(|waiter| waiter.from.is_none(), |other| self.reject(other));
             if let Some(own) = own {
                 self.state.queue.push_front(own);
             }
@@ -259,122 +265,122 @@ impl Actor {
     /// Adds a batch to the end of the queue. Other brokers forward records over streams, and each stream is valid for
     /// one Raft term. Forwarded records are refused unless their stream is still open and this broker still leads in
     /// that term.
-    fn take_in(&mut self, parcel: Parcel) {
+    fn enqueue(&mut self, batch: PendingBatch) {
         let role = self.state.role;
-        let kept = parcel.keep(|w| self.may_come_in(w, role), |other| self.turn_away(other));
-        self.state.queue.extend(kept);
+        let retained = batch.retain(|w| self.is_acceptable(w, role), |other| self.reject(other));
+        self.state.queue.extend(retained);
     }
 
     /// Rechecks the queued records from other brokers after this broker's role has changed. A record is refused if its
     /// stream has closed, or if this broker is no longer the leader of the term for which the stream was opened.
-    fn send_back(&mut self) {
-        for parcel in std::mem::take(&mut self.state.queue) {
-            self.take_in(parcel);
+    fn revalidate_queue(&mut self) {
+        for batch in std::mem::take(&mut self.state.queue) {
+            self.enqueue(batch);
         }
     }
 
-    fn may_come_in(&self, waiting: &Waiting, role: Role) -> bool {
-        waiting
-            .from
-            .is_none_or(|stream| role == Role::Leads(stream.term) && self.streams.is_open(stream))
+    fn is_acceptable(&self, waiter: &Waiter, role: Role) -> bool {
+        waiter.from.is_none_or(|session| {
+            role == Role::Leader(session.term) && self.forward_sessions.is_open(session)
+        })
     }
 
     /// Returns the error for refusing records that another broker has forwarded. Also ends that broker's
     /// stream, so that no later records are accepted from it.
-    fn turn_away(&self, waiting: &Waiting) -> ProduceError {
-        if let Some(stream) = waiting.from {
-            self.streams.end(stream);
+    fn reject(&self, waiter: &Waiter) -> ProduceError {
+        if let Some(session) = waiter.from {
+            self.forward_sessions.close(session);
         }
         ProduceError::NotLeader
     }
 
-    /// Sends waiting batches to the leader, until the limit of unanswered batches is reached.
+    /// Sends waiting batches to the leader, until the limit of in-flight batches is reached.
     async fn send(&mut self) {
-        while self.state.way.has_room() {
-            let Some(parcel) = self.gather() else { return };
-            match &mut self.state.way {
-                Way::Nowhere => return,
-                Way::Leading(leading) => leading.send(parcel).await,
-                Way::Following(following) => following.send(parcel, Instant::now()),
+        while self.state.route.has_capacity() {
+            let Some(batch) = self.next_merged_batch() else { return };
+            match &mut self.state.route {
+                Route::Unavailable => return,
+                Route::Leader(leader) => leader.send(batch).await,
+                Route::Follower(follower) => follower.send(batch, Instant::now()),
             }
         }
     }
 
-    /// Takes waiting batches from the queue, and joins them into one as long as they are small.
-    fn gather(&mut self) -> Option<Parcel> {
-        let (mut parcels, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = self.take() {
-            let is_large = next.len() >= ALONE_BYTES;
-            if !parcels.is_empty() && (is_large || bytes + next.len() > JOINED_BYTES_MAX) {
+    /// Takes waiting batches from the queue, and merges them into one as long as they are small.
+    fn next_merged_batch(&mut self) -> Option<PendingBatch> {
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        while let Some(next) = self.next_batch() {
+            let is_large = next.len() >= LARGE_BATCH_BYTES;
+            if !batches.is_empty() && (is_large || bytes + next.len() > MERGED_BYTES_MAX) {
                 self.state.queue.push_front(next);
                 break;
             }
             bytes += next.len();
-            parcels.push(next);
+            batches.push(next);
             if is_large {
                 break;
             }
         }
-        Parcel::join(parcels)
+        PendingBatch::merge(batches)
     }
 
     /// Returns the next batch to send. Batches in `queue` come before new ones from `inbox`. Records that another
     /// broker has forwarded are refused if they can no longer be accepted, for example because this broker no longer
     /// leads.
-    fn take(&mut self) -> Option<Parcel> {
-        let role = match &self.state.way {
-            Way::Leading(leading) => Role::Leads(leading.term()),
-            _ => Role::Nobody,
+    fn next_batch(&mut self) -> Option<PendingBatch> {
+        let role = match &self.state.route {
+            Route::Leader(leader) => Role::Leader(leader.term()),
+            _ => Role::NoLeader,
         };
         loop {
             let next = self.state.queue.pop_front();
-            let next = next.or_else(|| self.inbox.look())?;
-            let kept = next.keep(|w| self.may_come_in(w, role), |other| self.turn_away(other));
-            if kept.is_some() {
-                return kept;
+            let next = next.or_else(|| self.inbox.try_recv())?;
+            let retained = next.retain(|w| self.is_acceptable(w, role), |other| self.reject(other));
+            if retained.is_some() {
+                return retained;
             }
         }
     }
 
-    /// Returns whether the actor was told to stop and every caller has a reply.
+    /// Returns whether the actor was stopped and every caller has a reply.
     fn is_done(&mut self) -> bool {
         if !self.state.is_closed {
             return false;
         }
-        match &self.state.way {
-            Way::Nowhere => {
-                let ending = ProduceError::NotStored("the broker is shutting down".to_owned());
-                self.state.queue.drain(..).for_each(|parcel| parcel.refuse(&ending));
+        match &self.state.route {
+            Route::Unavailable => {
+                let error = ProduceError::NotStored("the broker is shutting down".to_owned());
+                self.state.queue.drain(..).for_each(|batch| batch.fail(&error));
                 true
             }
-            way => self.state.queue.is_empty() && way.owes_nothing(),
+            route => self.state.queue.is_empty() && route.is_drained(),
         }
     }
 }
 
-impl Way {
+impl Route {
     /// Waits for the next result of a batch that was proposed here or forwarded to the leader.
     async fn next(&mut self) {
         match self {
-            Self::Nowhere => std::future::pending().await,
-            Self::Leading(leading) => leading.next().await,
-            Self::Following(following) => following.next().await,
+            Self::Unavailable => std::future::pending().await,
+            Self::Leader(leader) => leader.next().await,
+            Self::Follower(follower) => follower.next().await,
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         match self {
-            Self::Nowhere => false,
-            Self::Leading(leading) => leading.has_room(),
-            Self::Following(following) => following.has_room(),
+            Self::Unavailable => false,
+            Self::Leader(leader) => leader.has_capacity(),
+            Self::Follower(follower) => follower.has_capacity(),
         }
     }
 
-    fn owes_nothing(&self) -> bool {
+    fn is_drained(&self) -> bool {
         match self {
-            Self::Nowhere => true,
-            Self::Leading(leading) => leading.is_settled() || leading.is_answered(),
-            Self::Following(following) => following.is_settled() || following.is_answered(),
+            Self::Unavailable => true,
+            Self::Leader(leader) => leader.is_drained() || leader.all_waiters_notified(),
+            Self::Follower(follower) => follower.is_drained() || follower.all_waiters_notified(),
         }
     }
 }

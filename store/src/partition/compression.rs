@@ -9,33 +9,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use aklight_log::Compressed;
+use aklight_log::CompressionReport;
 use tokio_util::sync::CancellationToken;
 
 use super::{Partition, Partitions};
-use crate::events::Events;
-use crate::replication::off_the_runtime;
+use crate::events::EventLog;
+use crate::replication::spawn_blocking_io;
 
 /// How long the task waits when there was nothing to compress. A check costs some microseconds.
-const ROUND: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The length of the pause after a compression, as a multiple of the time that the compression took.
-const RESTS: u32 = 9;
+const PAUSE_FACTOR: u32 = 9;
 
 /// Compresses the closed segments of all partitions until `stop` is cancelled.
 pub async fn run(
     partitions: Arc<Partitions>,
     clock: SharedClock,
-    events: Arc<Events>,
+    events: Arc<EventLog>,
     stop: CancellationToken,
 ) {
     loop {
-        let mut rest = ROUND;
+        let mut pause = IDLE_INTERVAL;
         for partition in partitions.iter() {
-            let began_us = clock.monotonic_us();
-            match next(partition).await {
+            let started_us = clock.monotonic_us();
+            match compress_next(partition).await {
                 Ok(None) => continue,
-                Ok(Some(Compressed { bytes, compressed_bytes })) => {
+                Ok(Some(CompressionReport { bytes, compressed_bytes })) => {
                     tracing::debug!(%partition.id, bytes, compressed_bytes, "a segment is compressed");
                 }
                 Err(_) if stop.is_cancelled() => return,
@@ -49,24 +49,24 @@ pub async fn run(
                     continue;
                 }
             }
-            let took = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
+            let elapsed = Duration::from_micros(clock.monotonic_us().saturating_sub(started_us));
             // There may be more segments to compress, so the next round over the partitions starts without the usual
             // pause.
-            rest = Duration::ZERO;
-            let rests = if partition.log.is_short_of_room() { 0 } else { RESTS };
-            if stop.run_until_cancelled(tokio::time::sleep(took * rests)).await.is_none() {
+            pause = Duration::ZERO;
+            let factor = if partition.log.is_low_on_space() { 0 } else { PAUSE_FACTOR };
+            if stop.run_until_cancelled(tokio::time::sleep(elapsed * factor)).await.is_none() {
                 return;
             }
         }
-        if stop.run_until_cancelled(tokio::time::sleep(rest)).await.is_none() {
+        if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return;
         }
     }
 }
 
 /// Compresses one segment, if there is one in which every entry is committed.
-async fn next(partition: &Partition) -> io::Result<Option<Compressed>> {
+async fn compress_next(partition: &Partition) -> io::Result<Option<CompressionReport>> {
     let Some(applied) = partition.group.applied() else { return Ok(None) };
     let log = partition.log.clone();
-    off_the_runtime(move || log.compress_next(applied)).await
+    spawn_blocking_io(move || log.compress_next(applied)).await
 }

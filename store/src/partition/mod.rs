@@ -1,36 +1,34 @@
 //! Partitions: each one is a replicated log of records, with one actor that accepts records.
 //!
 //! ```text
-//! Parcel ──mailbox──▶ actor ─┬─ leading ───Proposal──▶ Group ──commit──▶ RecordMachine ──▶ high watermark
-//!                            └─ following ──stream──▶ `forwarded` on the leader ──▶ actor on the leader
+//! PendingBatch ──mailbox──▶ actor ─┬─ leader ───Proposal──▶ RaftGroup ──commit──▶ state machine ──▶ high watermark
+//!                                  └─ follower ──forward session──▶ forward_receiver ──▶ actor on the leader
 //! ```
 //!
-//! A [`Parcel`] is a batch of records, together with the callers that wait for an answer. The `actor` decides the order
-//! of a partition's records on this broker. If this broker leads the partition, `admission` checks the records of
-//! PRODUCE_ONCE for repeats, and `leading` then proposes the records to the Raft group. Otherwise, `following` forwards
-//! the batches to the leader, in order (`passing`, `streams`). On every broker, the module `machine` applies the
-//! committed records. It counts topics, remembers the sequence numbers of records (`sequences`), and moves the high
-//! watermark, up to which readers may read. It passes the records of queues on to the `desk`, and notes
-//! which records are `retained`.
+//! The actor decides the order of a partition's records on this broker. If this broker leads the partition, it
+//! deduplicates the records of PRODUCE_ONCE and proposes the rest to the Raft group. Otherwise it forwards the batches
+//! to the leader, in order. On every broker, the state machine applies the committed records: it counts topics, tracks
+//! producer sequences and retained records, updates the queues, and advances the high watermark, up to which readers
+//! may read.
 //!
 //! Invariant: start ≤ high watermark ≤ the log's end.
 
 mod actor;
-mod admission;
+mod append_result;
 pub mod compression;
-pub mod desk;
-mod following;
-mod forwarded;
-mod leading;
-mod machine;
+mod dedup;
+mod follower;
+mod forward_codec;
+mod forward_receiver;
+mod forward_session;
+mod leader;
 mod mailbox;
-mod parcel;
-mod passing;
-mod placed;
+mod pending_batch;
+pub mod queues;
 pub mod retained;
 pub mod scrub;
 pub mod sequences;
-mod streams;
+mod state_machine;
 pub mod topics;
 
 use std::sync::Arc;
@@ -38,7 +36,7 @@ use std::time::Duration;
 
 use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_common::{BrokerId, Offset, PartitionId, Term};
 use aklight_log::Log;
 use bytes::Bytes;
@@ -47,21 +45,21 @@ use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::StoreError;
-use crate::replication::{Answers, Group, GroupStatus, Peers, Role};
-use desk::Desk;
-use forwarded::Entrance;
-use leading::GroupSequencer;
-use machine::Learnt;
+use crate::replication::{GroupHealth, Peers, RaftGroup, ResponseStream, Role};
+use forward_receiver::ForwardReceiver;
+use forward_session::ForwardSessions;
+use leader::GroupSequencer;
 use mailbox::Mailbox;
-use parcel::AnswerReceiver;
-use retained::Retained;
-use streams::Streams;
-use topics::Topics;
+use pending_batch::ResponseReceiver;
+use queues::PartitionQueues;
+use retained::RetainedRecords;
+use state_machine::AppliedState;
+use topics::TopicIndex;
 
-pub use actor::Actor;
-pub use machine::RecordMachine;
-pub use parcel::Parcel;
-pub use placed::{Outcome, Placed, ProduceError};
+pub use actor::PartitionActor;
+pub use append_result::{AppendOutcome, AppendResult, ProduceError};
+pub use pending_batch::PendingBatch;
+pub use state_machine::PartitionStateMachine;
 
 /// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
 /// counts only the bytes of the records, so this limit is needed to bound the overhead of many tiny batches.
@@ -69,7 +67,7 @@ const MAILBOX_BATCHES_MAX: usize = 1024;
 
 /// How long records wait for a leader and a majority before the client gets an error. This is long enough
 /// for a second election if the first has no winner.
-pub const PRODUCE_WAIT: Duration = Duration::from_secs(5);
+pub const PRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parts from which a partition is built.
 pub struct PartitionParts {
@@ -78,9 +76,9 @@ pub struct PartitionParts {
     /// The partition's log.
     pub log: Log,
     /// The Raft group that replicates the partition.
-    pub group: Group,
+    pub group: RaftGroup,
     /// The state machine of the Raft group.
-    pub machine: Arc<RecordMachine>,
+    pub state_machine: Arc<PartitionStateMachine>,
     /// Sends messages to the other brokers.
     pub peers: Arc<Peers>,
     /// Cancelled when the partition must not accept any more records.
@@ -94,21 +92,21 @@ pub struct Partition {
     /// The partition's log.
     pub log: Log,
     /// The partition's topics.
-    pub topics: Arc<Topics>,
-    pub(crate) group: Group,
+    pub topics: Arc<TopicIndex>,
+    pub(crate) group: RaftGroup,
     pub(crate) peers: Arc<Peers>,
     /// Cancelled when the partition accepts no more records.
     pub(crate) stop: CancellationToken,
     /// The partition's work queues, and the requests that wait for them.
-    pub(crate) desk: Arc<Desk>,
+    pub(crate) queues: Arc<PartitionQueues>,
     /// Notified when messages must move to another queue.
-    pub(crate) moving: Notify,
+    pub(crate) move_ready: Notify,
     /// Held while the leader saves unfinished messages from retention, by copying them to the end of the log.
-    pub(crate) carrying: Mutex<()>,
-    streams: Arc<Streams>,
-    learnt: Arc<Learnt>,
+    pub(crate) rewrite_lock: Mutex<()>,
+    forward_sessions: Arc<ForwardSessions>,
+    applied_state: Arc<AppliedState>,
     mailbox: Mailbox,
-    entrance: Entrance,
+    forward_receiver: ForwardReceiver,
     high_watermark: watch::Receiver<Offset>,
 }
 
@@ -116,16 +114,17 @@ impl Partition {
     /// Creates a partition, and the actor that decides the order of its records. No record is stored before the actor
     /// runs.
     #[must_use]
-    pub fn new(parts: PartitionParts) -> (Self, Actor) {
-        let PartitionParts { id, log, group, machine, peers, stop } = parts;
+    pub fn new(parts: PartitionParts) -> (Self, PartitionActor) {
+        let PartitionParts { id, log, group, state_machine, peers, stop } = parts;
         let (mailbox, inbox) = Mailbox::new();
-        let streams = Arc::new(Streams::default());
-        let (topics, learnt) = (machine.topics.clone(), machine.learnt.clone());
-        let actor = Actor {
+        let forward_sessions = Arc::new(ForwardSessions::default());
+        let (topics, applied_state) =
+            (state_machine.topics.clone(), state_machine.applied_state.clone());
+        let actor = PartitionActor {
             group: group.id(),
             sequencer: Arc::new(GroupSequencer { group: group.clone(), log: log.clone() }),
-            learnt: machine.learnt.clone(),
-            streams: streams.clone(),
+            applied_state: state_machine.applied_state.clone(),
+            forward_sessions: forward_sessions.clone(),
             peers: peers.clone(),
             roles: group.roles(),
             inbox,
@@ -133,19 +132,23 @@ impl Partition {
             state: actor::ActorState::default(),
         };
         let partition = Self {
-            entrance: Entrance::new(mailbox.clone(), group.roles(), streams.clone()),
-            high_watermark: machine.high_watermark(),
-            desk: machine.learnt.desk.clone(),
-            moving: Notify::new(),
-            carrying: Mutex::new(()),
+            forward_receiver: ForwardReceiver::new(
+                mailbox.clone(),
+                group.roles(),
+                forward_sessions.clone(),
+            ),
+            high_watermark: state_machine.high_watermark(),
+            queues: state_machine.applied_state.queues.clone(),
+            move_ready: Notify::new(),
+            rewrite_lock: Mutex::new(()),
             id,
             log,
             topics,
             group,
             peers,
             stop,
-            streams,
-            learnt,
+            forward_sessions,
+            applied_state,
             mailbox,
         };
         (partition, actor)
@@ -162,60 +165,68 @@ impl Partition {
     }
 
     /// Waits until the high watermark has reached an offset.
-    pub async fn reach(&self, end: Offset) {
+    pub async fn wait_for_offset(&self, end: Offset) {
         // The sender lives as long as the partition's group.
-        let _ = self.high_watermark.clone().wait_for(|now| *now >= end).await;
+        let _ = self.high_watermark.clone().wait_for(|current| *current >= end).await;
     }
 
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
     /// the timestamps of records.
     pub fn now_us(&self) -> u64 {
-        self.learnt.stamp.now_us()
+        self.applied_state.timestamps.now_us()
     }
 
     /// Returns the table of each topic's retained record, which retention must not delete.
-    pub fn retained(&self) -> &Retained {
-        &self.learnt.retained
+    pub fn retained(&self) -> &RetainedRecords {
+        &self.applied_state.retained
     }
 
-    /// Returns the highest sequence number of a producer in this broker's copy, or 0 if it has stored no record.
-    /// Returns `None` if the partition may have forgotten the producer.
+    /// Returns the highest sequence number of a producer in the local replica, or 0 if it has stored no record. Returns
+    /// `None` if the partition may have evicted the producer.
     pub fn highest_sequence(&self, producer: &str) -> Option<u64> {
-        self.learnt.sequences.read(|table| table.highest(producer))
+        self.applied_state.sequences.read(|table| table.highest(producer))
     }
 
     /// Returns the Raft group that replicates the partition.
-    pub fn group(&self) -> &Group {
+    pub fn group(&self) -> &RaftGroup {
         &self.group
     }
 
     /// Returns which broker leads the partition, and whether it can be written.
-    pub fn status(&self) -> GroupStatus {
+    pub fn status(&self) -> GroupHealth {
         self.group.status()
     }
 
-    /// Answers a stream of records that another broker passes on to the leader.
+    /// Serves a stream of records that another broker forwards to the leader.
     #[must_use]
-    pub fn serve_forwarded(&self, from: BrokerId, bodies: BoxStream<'static, Bytes>) -> Answers {
-        self.entrance.serve(from, bodies)
+    pub fn serve_forwarded(
+        &self,
+        from: BrokerId,
+        bodies: BoxStream<'static, Bytes>,
+    ) -> ResponseStream {
+        self.forward_receiver.serve(from, bodies)
     }
 
     /// Accepts a batch. Stores it in the caller's thread if that is possible. Otherwise queues it for the partition's
     /// task, and waits while that queue is full.
     ///
     /// # Errors
-    /// Gives the batch back when the broker is shutting down.
-    pub async fn take(&self, batch: Parcel) -> Result<(), Box<Parcel>> {
-        self.mailbox.take(batch).await
+    /// Returns the batch when the broker is shutting down.
+    pub async fn submit(&self, batch: PendingBatch) -> Result<(), Box<PendingBatch>> {
+        self.mailbox.send_or_append_inline(batch).await
     }
 
     /// Stores records that this broker creates as the leader in `term`, such as state changes of queues. They are never
-    /// passed to another leader, and they may use a part of the disk's reserve.
+    /// forwarded to another leader, and they may use a part of the disk's reserve.
     ///
     /// # Errors
     /// When it is not certain that the records are stored.
-    pub async fn store_own(&self, body: Body, term: Term) -> Result<(), StoreError> {
-        self.store(Parcel::own(body, self.streams.begin(self.peers.me(), term))).await
+    pub async fn append_as_leader(&self, body: RecordBatch, term: Term) -> Result<(), StoreError> {
+        self.append(PendingBatch::from_leader(
+            body,
+            self.forward_sessions.open(self.peers.me(), term),
+        ))
+        .await
     }
 
     /// Stores copies of retained records before retention deletes the originals. Any broker may call this. On the
@@ -223,20 +234,23 @@ impl Partition {
     ///
     /// # Errors
     /// When it is not certain that the records are stored.
-    pub async fn store_copies(&self, body: Body) -> Result<(), StoreError> {
+    pub async fn append_retained_copies(&self, body: RecordBatch) -> Result<(), StoreError> {
         // Retention stores one batch at a time, so it needs no share of the broker's memory budget.
         match (self.group.role(), Arc::new(Semaphore::new(1)).try_acquire_owned()) {
-            (Role::Leads(term), _) => self.store_own(body, term).await,
-            (_, Ok(permit)) => self.store(Parcel::new(body, 0, permit)).await,
+            (Role::Leader(term), _) => self.append_as_leader(body, term).await,
+            (_, Ok(permit)) => self.append(PendingBatch::new(body, 0, permit)).await,
             (_, Err(_)) => unreachable!("a new semaphore has its permit"),
         }
     }
 
-    async fn store(&self, (parcel, told): (Parcel, AnswerReceiver)) -> Result<(), StoreError> {
-        // At shutdown, `take` returns the parcel. Dropping the parcel ends the wait below.
-        let _ = self.take(parcel).await;
+    async fn append(
+        &self,
+        (batch, receiver): (PendingBatch, ResponseReceiver),
+    ) -> Result<(), StoreError> {
+        // At shutdown, the batch is returned. Dropping it ends the wait below.
+        let _ = self.submit(batch).await;
         let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
-        told.await.map_err(stopping)?.map(drop).map_err(StoreError::from)
+        receiver.await.map_err(stopping)?.map(drop).map_err(StoreError::from)
     }
 }
 
@@ -285,7 +299,7 @@ impl Partitions {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::find`].
-    pub fn of_queue(&self, name: &str) -> Result<&Partition, StoreError> {
+    pub fn for_queue(&self, name: &str) -> Result<&Partition, StoreError> {
         self.find(QueueName::partition_of(name, self.partitioner.partitions()))
     }
 

@@ -1,9 +1,9 @@
-//! Reads every closed segment (a log file that gets no more records) once a week, slowly. The aim is to find
-//! damage on the disk while other brokers still have an intact copy.
+//! Reads every closed segment (a log file that gets no more records) once a week, slowly. The aim is to find corruption
+//! on the disk while other brokers still have an intact replica.
 //!
 //! The first pass begins soon after the start, because the progress of an earlier pass is not stored. If a pass finds
-//! damage, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from the
-//! other brokers. If there are no other brokers, the damaged file is only reported.
+//! corruption, the same happens as when a reader finds it: this broker restarts itself, and gets the lost records from
+//! the other brokers. If there are no other brokers, the corrupt file is only reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,39 +12,39 @@ use aklight_common::clock::SharedClock;
 use aklight_log::Log;
 use tokio_util::sync::CancellationToken;
 
-use crate::events::Events;
-use crate::replication::off_the_runtime;
+use crate::events::EventLog;
+use crate::replication::spawn_blocking_io;
 use crate::stats::Stats;
 
 /// How long a broker waits before it first checks its logs, because it has other work after its start.
-const BEGINS_AFTER: Duration = Duration::from_secs(60);
+const INITIAL_DELAY: Duration = Duration::from_secs(60);
 
 /// The time from the beginning of one pass (a check of all closed segments) to the beginning of the next. A pass that
 /// takes longer is not interrupted.
-const PASS_EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
+const PASS_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The average rate, in bytes per second, at which logs are read to find damage. The task reads a whole
-/// segment, usually 64 MiB, and then pauses. At this rate, reading 2 TiB takes a week.
-const BYTES_A_SECOND: u64 = 4 << 20;
+/// The average rate, in bytes per second, at which logs are read to find corruption. The task reads a whole segment,
+/// usually 64 MiB, and then pauses. At this rate, reading 2 TiB takes a week.
+const BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// Reads logs to find damage.
-pub struct Scrub {
+/// Reads logs to find corruption.
+pub struct Scrubber {
     /// The logs, each with the name of its Raft group.
     pub logs: Vec<(String, Log)>,
     /// The clock.
     pub clock: SharedClock,
     /// The broker's list of events, to which errors are reported.
-    pub events: Arc<Events>,
+    pub events: Arc<EventLog>,
     /// The broker's metrics.
     pub stats: Stats,
 }
 
-impl Scrub {
-    /// Periodically checks the logs for damage, until `stop` is cancelled.
+impl Scrubber {
+    /// Periodically checks the logs for corruption, until `stop` is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let passes = async {
-            tokio::time::sleep(BEGINS_AFTER).await;
-            let mut next = tokio::time::interval(PASS_EVERY);
+            tokio::time::sleep(INITIAL_DELAY).await;
+            let mut next = tokio::time::interval(PASS_INTERVAL);
             loop {
                 next.tick().await;
                 for (name, log) in &self.logs {
@@ -59,18 +59,18 @@ impl Scrub {
 
     /// Reads all closed segments of one log.
     async fn pass(&self, name: &str, log: &Log) {
-        let mut behind = None;
+        let mut after = None;
         loop {
             let log = log.clone();
-            let scrubbed = off_the_runtime(move || Ok(log.scrub_next(behind))).await;
-            let Ok(Some(scrubbed)) = scrubbed else { return };
-            behind = Some(scrubbed.first);
-            self.stats.scrub_read.inc_by(scrubbed.bytes);
-            if let Some(damage) = scrubbed.damaged {
-                self.stats.scrub_damaged.inc();
-                self.events.error("scrub", format!("{name} is damaged on this disk: {damage}"));
+            let report = spawn_blocking_io(move || Ok(log.scrub_next(after))).await;
+            let Ok(Some(report)) = report else { return };
+            after = Some(report.first);
+            self.stats.scrub_read.inc_by(report.bytes);
+            if let Some(corruption) = report.corruption {
+                self.stats.scrub_corrupt.inc();
+                self.events.error("scrub", format!("{name} is corrupt on this disk: {corruption}"));
             }
-            let pause = Duration::from_secs_f64(scrubbed.bytes as f64 / BYTES_A_SECOND as f64);
+            let pause = Duration::from_secs_f64(report.bytes as f64 / BYTES_PER_SECOND as f64);
             tokio::time::sleep(pause).await;
         }
     }
@@ -81,7 +81,7 @@ mod tests {
     use std::path::Path;
 
     use aklight_common::clock::ManualClock;
-    use aklight_common::record::Body;
+    use aklight_common::record::RecordBatch;
     use aklight_common::{RaftIndex, Term};
     use aklight_log::{Batch, BatchKind, LogOptions, MemoryDisk};
 
@@ -89,57 +89,57 @@ mod tests {
 
     const DIR: &str = "/partition_0.log";
 
-    fn filled(disk: &MemoryDisk) -> Log {
+    fn filled_log(disk: &MemoryDisk) -> Log {
         let options =
             LogOptions { segment_bytes: 4096, tail_cache_bytes: 0, ..LogOptions::default() };
         let (log, _) = Log::open(disk.shared(), Path::new(DIR), options, ManualClock::at(1))
             .expect("it opens");
         for index in (0..60).map(RaftIndex) {
-            let batch = Batch::new(index, Term(1), BatchKind::Command, Body::other(vec![7; 500]));
+            let batch =
+                Batch::new(index, Term(1), BatchKind::Command, RecordBatch::opaque(vec![7; 500]));
             log.append(vec![batch], Box::new(|_| {})).expect("appended");
         }
         assert!(log.wait_flushed(RaftIndex(59), Duration::from_secs(30)).expect("no failure"));
         log
     }
 
-    /// Starts a check of this log for damage. Returns the events and the statistics that report
-    /// what was found.
-    fn scrubbed(log: &Log) -> (Arc<Events>, Stats) {
+    /// Starts a check of this log for corruption. Returns the events and the statistics that report what was found.
+    fn start_scrub(log: &Log) -> (Arc<EventLog>, Stats) {
         let clock = ManualClock::at(5_000_000);
-        let (events, stats) = (Arc::new(Events::new(clock.clone())), Stats::default());
+        let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
         let logs = vec![("partition 0".to_owned(), log.clone())];
-        let scrub = Scrub { logs, clock, events: events.clone(), stats: stats.clone() };
+        let scrub = Scrubber { logs, clock, events: events.clone(), stats: stats.clone() };
         tokio::spawn(scrub.run(CancellationToken::new()));
         (events, stats)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn damage_is_found_within_a_week_and_told_once() {
+    async fn corruption_is_found_within_a_week_and_reported_once() {
         let disk = MemoryDisk::new();
-        let log = filled(&disk);
-        let (events, stats) = scrubbed(&log);
-        tokio::time::sleep(2 * BEGINS_AFTER).await;
+        let log = filled_log(&disk);
+        let (events, stats) = start_scrub(&log);
+        tokio::time::sleep(2 * INITIAL_DELAY).await;
         let read = stats.scrub_read.get();
         assert!(read > 20_000 && stats.scrub_finished.get() == 5, "{read}");
-        assert_eq!((stats.scrub_damaged.get(), log.has_found_damage()), (0, false));
+        assert_eq!((stats.scrub_corrupt.get(), log.has_found_corruption()), (0, false));
         disk.flip_bit(&Path::new(DIR).join("00000000000000000000.log"), 8 * 1000);
         for _ in 0..3 {
-            tokio::time::sleep(PASS_EVERY).await;
-            assert!(stats.scrub_damaged.get() >= 1 && log.has_found_damage());
+            tokio::time::sleep(PASS_INTERVAL).await;
+            assert!(stats.scrub_corrupt.get() >= 1 && log.has_found_corruption());
         }
-        let told = events.recent();
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].text.contains("partition 0 is damaged"), "{told:?}");
+        let reported = events.recent();
+        assert_eq!(reported.len(), 1, "{reported:?}");
+        assert!(reported[0].text.contains("partition 0 is corrupt"), "{reported:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_segment_that_cannot_be_read_keeps_nobody_from_the_others() {
+    async fn an_unreadable_segment_does_not_stop_the_pass() {
         let disk = MemoryDisk::new();
-        let log = filled(&disk);
+        let log = filled_log(&disk);
         disk.lose_sector(&Path::new(DIR).join("00000000000000000000.log"));
-        let (events, stats) = scrubbed(&log);
-        tokio::time::sleep(2 * BEGINS_AFTER).await;
-        assert_eq!((stats.scrub_damaged.get(), stats.scrub_finished.get()), (1, 5));
+        let (events, stats) = start_scrub(&log);
+        tokio::time::sleep(2 * INITIAL_DELAY).await;
+        assert_eq!((stats.scrub_corrupt.get(), stats.scrub_finished.get()), (1, 5));
         assert!(stats.scrub_read.get() > 20_000);
         assert!(events.recent()[0].text.contains("cannot be read"), "{:?}", events.recent());
     }

@@ -1,9 +1,9 @@
 //! Remembers which sequence numbers of each producer's records are stored in a partition, and at which offsets. This
 //! ensures that a record is stored only once, even if a client repeats it (with the command PRODUCE_ONCE).
 //!
-//! The sequence numbers (sequences) are taken only from committed records, in the order of the log, so that every copy
-//! of the partition remembers the same ones. The leader of the partition uses them to recognize repeats (see
-//! `admission`).
+//! The sequence numbers (sequences) are taken only from committed records, in the order of the log, so that every
+//! replica of the partition remembers the same ones. The leader of the partition uses them to detect duplicates (see
+//! `dedup.rs`).
 //!
 //! Consecutive sequences at consecutive offsets form one *run*, which takes 24 bytes whatever its length. Most
 //! producers send several records at once, so a run usually holds several. Limits:
@@ -11,12 +11,12 @@
 //! | of | remembered |
 //! |---|---|
 //! | a producer | its [`SEQUENCE_WINDOW`] highest sequences |
-//! | all producers | `RUNS_MAX` runs: the producer with most of them forgets half of its own first |
-//! | a partition | `PRODUCERS_MAX` producers: the one whose newest record is oldest in the log is forgotten first |
+//! | all producers | `RUNS_MAX` runs: the producer with most of them evicts half of its own first |
+//! | a partition | `PRODUCERS_MAX` producers: the one whose newest record is oldest in the log is evicted first |
 //!
-//! The lowest sequences are forgotten first. A record whose sequence is not above the highest forgotten one may be a
-//! repeat, so it is refused. A new sequence above the forgotten ones is accepted, even if the producer has already used
-//! far higher sequences. So a client that sends a huge number once can still store records with normal numbers
+//! The lowest sequences are evicted first. A record whose sequence is not above the highest evicted one may be a
+//! duplicate, so it is refused. A new sequence above the evicted ones is accepted, even if the producer has already
+//! used far higher sequences. So a client that sends a huge number once can still store records with normal numbers
 //! afterwards.
 //!
 //! Invariants: runs are in the order of their sequences, do not overlap, are as long as possible, and lie above
@@ -36,39 +36,39 @@ use serde::{Deserialize, Serialize};
 const PRODUCERS_MAX: usize = 16_384;
 
 /// The maximum number of runs (ranges of consecutive sequence numbers) that a partition remembers. This many runs take
-/// 24 MiB. Even with [`PRODUCERS_MAX`] producers, there is room for 64 runs per producer. That covers about a minute if
-/// a producer starts a new run every second.
+/// 24 MiB. Even with [`PRODUCERS_MAX`] producers, there is space for 64 runs per producer. That covers about a minute
+/// if a producer starts a new run every second.
 const RUNS_MAX: usize = 1 << 20;
 
 /// If a producer's id ends with this suffix, the producer is not allowed to skip a sequence number. A record that would
 /// leave a gap is refused, so that it cannot overtake an earlier record that the producer has to send again.
-pub const GAPLESS: &str = ".$gapless";
+pub const GAPLESS_SUFFIX: &str = ".$gapless";
 
 /// The unused memory of a producer's list of sequence numbers is freed only if the list's capacity exceeds this value.
-const ROOM_MIN: usize = 64;
+const CAPACITY_MIN: usize = 64;
 
 /// Whether the record with a given sequence number is already stored, as far as the partition remembers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known {
+pub enum SequenceStatus {
     /// The record is stored at this offset.
     Stored(Offset),
     /// The record has not been stored yet.
     New,
-    /// The sequence number is too old to tell whether the record is stored. The value is the highest
-    /// forgotten sequence number.
-    Forgotten(u64),
+    /// The sequence number is too old to determine whether the record is stored. The value is the highest evicted
+    /// sequence number.
+    Evicted(u64),
 }
 
 /// The sequence numbers of the records that are stored in a partition, by producer.
 #[derive(Debug, Default)]
-pub struct Sequences {
-    table: Mutex<Table>,
+pub struct ProducerSequences {
+    table: Mutex<SequenceTable>,
 }
 
 /// The producers of a partition's records, with their sequence numbers. The table is locked once for a whole batch.
 #[derive(Debug, Default)]
-pub struct Table {
-    producers: HashMap<Arc<str>, Producer>,
+pub struct SequenceTable {
+    producers: HashMap<Arc<str>, ProducerState>,
     // The producers, ordered by the offset of their newest record. When one has to be removed, it is the one with the
     // lowest offset.
     by_newest: BTreeMap<Offset, Arc<str>>,
@@ -76,19 +76,19 @@ pub struct Table {
 }
 
 #[derive(Debug, Default)]
-struct Producer {
+struct ProducerState {
     newest: Offset,
     /// The highest sequence number that was dropped from this table to limit its size, or 0 if none was dropped.
-    forgotten: u64,
+    evicted_upto: u64,
     /// How many of this producer's sequence numbers are remembered in `runs`.
     stored: u64,
-    runs: VecDeque<Run>,
+    runs: VecDeque<SequenceRun>,
 }
 
 /// Consecutive sequence numbers whose records are at consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(u64, u64, u64)", into = "(u64, u64, u64)")]
-struct Run {
+struct SequenceRun {
     first: u64,
     offset: Offset,
     len: u64,
@@ -99,17 +99,18 @@ struct Run {
 pub struct SavedProducer {
     id: String,
     newest: u64,
-    forgotten: u64,
-    runs: Vec<Run>,
+    #[serde(rename = "forgotten")]
+    evicted_upto: u64,
+    runs: Vec<SequenceRun>,
 }
 
 /// The sequence numbers of each producer, paired with the offsets of their records. This is the checkpoint
 /// format of the first version.
 pub type SavedPairs = Vec<(String, Vec<(u64, u64)>)>;
 
-impl Sequences {
+impl ProducerSequences {
     /// Calls `read` with the table of sequence numbers, which is locked meanwhile.
-    pub fn read<T>(&self, read: impl FnOnce(&Table) -> T) -> T {
+    pub fn read<T>(&self, read: impl FnOnce(&SequenceTable) -> T) -> T {
         read(&self.table.lock())
     }
 
@@ -134,22 +135,24 @@ impl Sequences {
             .map(|(id, producer)| SavedProducer {
                 id: id.to_string(),
                 newest: producer.newest.0,
-                forgotten: producer.forgotten,
+                evicted_upto: producer.evicted_upto,
                 runs: producer.runs.iter().filter_map(|run| run.below(below)).collect(),
             })
-            .filter(|producer| producer.forgotten > 0 || !producer.runs.is_empty())
+            .filter(|producer| producer.evicted_upto > 0 || !producer.runs.is_empty())
             .collect()
     }
 
     /// Replaces all sequence numbers by those of a checkpoint.
     pub fn restore(&self, saved: Vec<SavedProducer>) {
-        let mut table = Table::default();
-        for SavedProducer { id, newest, forgotten, runs } in saved {
+        let mut table = SequenceTable::default();
+        for SavedProducer { id, newest, evicted_upto, runs } in saved {
             let (id, newest) = (Arc::<str>::from(id), Offset(newest));
             let stored = runs.iter().map(|run| run.len).sum();
             table.runs += runs.len();
             table.by_newest.insert(newest, id.clone());
-            table.producers.insert(id, Producer { newest, forgotten, stored, runs: runs.into() });
+            table
+                .producers
+                .insert(id, ProducerState { newest, evicted_upto, stored, runs: runs.into() });
         }
         *self.table.lock() = table;
     }
@@ -163,44 +166,46 @@ impl Sequences {
             })
             .collect();
         records.sort_unstable();
-        let mut table = Table::default();
+        let mut table = SequenceTable::default();
         for (offset, producer, sequence) in records {
             table.store(producer, sequence, offset);
         }
         for producer in table.producers.values_mut() {
             // Checkpoints of AKLight's first version omit all sequence numbers that are more than `SEQUENCE_WINDOW`
             // below the highest one. So these numbers are marked as `forgotten`.
-            let highest = producer.runs.back().map_or(0, Run::last);
-            producer.forgotten = highest.saturating_sub(SEQUENCE_WINDOW + 1);
+            let highest = producer.runs.back().map_or(0, SequenceRun::last);
+            producer.evicted_upto = highest.saturating_sub(SEQUENCE_WINDOW + 1);
         }
         *self.table.lock() = table;
     }
 }
 
-impl Table {
+impl SequenceTable {
     /// Returns whether a producer's record with this sequence number is stored, as far as that is known.
     #[must_use]
-    pub fn look(&self, producer: &str, sequence: u64) -> Known {
-        self.producers.get(producer).map_or(Known::New, |producer| producer.look(sequence))
+    pub fn lookup(&self, producer: &str, sequence: u64) -> SequenceStatus {
+        self.producers
+            .get(producer)
+            .map_or(SequenceStatus::New, |producer| producer.lookup(sequence))
     }
 
-    /// Returns the highest stored sequence number of a producer, or 0 if it has stored no record. Returns `None` if
-    /// the producer is unknown and may have been forgotten.
+    /// Returns the highest stored sequence number of a producer, or 0 if it has stored no record. Returns `None` if the
+    /// producer is unknown and may have been evicted.
     #[must_use]
     pub fn highest(&self, producer: &str) -> Option<u64> {
         match self.producers.get(producer) {
-            Some(known) => Some(known.runs.back().map_or(known.forgotten, Run::last)),
+            Some(entry) => Some(entry.runs.back().map_or(entry.evicted_upto, SequenceRun::last)),
             None => (self.producers.len() < PRODUCERS_MAX).then_some(0),
         }
     }
 
     fn store(&mut self, id: &str, sequence: u64, offset: Offset) {
         let Some(producer) = self.producers.get_mut(id) else {
-            return self.begin(id.into(), sequence, offset);
+            return self.insert_producer(id.into(), sequence, offset);
         };
         // No leader accepts a record whose sequence number is already stored or is too old to check. If the log holds
-        // such a record anyway, every copy of the partition ignores its sequence number.
-        if producer.look(sequence) != Known::New {
+        // such a record anyway, every replica of the partition ignores its sequence number.
+        if producer.lookup(sequence) != SequenceStatus::New {
             return;
         }
         if let Some(id) = self.by_newest.remove(&producer.newest) {
@@ -208,54 +213,55 @@ impl Table {
         }
         self.runs -= producer.runs.len();
         producer.store(sequence, offset);
-        producer.forget(usize::MAX);
+        producer.evict(usize::MAX);
         self.runs += producer.runs.len();
-        self.make_room();
+        self.enforce_run_limit();
     }
 
-    fn begin(&mut self, id: Arc<str>, sequence: u64, offset: Offset) {
-        let mut producer = Producer::default();
+    fn insert_producer(&mut self, id: Arc<str>, sequence: u64, offset: Offset) {
+        let mut producer = ProducerState::default();
         producer.store(sequence, offset);
         self.runs += 1;
         self.producers.insert(id.clone(), producer);
         self.by_newest.insert(offset, id);
         while self.producers.len() > PRODUCERS_MAX {
-            let Some((_, silent)) = self.by_newest.pop_first() else { break };
-            self.runs -= self.producers.remove(&silent).map_or(0, |silent| silent.runs.len());
+            let Some((_, oldest)) = self.by_newest.pop_first() else { break };
+            self.runs -= self.producers.remove(&oldest).map_or(0, |oldest| oldest.runs.len());
         }
-        self.make_room();
+        self.enforce_run_limit();
     }
 
     /// If there are too many runs (consecutive sequence numbers), drops half of the runs of the producer that has the
     /// most. So a producer with many runs does not displace the runs of producers with few.
-    fn make_room(&mut self) {
+    fn enforce_run_limit(&mut self) {
         if self.runs <= RUNS_MAX {
             return;
         }
         // If several producers tie for the most runs (ranges of consecutive sequence numbers), the offset of each
-        // producer's newest record breaks the tie. These offsets always differ, so every copy of the partition chooses
-        // the same producer.
-        let most = |producer: &&mut Producer| (producer.runs.len(), Reverse(producer.newest));
+        // producer's newest record breaks the tie. These offsets always differ, so every replica of the partition
+        // chooses the same producer.
+        let most = |producer: &&mut ProducerState| (producer.runs.len(), Reverse(producer.newest));
         if let Some(producer) = self.producers.values_mut().max_by_key(most) {
             let before = producer.runs.len();
-            producer.forget(before / 2);
+            producer.evict(before / 2);
             self.runs -= before - producer.runs.len();
         }
     }
 }
 
-impl Producer {
-    fn look(&self, sequence: u64) -> Known {
-        if sequence <= self.forgotten {
-            return Known::Forgotten(self.forgotten);
+impl ProducerState {
+    fn lookup(&self, sequence: u64) -> SequenceStatus {
+        if sequence <= self.evicted_upto {
+            return SequenceStatus::Evicted(self.evicted_upto);
         }
-        let behind = self.behind(sequence);
-        let run = behind.checked_sub(1).and_then(|at| self.runs.get(at));
-        run.and_then(|run| run.offset_of(sequence)).map_or(Known::New, Known::Stored)
+        let position = self.runs_up_to(sequence);
+        let run = position.checked_sub(1).and_then(|at| self.runs.get(at));
+        run.and_then(|run| run.offset_of(sequence))
+            .map_or(SequenceStatus::New, SequenceStatus::Stored)
     }
 
     /// Returns how many of this producer's runs (ranges of consecutive sequence numbers) begin at or before `sequence`.
-    fn behind(&self, sequence: u64) -> usize {
+    fn runs_up_to(&self, sequence: u64) -> usize {
         match self.runs.back() {
             // This is the usual case: the sequence numbers of the producer increase.
             Some(last) if last.first <= sequence => self.runs.len(),
@@ -266,40 +272,40 @@ impl Producer {
     /// Adds the sequence number of a new record. `offset` must be higher than all offsets that were added before.
     fn store(&mut self, sequence: u64, offset: Offset) {
         (self.newest, self.stored) = (offset, self.stored + 1);
-        let behind = self.behind(sequence);
-        let before = behind.checked_sub(1).and_then(|at| self.runs.get_mut(at));
+        let position = self.runs_up_to(sequence);
+        let before = position.checked_sub(1).and_then(|at| self.runs.get_mut(at));
         match before {
             Some(run) if run.is_followed_by(sequence, offset) => run.len += 1,
-            _ => self.runs.insert(behind, Run { first: sequence, offset, len: 1 }),
+            _ => self.runs.insert(position, SequenceRun { first: sequence, offset, len: 1 }),
         }
     }
 
-    /// Forgets the lowest sequence numbers until at most [`SEQUENCE_WINDOW`] numbers are left, in at most `runs_max`
+    /// Evicts the lowest sequence numbers until at most [`SEQUENCE_WINDOW`] numbers are left, in at most `runs_max`
     /// runs (ranges of consecutive numbers).
-    fn forget(&mut self, runs_max: usize) {
+    fn evict(&mut self, runs_max: usize) {
         let too_many = self.runs.len().saturating_sub(runs_max);
         for run in self.runs.drain(..too_many) {
-            self.forgotten = run.last();
+            self.evicted_upto = run.last();
             self.stored -= run.len;
         }
         while let too_many @ 1.. = self.stored.saturating_sub(SEQUENCE_WINDOW)
             && let Some(lowest) = self.runs.front_mut()
         {
             let len = too_many.min(lowest.len);
-            self.forgotten = lowest.first + (len - 1);
+            self.evicted_upto = lowest.first + (len - 1);
             self.stored -= len;
             match lowest.without(len) {
                 Some(rest) => *lowest = rest,
                 None => drop(self.runs.pop_front()),
             }
         }
-        if self.runs.capacity() > ROOM_MIN.max(4 * self.runs.len()) {
+        if self.runs.capacity() > CAPACITY_MIN.max(4 * self.runs.len()) {
             self.runs.shrink_to(2 * self.runs.len());
         }
     }
 }
 
-impl Run {
+impl SequenceRun {
     const fn last(&self) -> u64 {
         self.first + (self.len - 1)
     }
@@ -334,14 +340,14 @@ impl Run {
     }
 }
 
-impl From<(u64, u64, u64)> for Run {
+impl From<(u64, u64, u64)> for SequenceRun {
     fn from((first, offset, len): (u64, u64, u64)) -> Self {
         Self { first, offset: Offset(offset), len }
     }
 }
 
-impl From<Run> for (u64, u64, u64) {
-    fn from(run: Run) -> Self {
+impl From<SequenceRun> for (u64, u64, u64) {
+    fn from(run: SequenceRun) -> Self {
         (run.first, run.offset.0, run.len)
     }
 }
@@ -354,17 +360,17 @@ mod tests {
 
     const END: Offset = Offset(u64::MAX);
 
-    fn stored(records: &[(&str, u64, u64)]) -> Sequences {
-        let sequences = Sequences::default();
+    fn stored(records: &[(&str, u64, u64)]) -> ProducerSequences {
+        let sequences = ProducerSequences::default();
         sequences.store(records.iter().map(|(id, sequence, at)| (*id, *sequence, Offset(*at))));
         sequences
     }
 
-    fn look(sequences: &Sequences, id: &str, sequence: u64) -> Known {
-        sequences.read(|table| table.look(id, sequence))
+    fn lookup(sequences: &ProducerSequences, id: &str, sequence: u64) -> SequenceStatus {
+        sequences.read(|table| table.lookup(id, sequence))
     }
 
-    fn runs(sequences: &Sequences) -> usize {
+    fn runs(sequences: &ProducerSequences) -> usize {
         sequences.read(|table| {
             let counted: usize = table.producers.values().map(|producer| producer.runs.len()).sum();
             assert_eq!(table.runs, counted);
@@ -373,31 +379,31 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_of_a_producer_are_remembered_and_what_is_forgotten_is_refused() {
-        let sequences = Sequences::default();
+    fn the_highest_sequences_are_retained_and_evicted_ones_are_rejected() {
+        let sequences = ProducerSequences::default();
         let last = SEQUENCE_WINDOW + 100;
         sequences.store((1..=last).map(|n| ("p", n, Offset(n))));
         assert_eq!(runs(&sequences), 1, "consecutive sequences form one run");
-        assert_eq!(look(&sequences, "p", last), Known::Stored(Offset(last)));
-        assert_eq!(look(&sequences, "p", 101), Known::Stored(Offset(101)));
-        assert_eq!(look(&sequences, "p", 100), Known::Forgotten(100));
-        assert_eq!(look(&sequences, "p", last + 1), Known::New);
-        assert_eq!(look(&sequences, "q", 5), Known::New);
+        assert_eq!(lookup(&sequences, "p", last), SequenceStatus::Stored(Offset(last)));
+        assert_eq!(lookup(&sequences, "p", 101), SequenceStatus::Stored(Offset(101)));
+        assert_eq!(lookup(&sequences, "p", 100), SequenceStatus::Evicted(100));
+        assert_eq!(lookup(&sequences, "p", last + 1), SequenceStatus::New);
+        assert_eq!(lookup(&sequences, "q", 5), SequenceStatus::New);
     }
 
     #[test]
-    fn a_huge_sequence_shuts_nobody_out() {
+    fn a_huge_sequence_does_not_block_lower_ones() {
         let sequences = stored(&[("p", 7, 0), ("p", u64::MAX, 1)]);
         sequences.store((8..20_000).map(|n| ("p", n, Offset(n))));
-        assert_eq!(look(&sequences, "p", u64::MAX), Known::Stored(Offset(1)));
-        assert_eq!(look(&sequences, "p", 19_999), Known::Stored(Offset(19_999)));
-        assert_eq!(look(&sequences, "p", 20_000), Known::New);
-        assert_eq!(look(&sequences, "p", 7), Known::Forgotten(20_000 - SEQUENCE_WINDOW));
+        assert_eq!(lookup(&sequences, "p", u64::MAX), SequenceStatus::Stored(Offset(1)));
+        assert_eq!(lookup(&sequences, "p", 19_999), SequenceStatus::Stored(Offset(19_999)));
+        assert_eq!(lookup(&sequences, "p", 20_000), SequenceStatus::New);
+        assert_eq!(lookup(&sequences, "p", 7), SequenceStatus::Evicted(20_000 - SEQUENCE_WINDOW));
     }
 
     #[test]
     fn no_order_of_sequences_takes_more_than_the_bounds() {
-        let sequences = Sequences::default();
+        let sequences = ProducerSequences::default();
         sequences.store((1..1000).step_by(2).map(|n| ("early", n, Offset(n))));
         let mut offset = 1000;
         for id in 0..200 {
@@ -410,47 +416,48 @@ mod tests {
             }));
         }
         assert!(runs(&sequences) <= RUNS_MAX, "{}", runs(&sequences));
-        let room =
-            |table: &Table| table.producers.values().map(|p| p.runs.capacity()).sum::<usize>();
-        assert!(sequences.read(room) <= 4 * RUNS_MAX);
-        assert!(matches!(look(&sequences, "p0", 1), Known::Forgotten(_)));
+        let capacity = |table: &SequenceTable| {
+            table.producers.values().map(|p| p.runs.capacity()).sum::<usize>()
+        };
+        assert!(sequences.read(capacity) <= 4 * RUNS_MAX);
+        assert!(matches!(lookup(&sequences, "p0", 1), SequenceStatus::Evicted(_)));
         // The table of sequence numbers is full. It must still remember all numbers of a producer that needs little
         // space, whether that producer came before the others ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
-            assert_eq!(look(&sequences, "early", n), Known::Stored(Offset(n)));
+            assert_eq!(lookup(&sequences, "early", n), SequenceStatus::Stored(Offset(n)));
         }
         sequences.store((1..1000).step_by(2).map(|n| ("late", n, Offset(offset + n))));
-        assert_eq!(look(&sequences, "late", 1), Known::Stored(Offset(offset + 1)));
+        assert_eq!(lookup(&sequences, "late", 1), SequenceStatus::Stored(Offset(offset + 1)));
     }
 
     #[test]
-    fn the_producer_whose_last_record_is_oldest_is_forgotten_first() {
+    fn the_least_recently_active_producer_is_evicted_first() {
         let sequences = stored(&[("first", 1, 0), ("second", 1, 1), ("first", 2, 2)]);
         for n in 0..PRODUCERS_MAX as u64 - 1 {
             sequences.store([(format!("p{n}").as_str(), 1, Offset(3 + n))].into_iter());
         }
-        assert_eq!(look(&sequences, "first", 1), Known::Stored(Offset(0)));
-        assert_eq!(look(&sequences, "second", 1), Known::New);
+        assert_eq!(lookup(&sequences, "first", 1), SequenceStatus::Stored(Offset(0)));
+        assert_eq!(lookup(&sequences, "second", 1), SequenceStatus::New);
         assert_eq!(sequences.save(END).len(), PRODUCERS_MAX);
         runs(&sequences);
     }
 
     #[test]
-    fn a_checkpoint_stands_in_place_of_what_was_known() {
+    fn restoring_a_checkpoint_replaces_the_table() {
         let sequences = stored(&[("p", 1, 0), ("q", 1, 1)]);
         let saved = stored(&[("q", 7, 70)]).save(END);
         sequences.restore(saved.clone());
         assert_eq!(sequences.save(END), saved);
-        assert_eq!((look(&sequences, "p", 1), runs(&sequences)), (Known::New, 1));
+        assert_eq!((lookup(&sequences, "p", 1), runs(&sequences)), (SequenceStatus::New, 1));
     }
 
     #[test]
-    fn a_checkpoint_of_the_first_version_refuses_what_that_had_forgotten() {
-        let sequences = Sequences::default();
+    fn a_version_1_checkpoint_rejects_the_sequences_that_it_evicted() {
+        let sequences = ProducerSequences::default();
         sequences.restore_pairs(&vec![("q".to_owned(), vec![(9_000, 70), (10_000, 71)])]);
-        assert_eq!(look(&sequences, "q", 9_000), Known::Stored(Offset(70)));
-        assert_eq!(look(&sequences, "q", 1_807), Known::Forgotten(1_807));
-        assert_eq!(look(&sequences, "q", 1_808), Known::New);
+        assert_eq!(lookup(&sequences, "q", 9_000), SequenceStatus::Stored(Offset(70)));
+        assert_eq!(lookup(&sequences, "q", 1_807), SequenceStatus::Evicted(1_807));
+        assert_eq!(lookup(&sequences, "q", 1_808), SequenceStatus::New);
     }
 
     fn records() -> impl Strategy<Value = Vec<(u8, u64)>> {
@@ -458,61 +465,59 @@ mod tests {
         // some numbers are repeats, and some fill gaps between earlier ones.
         let jump = prop_oneof![0_u64..40, 0_u64..40_000, Just(u64::MAX - 1)];
         let run = (0_u8..4, jump, 1_u64..3_000);
-        let count = |(who, from, len): (u8, u64, u64)| {
-            (1..=len).map_while(move |n| Some((who, from.checked_add(n)?)))
+        let count = |(producer, from, len): (u8, u64, u64)| {
+            (1..=len).map_while(move |n| Some((producer, from.checked_add(n)?)))
         };
         proptest::collection::vec(run, 0..20)
             .prop_map(move |runs| runs.into_iter().flat_map(count).collect())
     }
 
-    fn take(sequences: &Sequences, records: &[(u8, u64)], from: usize) {
+    fn apply(sequences: &ProducerSequences, records: &[(u8, u64)], from: usize) {
         let names = ["a", "b", "c", "d"];
         let records = records.iter().enumerate().skip(from);
-        sequences.store(
-            records.map(|(at, (who, sequence))| {
-                (names[usize::from(*who)], *sequence, Offset(at as u64))
-            }),
-        );
+        sequences.store(records.map(|(at, (producer, sequence))| {
+            (names[usize::from(*producer)], *sequence, Offset(at as u64))
+        }));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-        /// A copy of a partition remembers the same sequence numbers whether it has read the whole log or has
+        /// A replica of a partition remembers the same sequence numbers whether it has read the whole log or has
         /// started from a saved state (a checkpoint, or a snapshot that replaces purged records).
         #[test]
-        fn copies_remember_the_same(records in records(), cut in 0.0..1.0_f64, start in 0.0..1.0_f64) {
+        fn replicas_track_the_same_sequences(records in records(), cut in 0.0..1.0_f64, start in 0.0..1.0_f64) {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part")]
-            let part = |whole: usize, part: f64| (whole as f64 * part) as usize;
-            let whole = Sequences::default();
-            take(&whole, &records, 0);
+            let part = |full: usize, part: f64| (full as f64 * part) as usize;
+            let full = ProducerSequences::default();
+            apply(&full, &records, 0);
             let cut = part(records.len(), cut);
-            let first = Sequences::default();
-            take(&first, &records[..cut], 0);
-            let restarted = Sequences::default();
+            let first = ProducerSequences::default();
+            apply(&first, &records[..cut], 0);
+            let restarted = ProducerSequences::default();
             restarted.restore(first.save(END));
-            take(&restarted, &records, cut);
-            prop_assert_eq!(restarted.save(END), whole.save(END));
+            apply(&restarted, &records, cut);
+            prop_assert_eq!(restarted.save(END), full.save(END));
 
             let start = part(cut, start);
-            let sent = Sequences::default();
+            let sent = ProducerSequences::default();
             sent.restore(first.save(Offset(start as u64)));
-            take(&sent, &records, start);
-            prop_assert_eq!(sent.save(END), whole.save(END));
+            apply(&sent, &records, start);
+            prop_assert_eq!(sent.save(END), full.save(END));
         }
 
-        /// Compares `Sequences` with a simple model: a hash map with one entry for each sequence number.
+        /// Compares `ProducerSequences` with a simple model: a hash map with one entry for each sequence number.
         #[test]
         fn every_sequence_is_found_where_it_was_stored_or_refused(records in records()) {
-            let sequences = Sequences::default();
-            take(&sequences, &records, 0);
+            let sequences = ProducerSequences::default();
+            apply(&sequences, &records, 0);
             let mut first = HashMap::new();
-            for (at, (who, sequence)) in records.iter().enumerate() {
-                first.entry((who, sequence)).or_insert(Offset(at as u64));
+            for (at, (producer, sequence)) in records.iter().enumerate() {
+                first.entry((producer, sequence)).or_insert(Offset(at as u64));
             }
-            for ((who, sequence), at) in first {
-                let known = look(&sequences, ["a", "b", "c", "d"][usize::from(*who)], *sequence);
-                prop_assert!(known == Known::Stored(at) || matches!(known, Known::Forgotten(_)));
+            for ((producer, sequence), at) in first {
+                let entry = lookup(&sequences, ["a", "b", "c", "d"][usize::from(*producer)], *sequence);
+                prop_assert!(entry == SequenceStatus::Stored(at) || matches!(entry, SequenceStatus::Evicted(_)));
             }
         }
     }

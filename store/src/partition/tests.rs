@@ -1,11 +1,10 @@
-//! Runs the actors of three brokers on one simulated replicated log. Leaders change, and streams
-//! break or deliver nothing for a while. The answers that clients get are compared with the log.
+//! Runs the actors of three brokers on one simulated replicated log. Leaders change, and streams break or deliver
+//! nothing for a while. The responses that clients get are compared with the log.
 //!
-//! The log behaves as Raft does, as far as a partition can tell. The entries of a leader are
-//! committed in order. An election loses some of the entries that are not committed. An old leader
-//! that does not know of the new one yet appends entries that are never committed. A leader whose
-//! lease has expired refuses entries for a while. Time is tokio's paused time. Everything else is
-//! drawn from the seed.
+//! The log behaves as Raft does, as far as a partition can tell. The entries of a leader are committed in order. An
+//! election loses some of the entries that are not committed. An old leader that does not know of the new one yet
+//! appends entries that are never committed. A leader whose lease has expired refuses entries for a while. Time is
+//! tokio's paused time. Everything else is derived from the seed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,9 +12,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aklight_common::clock::ManualClock;
-use aklight_common::record::{BodyBuilder, Once, Record};
+use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder};
 use aklight_common::{RaftIndex, Term};
-use aklight_log::{BatchKind, NoRoom};
+use aklight_log::{BatchKind, DiskSpaceError};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -24,13 +23,13 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::leading::{Sequencer, Settled};
+use super::leader::{ProposalFuture, Sequencer};
 use super::*;
 use crate::replication::{
-    Applied, Committed, Envelope, GroupId, Kind, Machine, Peer, PeerError, PeerTransport, Proposal,
-    ProposeError, Role,
+    AppliedEntry, CommittedEntry, Envelope, GroupId, Peer, PeerError, PeerTransport, Proposal,
+    ProposeError, ReplicatedStateMachine, Role, RpcKind,
 };
-use crate::stamp::Stamp;
+use crate::timestamp::TimestampGenerator;
 
 const BROKERS: u64 = 3;
 const BATCHES: u64 = 60;
@@ -38,47 +37,46 @@ const BATCHES: u64 = 60;
 /// The number of seeds that one run of the test tries.
 const SEEDS: u64 = 100;
 
-type Dice = Arc<Mutex<StdRng>>;
+type SharedRng = Arc<Mutex<StdRng>>;
 
-fn pause(dice: &Dice, ms_max: u64) -> tokio::time::Sleep {
-    sleep(Duration::from_micros(dice.lock().random_range(0..ms_max * 1000)))
+fn pause(rng: &SharedRng, ms_max: u64) -> tokio::time::Sleep {
+    sleep(Duration::from_micros(rng.lock().random_range(0..ms_max * 1000)))
 }
 
 /// Waits between two batches. Most of these pauses are very short.
-async fn breathe(dice: &Dice) {
-    let ms_max = if dice.lock().random_bool(0.8) { 15 } else { 1_000 };
-    pause(dice, ms_max).await;
+async fn pause_between_batches(rng: &SharedRng) {
+    let ms_max = if rng.lock().random_bool(0.8) { 15 } else { 1_000 };
+    pause(rng, ms_max).await;
 }
 
 /// The simulated replicated log of the partition.
-struct Raft {
-    dice: Dice,
-    state: Mutex<RaftState>,
-    machines: Vec<Arc<RecordMachine>>,
+struct FakeRaft {
+    rng: SharedRng,
+    state: Mutex<FakeRaftState>,
+    state_machines: Vec<Arc<PartitionStateMachine>>,
     roles: Vec<watch::Sender<Role>>,
 }
 
 #[derive(Default)]
-struct RaftState {
+struct FakeRaftState {
     term: u64,
     leader: u64,
     entries: Vec<Proposal>,
-    told: Vec<Option<oneshot::Sender<Result<Applied, ProposeError>>>>,
+    responders: Vec<Option<oneshot::Sender<Result<AppliedEntry, ProposeError>>>>,
     committed: usize,
     end: u64,
     no_lease_until: Option<Instant>,
 }
 
-struct Member {
-    raft: Arc<Raft>,
+struct FakeSequencer {
+    raft: Arc<FakeRaft>,
     me: u64,
-    /// Whether callers store records in their own threads, as on a broker that has the only copy of
-    /// the log.
-    is_lent: bool,
+    /// Whether callers store records in their own threads, as on a broker that has the only replica of the log.
+    inline: bool,
 }
 
-impl Sequencer for Member {
-    fn check_room(&self, _: usize) -> Result<(), NoRoom> {
+impl Sequencer for FakeSequencer {
+    fn check_free_space(&self, _: usize) -> Result<(), DiskSpaceError> {
         Ok(())
     }
 
@@ -86,78 +84,78 @@ impl Sequencer for Member {
         None
     }
 
-    fn settles_at_once(&self) -> bool {
-        self.is_lent
+    fn commits_inline(&self) -> bool {
+        self.inline
     }
 
     fn propose(
         &self,
         proposal: Proposal,
         term: Term,
-    ) -> BoxFuture<'_, Result<Settled, ProposeError>> {
+    ) -> BoxFuture<'_, Result<ProposalFuture, ProposeError>> {
         Box::pin(async move {
             let raft = &self.raft;
             let mut state = raft.state.lock();
-            let (tell, told) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             if state.no_lease_until.is_some_and(|until| Instant::now() < until) {
-                let _ = tell.send(Err(ProposeError::NoLeader));
+                let _ = sender.send(Err(ProposeError::NoLeader));
             } else if (state.leader, state.term) == (self.me, term.0) {
                 state.entries.push(proposal);
-                state.told.push(Some(tell));
+                state.responders.push(Some(sender));
             } else {
                 // This broker no longer leads, but may not know it yet. Any entry that it still appends never reaches
                 // another broker.
-                let dice = raft.dice.clone();
-                let knows = *raft.roles[self.me as usize].borrow() != Role::Leads(term);
+                let rng = raft.rng.clone();
+                let is_aware = *raft.roles[self.me as usize].borrow() != Role::Leader(term);
                 tokio::spawn(async move {
-                    if knows {
-                        return tell.send(Err(ProposeError::NoLeader));
+                    if is_aware {
+                        return sender.send(Err(ProposeError::NoLeader));
                     }
-                    pause(&dice, 900).await;
-                    tell.send(Err(ProposeError::Unknown("discarded".to_owned())))
+                    pause(&rng, 900).await;
+                    sender.send(Err(ProposeError::Unknown("discarded".to_owned())))
                 });
             }
-            let settled: Settled = Box::pin(async move {
-                told.await.unwrap_or_else(|_| Err(ProposeError::Stopped("ended".to_owned())))
+            let future: ProposalFuture = Box::pin(async move {
+                receiver.await.unwrap_or_else(|_| Err(ProposeError::Stopped("ended".to_owned())))
             });
-            Ok(settled)
+            Ok(future)
         })
     }
 }
 
-impl Raft {
-    /// Commits up to `most` further entries, on all brokers.
-    fn commit(&self, most: usize) {
+impl FakeRaft {
+    /// Commits up to `max_entries` further entries, on all brokers.
+    fn commit(&self, max_entries: usize) {
         let mut state = self.state.lock();
-        for _ in 0..most {
+        for _ in 0..max_entries {
             let at = state.committed;
             let Some(proposal) = state.entries.get(at).cloned() else { return };
             let base_offset = Offset(state.end);
-            let entry = Committed {
+            let entry = CommittedEntry {
                 index: RaftIndex(at as u64),
                 term: Term(state.term),
                 kind: BatchKind::Records,
                 base_offset,
                 body: &proposal.body,
             };
-            for machine in &self.machines {
-                machine.apply(&entry).expect("a valid entry");
+            for state_machine in &self.state_machines {
+                state_machine.apply(&entry).expect("a valid entry");
             }
             state.end += u64::from(proposal.body.records);
             state.committed += 1;
-            if let Some(tell) = state.told[at].take() {
-                let _ = tell.send(Ok(Applied { base_offset }));
+            if let Some(sender) = state.responders[at].take() {
+                let _ = sender.send(Ok(AppliedEntry { base_offset }));
             }
         }
     }
 
     /// Ends the Raft term. No broker leads until the next election.
-    fn rest(&self) {
+    fn clear_leader(&self) {
         let mut state = self.state.lock();
         state.term += 1;
         state.leader = BROKERS;
         for roles in &self.roles {
-            roles.send_replace(Role::Nobody);
+            roles.send_replace(Role::NoLeader);
         }
     }
 
@@ -165,37 +163,37 @@ impl Raft {
     async fn elect(self: &Arc<Self>) {
         let (leader, lost) = {
             let mut state = self.state.lock();
-            let mut dice = self.dice.lock();
-            let kept = dice.random_range(state.committed..=state.entries.len());
-            state.entries.truncate(kept);
+            let mut rng = self.rng.lock();
+            let retained = rng.random_range(state.committed..=state.entries.len());
+            state.entries.truncate(retained);
             state.term += 1;
-            state.leader = dice.random_range(0..BROKERS);
+            state.leader = rng.random_range(0..BROKERS);
             state.no_lease_until = None;
-            (state.leader, state.told.split_off(kept))
+            (state.leader, state.responders.split_off(retained))
         };
         let others = (0..).zip(&self.roles).filter(|(broker, _)| *broker != leader);
         for (_, roles) in others {
             let (this, roles, term) = (self.clone(), roles.clone(), self.state.lock().term);
             tokio::spawn(async move {
-                pause(&this.dice, 300).await;
-                this.tell(&roles, term, Role::Nobody);
-                pause(&this.dice, 1_000).await;
-                this.tell(&roles, term, Role::Follows(BrokerId(leader)));
+                pause(&this.rng, 300).await;
+                this.set_role(&roles, term, Role::NoLeader);
+                pause(&this.rng, 1_000).await;
+                this.set_role(&roles, term, Role::Follower(BrokerId(leader)));
             });
         }
-        for tell in lost.into_iter().flatten() {
-            pause(&self.dice, 100).await;
-            let _ = tell.send(Err(ProposeError::Unknown("discarded".to_owned())));
+        for sender in lost.into_iter().flatten() {
+            pause(&self.rng, 100).await;
+            let _ = sender.send(Err(ProposeError::Unknown("discarded".to_owned())));
         }
         let (roles, term) = (&self.roles[leader as usize], self.state.lock().term);
-        self.tell(roles, term, Role::Nobody);
-        pause(&self.dice, 300).await;
+        self.set_role(roles, term, Role::NoLeader);
+        pause(&self.rng, 300).await;
         self.commit(usize::MAX);
-        self.tell(roles, term, Role::Leads(Term(term)));
+        self.set_role(roles, term, Role::Leader(Term(term)));
     }
 
-    /// Tells a broker its role in `term`. Does nothing if a newer term has begun.
-    fn tell(&self, roles: &watch::Sender<Role>, term: u64, role: Role) {
+    /// Sets a broker's role in `term`. Does nothing if a newer term has begun.
+    fn set_role(&self, roles: &watch::Sender<Role>, term: u64, role: Role) {
         if self.state.lock().term == term {
             roles.send_replace(role);
         }
@@ -203,60 +201,60 @@ impl Raft {
 }
 
 /// A network whose streams are delayed, break, or deliver nothing for a while.
-struct Network {
-    dice: Dice,
-    entrances: Arc<Mutex<Vec<Entrance>>>,
+struct FakeNetwork {
+    rng: SharedRng,
+    forward_receivers: Arc<Mutex<Vec<ForwardReceiver>>>,
     /// The number of faulty messages in a thousand. A faulty message breaks its stream, is held up,
     /// or both.
     faulty: Arc<AtomicU32>,
 }
 
-impl Network {
+impl FakeNetwork {
     fn faults(&self) -> bool {
-        self.dice.lock().random_range(0..1000) < self.faulty.load(Ordering::Relaxed)
+        self.rng.lock().random_range(0..1000) < self.faulty.load(Ordering::Relaxed)
     }
 
     /// Delivers messages after a delay, even if their sender has given up in the meantime.
-    async fn carry(
+    async fn deliver_requests(
         self: Arc<Self>,
         mut messages: BoxStream<'static, Envelope>,
-        arrive: mpsc::UnboundedSender<Bytes>,
+        sender: mpsc::UnboundedSender<Bytes>,
         breaks: Arc<Notify>,
     ) {
         while let Some(message) = messages.next().await {
             let is_late = self.faults();
-            if is_late && self.dice.lock().random_bool(0.5) {
+            if is_late && self.rng.lock().random_bool(0.5) {
                 breaks.notify_one();
             }
-            pause(&self.dice, if is_late { 4_000 } else { 5 }).await;
-            if arrive.send(message.body).is_err() {
+            pause(&self.rng, if is_late { 4_000 } else { 5 }).await;
+            if sender.send(message.body).is_err() {
                 return;
             }
         }
     }
 
-    /// Carries a broker's answers over the simulated network to `arrive`, until the stream breaks. Later answers are
-    /// still read and then discarded, to simulate a break that the answering broker does not notice.
-    async fn carry_back(
+    /// Carries a broker's responses over the simulated network to `sender`, until the stream breaks. Later responses
+    /// are still read and then discarded, to simulate a break that the responding broker does not notice.
+    async fn deliver_responses(
         self: Arc<Self>,
-        mut answers: Answers,
-        arrive: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
+        mut responses: ResponseStream,
+        sender: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
         breaks: Arc<Notify>,
     ) {
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 () = breaks.notified() => break,
-                answer = answers.next() => answer,
+                response = responses.next() => response,
             };
-            pause(&self.dice, 5).await;
-            let Some(answer) = answer else { return };
-            if self.faults() || arrive.send(answer).is_err() {
+            pause(&self.rng, 5).await;
+            let Some(response) = response else { return };
+            if self.faults() || sender.send(response).is_err() {
                 break;
             }
         }
-        let _ = arrive.send(Err(PeerError::Unreachable("it broke".to_owned())));
-        while answers.next().await.is_some() {}
+        let _ = sender.send(Err(PeerError::Unreachable("it broke".to_owned())));
+        while responses.next().await.is_some() {}
     }
 }
 
@@ -265,9 +263,9 @@ fn received<T: Send + 'static>(received: mpsc::UnboundedReceiver<T>) -> BoxStrea
         .boxed()
 }
 
-struct Wire(Arc<Network>);
+struct FakeTransport(Arc<FakeNetwork>);
 
-impl PeerTransport for Wire {
+impl PeerTransport for FakeTransport {
     fn call(
         &self,
         _: &Peer,
@@ -280,134 +278,140 @@ impl PeerTransport for Wire {
     fn stream(
         &self,
         to: &Peer,
-        _: Kind,
+        _: RpcKind,
         mut messages: BoxStream<'static, Envelope>,
         _: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let network = self.0.clone();
-        let entrance = network.entrances.lock()[to.id.0 as usize].clone();
+        let forward_receiver = network.forward_receivers.lock()[to.id.0 as usize].clone();
         Box::pin(async move {
-            pause(&network.dice, 20).await;
+            pause(&network.rng, 20).await;
             let Some(first) = messages.next().await else {
-                return Err(PeerError::Unreachable("nothing is said".to_owned()));
+                return Err(PeerError::Unreachable("the stream is empty".to_owned()));
             };
             let from = BrokerId(first.from);
-            let (arrive, bodies) = mpsc::unbounded_channel();
+            let (sender, bodies) = mpsc::unbounded_channel();
             let messages = stream::iter([first]).chain(messages).boxed();
             let breaks = Arc::new(Notify::new());
-            tokio::spawn(network.clone().carry(messages, arrive, breaks.clone()));
-            let answers = entrance.serve(from, received(bodies));
-            let (arrive, answered) = mpsc::unbounded_channel();
-            tokio::spawn(network.carry_back(answers, arrive, breaks));
-            Ok(received(answered))
+            tokio::spawn(network.clone().deliver_requests(messages, sender, breaks.clone()));
+            let responses = forward_receiver.serve(from, received(bodies));
+            let (sender, receiver) = mpsc::unbounded_channel();
+            tokio::spawn(network.deliver_responses(responses, sender, breaks));
+            Ok(received(receiver))
         })
     }
 }
 
-/// The answer that a client got for a batch.
-struct Told {
+/// The response that a client got for a batch.
+struct ProduceResult {
     client: String,
     numbers: Vec<u64>,
-    once: bool,
-    result: Result<Placed, ProduceError>,
+    sequenced: bool,
+    result: Result<AppendResult, ProduceError>,
     waited: Duration,
 }
 
 struct Broker {
     mailbox: Mailbox,
     memory: Arc<Semaphore>,
-    stamp: Arc<Stamp>,
+    timestamps: Arc<TimestampGenerator>,
 }
 
 const MEMORY: usize = 1 << 20;
 
 impl Broker {
-    /// Sends one batch. The returned future waits for the answer.
+    /// Sends one batch. The returned future waits for the response.
     async fn produce(
         &self,
         client: &str,
         numbers: Vec<u64>,
-        once: bool,
-    ) -> impl Future<Output = Told> + Send + use<> {
-        let mut builder = BodyBuilder::new();
+        sequenced: bool,
+    ) -> impl Future<Output = ProduceResult> + Send + use<> {
+        let mut builder = RecordBatchBuilder::new();
         // A small batch may be stored by the caller's own thread, but a large one is sent to the mailbox of the
         // partition's actor. To test both paths, every batch that has four records gets long keys, which make it large.
         let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
-        let begins_us = self.stamp.next_us(self.stamp.now_us());
-        for (time_us, number) in (begins_us..).zip(&numbers) {
-            let of = Once { producer: client, sequence: *number };
+        let first_us = self.timestamps.next_us(self.timestamps.now_us());
+        for (time_us, number) in (first_us..).zip(&numbers) {
+            let sequence = ProducerSequence { producer: client, sequence: *number };
             let payload = format!("{client} {number}");
             builder.push(&Record {
                 time_us,
-                once: once.then_some(of),
+                sequence: sequenced.then_some(sequence),
                 ..Record::new("t", key, payload.as_bytes())
             });
         }
-        let records = if once { numbers.len() as u32 } else { 0 };
+        let records = if sequenced { numbers.len() as u32 } else { 0 };
         let permit = self.memory.clone().acquire_many_owned(10).await.expect("it is open");
-        let (batch, told) = Parcel::new(builder.finish(), records, permit);
-        let begun = Instant::now();
-        assert!(self.mailbox.take(batch).await.is_ok(), "the actor runs");
+        let (batch, receiver) = PendingBatch::new(builder.finish(), records, permit);
+        let started = Instant::now();
+        assert!(self.mailbox.send_or_append_inline(batch).await.is_ok(), "the actor runs");
         let client = client.to_owned();
         async move {
-            let result = told.await.expect("every caller is answered");
-            Told { client, numbers, once, result, waited: begun.elapsed() }
+            let result = receiver.await.expect("every caller gets a result");
+            ProduceResult { client, numbers, sequenced, result, waited: started.elapsed() }
         }
     }
 }
 
-struct World {
-    dice: Dice,
-    raft: Arc<Raft>,
+struct Simulation {
+    rng: SharedRng,
+    raft: Arc<FakeRaft>,
     brokers: Vec<Arc<Broker>>,
     actors: Vec<tokio::task::JoinHandle<()>>,
     stop: CancellationToken,
     faulty: Arc<AtomicU32>,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
-        let dice: Dice = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
+        let rng: SharedRng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
         let group = GroupId::Partition(PartitionId(0));
         let commits = Arc::new(watch::channel(0).0);
         // The clocks of the brokers deliberately differ by minutes. The timestamps in the log must still increase when
         // the leader changes.
         let clocks = (0..BROKERS).map(|n| ManualClock::at(1_000_000_000 - n * 100_000_000));
-        let stamps: Vec<_> = clocks.map(|clock| Arc::new(Stamp::new(clock))).collect();
-        let machines =
-            stamps.iter().map(|stamp| RecordMachine::new(stamp.clone(), commits.clone()));
-        let machines: Vec<_> = machines.map(Arc::new).collect();
-        let roles: Vec<_> = (0..BROKERS).map(|_| watch::channel(Role::Nobody).0).collect();
-        let raft = Arc::new(Raft {
-            dice: dice.clone(),
+        let generators: Vec<_> =
+            clocks.map(|clock| Arc::new(TimestampGenerator::new(clock))).collect();
+        let state_machines = generators
+            .iter()
+            .map(|timestamps| PartitionStateMachine::new(timestamps.clone(), commits.clone()));
+        let state_machines: Vec<_> = state_machines.map(Arc::new).collect();
+        let roles: Vec<_> = (0..BROKERS).map(|_| watch::channel(Role::NoLeader).0).collect();
+        let raft = Arc::new(FakeRaft {
+            rng: rng.clone(),
             state: Mutex::default(),
-            machines: machines.clone(),
+            state_machines: state_machines.clone(),
             roles: roles.clone(),
         });
-        let entrances = Arc::new(Mutex::new(Vec::new()));
+        let forward_receivers = Arc::new(Mutex::new(Vec::new()));
         let faulty = Arc::new(AtomicU32::new(30));
-        let network = Arc::new(Network {
-            dice: dice.clone(),
-            entrances: entrances.clone(),
+        let network = Arc::new(FakeNetwork {
+            rng: rng.clone(),
+            forward_receivers: forward_receivers.clone(),
             faulty: faulty.clone(),
         });
         let stop = CancellationToken::new();
         let (mut brokers, mut actors) = (Vec::new(), Vec::new());
-        for (me, stamp) in (0..BROKERS).zip(stamps) {
-            let peers = Peers::new(BrokerId(me), Arc::new(Wire(network.clone())));
+        for (me, timestamps) in (0..BROKERS).zip(generators) {
+            let peers = Peers::new(BrokerId(me), Arc::new(FakeTransport(network.clone())));
             (0..BROKERS).for_each(|id| peers.set_address(BrokerId(id), "somewhere"));
             let (mailbox, inbox) = Mailbox::new();
-            let (streams, role) = (Arc::new(Streams::default()), &roles[me as usize]);
-            entrances.lock().push(Entrance::new(
+            let (sessions, role) = (Arc::new(ForwardSessions::default()), &roles[me as usize]);
+            forward_receivers.lock().push(ForwardReceiver::new(
                 mailbox.clone(),
                 role.subscribe(),
-                streams.clone(),
+                sessions.clone(),
             ));
-            let actor = Actor {
+            let actor = PartitionActor {
                 group,
-                sequencer: Arc::new(Member { raft: raft.clone(), me, is_lent: seed % 2 == 1 }),
-                learnt: machines[me as usize].learnt.clone(),
-                streams,
+                sequencer: Arc::new(FakeSequencer {
+                    raft: raft.clone(),
+                    me,
+                    inline: seed % 2 == 1,
+                }),
+                applied_state: state_machines[me as usize].applied_state.clone(),
+                forward_sessions: sessions,
                 peers: Arc::new(peers),
                 roles: role.subscribe(),
                 inbox,
@@ -416,81 +420,81 @@ impl World {
             };
             actors.push(tokio::spawn(actor.run()));
             let memory = Arc::new(Semaphore::new(MEMORY));
-            brokers.push(Arc::new(Broker { mailbox, memory, stamp }));
+            brokers.push(Arc::new(Broker { mailbox, memory, timestamps }));
         }
-        Self { dice, raft, brokers, actors, stop, faulty }
+        Self { rng, raft, brokers, actors, stop, faulty }
     }
 
-    /// Starts a connection that sends batches one after another, without waiting for the answers.
-    fn connection(&self, client: usize) -> tokio::task::JoinHandle<Vec<Told>> {
-        let (dice, broker) = (self.dice.clone(), self.brokers[client % self.brokers.len()].clone());
+    /// Starts a connection that sends batches one after another, without waiting for the responses.
+    fn connection(&self, client: usize) -> tokio::task::JoinHandle<Vec<ProduceResult>> {
+        let (rng, broker) = (self.rng.clone(), self.brokers[client % self.brokers.len()].clone());
         tokio::spawn(async move {
-            let (mut waiting, mut next) = (Vec::new(), 1);
+            let (mut tasks, mut next) = (Vec::new(), 1);
             for _ in 0..BATCHES {
-                let count = dice.lock().random_range(1..5);
+                let count = rng.lock().random_range(1..5);
                 let numbers = (next..next + count).collect();
                 next += count;
-                waiting.push(tokio::spawn(
+                tasks.push(tokio::spawn(
                     broker.produce(&format!("c{client}"), numbers, false).await,
                 ));
-                if dice.lock().random_bool(0.8) {
-                    pause(&dice, 300).await;
+                if rng.lock().random_bool(0.8) {
+                    pause(&rng, 300).await;
                 }
             }
-            finish(waiting).await
+            finish(tasks).await
         })
     }
 
     /// Starts a producer that uses PRODUCE_ONCE. It repeats some records, and sends each batch to
     /// any of the brokers.
-    fn producer(&self, client: usize) -> tokio::task::JoinHandle<Vec<Told>> {
-        let (dice, brokers) = (self.dice.clone(), self.brokers.clone());
+    fn producer(&self, client: usize) -> tokio::task::JoinHandle<Vec<ProduceResult>> {
+        let (rng, brokers) = (self.rng.clone(), self.brokers.clone());
         tokio::spawn(async move {
-            let (mut waiting, mut next) = (Vec::new(), 1);
+            let (mut tasks, mut next) = (Vec::new(), 1);
             for _ in 0..BATCHES {
                 let (broker, from, count) = {
-                    let mut dice = dice.lock();
-                    let from = next - dice.random_range(0..next.min(12));
-                    (dice.random_range(0..brokers.len()), from, dice.random_range(1..8))
+                    let mut rng = rng.lock();
+                    let from = next - rng.random_range(0..next.min(12));
+                    (rng.random_range(0..brokers.len()), from, rng.random_range(1..8))
                 };
                 let numbers: Vec<_> = (from..from + count).collect();
                 next = next.max(from + count);
-                let told = brokers[broker].produce(&format!("p{client}"), numbers, true).await;
-                waiting.push(tokio::spawn(told));
-                breathe(&dice).await;
+                let future = brokers[broker].produce(&format!("p{client}"), numbers, true).await;
+                tasks.push(tokio::spawn(future));
+                pause_between_batches(&rng).await;
             }
-            finish(waiting).await
+            finish(tasks).await
         })
     }
 
     /// Starts a task that keeps causing elections and making the leader lose its lease, until the task is aborted.
-    fn unrest(&self) -> tokio::task::JoinHandle<()> {
-        let (dice, raft) = (self.dice.clone(), self.raft.clone());
+    fn leader_churn(&self) -> tokio::task::JoinHandle<()> {
+        let (rng, raft) = (self.rng.clone(), self.raft.clone());
         tokio::spawn(async move {
             loop {
                 raft.elect().await;
                 for _ in 0..4 {
-                    pause(&dice, 1_000).await;
-                    let max = if dice.lock().random_bool(0.7) { 30 } else { 400 };
-                    let until = Duration::from_millis(dice.lock().random_range(0..max));
+                    pause(&rng, 1_000).await;
+                    let max = if rng.lock().random_bool(0.7) { 30 } else { 400 };
+                    let until = Duration::from_millis(rng.lock().random_range(0..max));
                     raft.state.lock().no_lease_until = Some(Instant::now() + until);
                 }
-                if dice.lock().random_bool(0.2) {
-                    raft.rest();
-                    pause(&dice, 12_000).await;
+                if rng.lock().random_bool(0.2) {
+                    raft.clear_leader();
+                    pause(&rng, 12_000).await;
                 }
             }
         })
     }
 
     fn commits(&self) -> tokio::task::JoinHandle<()> {
-        let (dice, raft) = (self.dice.clone(), self.raft.clone());
+        let (rng, raft) = (self.rng.clone(), self.raft.clone());
         tokio::spawn(async move {
             loop {
-                let ms_max = if dice.lock().random_bool(0.8) { 10 } else { 100 };
-                pause(&dice, ms_max).await;
-                let most = dice.lock().random_range(1..4);
-                raft.commit(most);
+                let ms_max = if rng.lock().random_bool(0.8) { 10 } else { 100 };
+                pause(&rng, ms_max).await;
+                let max_entries = rng.lock().random_range(1..4);
+                raft.commit(max_entries);
             }
         })
     }
@@ -511,125 +515,137 @@ impl World {
     }
 }
 
-async fn finish(waiting: Vec<tokio::task::JoinHandle<Told>>) -> Vec<Told> {
+async fn finish(tasks: Vec<tokio::task::JoinHandle<ProduceResult>>) -> Vec<ProduceResult> {
     let mut all = Vec::new();
-    for told in waiting {
-        all.push(told.await.expect("it ends"));
+    for task in tasks {
+        all.push(task.await.expect("it ends"));
     }
     all
 }
 
-/// The number of answers of each kind.
+/// The number of responses of each kind.
 #[derive(Debug, Default)]
-struct Seen {
+struct OutcomeCounts {
     stored: usize,
-    repeats: usize,
+    duplicates: usize,
     not_stored: usize,
     unknown: usize,
 }
 
-/// Compares the answers that clients got with the log. Returns the contradictions.
-fn check(told: &[Told], log: &[(String, u64, u64)], seen: &mut Seen) -> Vec<String> {
-    let mut wrong = Vec::new();
+/// Compares the responses that clients got with the log. Returns the contradictions.
+fn check(
+    results: &[ProduceResult],
+    log: &[(String, u64, u64)],
+    counts: &mut OutcomeCounts,
+) -> Vec<String> {
+    let mut errors = Vec::new();
     for pair in log.windows(2) {
         if pair[0].2 >= pair[1].2 {
-            wrong.push(format!("times do not rise: {pair:?}"));
+            errors.push(format!("times do not rise: {pair:?}"));
         }
     }
     let mut last: HashMap<&str, u64> = HashMap::new();
-    let mut copies: BTreeMap<(&str, u64), usize> = BTreeMap::new();
+    let mut occurrences: BTreeMap<(&str, u64), usize> = BTreeMap::new();
     for (client, number, _) in log {
-        *copies.entry((client, *number)).or_default() += 1;
+        *occurrences.entry((client, *number)).or_default() += 1;
         if client.starts_with('c')
             && let Some(before) = last.insert(client, *number).filter(|before| before > number)
         {
-            wrong.push(format!("{client}: {number} is stored behind {before}"));
+            errors.push(format!("{client}: {number} is stored behind {before}"));
         }
     }
-    wrong
-        .extend(copies.iter().filter(|(_, n)| **n > 1).map(|(of, n)| format!("{of:?}: {n} times")));
-    for Told { client, numbers, once, result, waited } in told {
-        if *waited > PRODUCE_WAIT + Duration::from_millis(1) {
-            wrong.push(format!("{client} {numbers:?} was told after {waited:?}: {result:?}"));
+    errors.extend(
+        occurrences
+            .iter()
+            .filter(|(_, n)| **n > 1)
+            .map(|(sequence, n)| format!("{sequence:?}: {n} times")),
+    );
+    for ProduceResult { client, numbers, sequenced, result, waited } in results {
+        if *waited > PRODUCE_TIMEOUT + Duration::from_millis(1) {
+            errors.push(format!("{client} {numbers:?} completed after {waited:?}: {result:?}"));
         }
         match result {
-            Ok(placed) => {
-                seen.stored += 1;
-                seen.repeats += usize::from(matches!(placed, Placed::Each(_)));
+            Ok(offsets) => {
+                counts.stored += 1;
+                counts.duplicates += usize::from(matches!(offsets, AppendResult::PerRecord(_)));
                 for (nth, number) in (0..).zip(numbers) {
-                    let Some(Outcome::Stored(offset)) = placed.of(nth) else {
-                        wrong.push(format!("{client} {number}: {:?}", placed.of(nth)));
+                    let Some(AppendOutcome::Stored(offset)) = offsets.get(nth) else {
+                        errors.push(format!("{client} {number}: {:?}", offsets.get(nth)));
                         continue;
                     };
                     let found = log.get(offset.0 as usize).map(|(c, n, _)| (c.as_str(), *n));
                     if found != Some((client, *number)) {
-                        wrong.push(format!("{client} {number} at {offset}: there is {found:?}"));
+                        errors.push(format!("{client} {number} at {offset}: there is {found:?}"));
                     }
                 }
             }
             Err(ProduceError::NotStored(_)) => {
-                seen.not_stored += 1;
+                counts.not_stored += 1;
                 let stored =
-                    numbers.iter().filter(|n| copies.contains_key(&(client.as_str(), **n)));
-                if !once && stored.count() > 0 {
-                    wrong
-                        .push(format!("{client} {numbers:?} is stored, and it was said not to be"));
+                    numbers.iter().filter(|n| occurrences.contains_key(&(client.as_str(), **n)));
+                if !sequenced && stored.count() > 0 {
+                    errors.push(format!(
+                        "{client} {numbers:?} is stored, but was reported as not stored"
+                    ));
                 }
             }
-            Err(ProduceError::Unknown(_)) => seen.unknown += 1,
-            Err(error) => wrong.push(format!("{client} {numbers:?}: {error}")),
+            Err(ProduceError::Unknown(_)) => counts.unknown += 1,
+            Err(error) => errors.push(format!("{client} {numbers:?}: {error}")),
         }
     }
-    wrong
+    errors
 }
 
-async fn run(seed: u64, seen: &mut Seen) -> Vec<String> {
-    let world = World::new(seed);
-    let (unrest, commits) = (world.unrest(), world.commits());
-    let clients: Vec<_> = (0..6)
-        .map(|client| if client < 4 { world.connection(client) } else { world.producer(client) })
-        .collect();
-    let mut told = Vec::new();
+async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
+    let simulation = Simulation::new(seed);
+    let (leader_churn, commits) = (simulation.leader_churn(), simulation.commits());
+    let clients: Vec<_> =
+        (0..6)
+            .map(|client| {
+                if client < 4 { simulation.connection(client) } else { simulation.producer(client) }
+            })
+            .collect();
+    let mut results = Vec::new();
     for client in clients {
-        told.extend(client.await.expect("it ends"));
+        results.extend(client.await.expect("it ends"));
     }
-    unrest.abort();
-    world.faulty.store(0, Ordering::Relaxed);
+    leader_churn.abort();
+    simulation.faulty.store(0, Ordering::Relaxed);
     // Wait until every message in transit has arrived or is lost, so that none of them disturbs the final writes.
     sleep(Duration::from_secs(30)).await;
-    world.raft.elect().await;
+    simulation.raft.elect().await;
     sleep(Duration::from_secs(10)).await;
-    for (at, broker) in world.brokers.iter().enumerate() {
+    for (at, broker) in simulation.brokers.iter().enumerate() {
         let last = broker.produce(&format!("c-last{at}"), vec![1], false).await.await;
         assert!(last.result.is_ok(), "seed {seed}: broker {at}, no faults: {:?}", last.result);
-        told.push(last);
+        results.push(last);
     }
-    world.stop.cancel();
-    let log = world.log();
-    let World { actors, brokers, .. } = world;
+    simulation.stop.cancel();
+    let log = simulation.log();
+    let Simulation { actors, brokers, .. } = simulation;
     for actor in actors {
         actor.await.expect("it ends");
     }
     commits.abort();
     for broker in brokers {
-        assert_eq!(broker.memory.available_permits(), MEMORY, "seed {seed}: memory is given back");
+        assert_eq!(broker.memory.available_permits(), MEMORY, "seed {seed}: memory is released");
     }
-    check(&told, &log, seen)
+    check(&results, &log, counts)
 }
 
 #[test]
-fn whoever_leads_and_whatever_breaks_order_and_answers_are_true() {
-    let mut seen = Seen::default();
+fn order_and_responses_are_correct_under_leader_changes_and_faults() {
+    let mut counts = OutcomeCounts::default();
     for seed in 0..SEEDS {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()
             .expect("a runtime");
-        let wrong = runtime.block_on(run(seed, &mut seen));
-        assert!(wrong.is_empty(), "seed {seed}:\n  {}", wrong.join("\n  "));
+        let errors = runtime.block_on(run(seed, &mut counts));
+        assert!(errors.is_empty(), "seed {seed}:\n  {}", errors.join("\n  "));
     }
-    eprintln!("{seen:?}");
-    let Seen { stored, repeats, not_stored, unknown } = seen;
-    assert!(stored > 1_000 && repeats > 100 && not_stored > 0 && unknown > 10, "enough cases");
+    eprintln!("{counts:?}");
+    let OutcomeCounts { stored, duplicates, not_stored, unknown } = counts;
+    assert!(stored > 1_000 && duplicates > 100 && not_stored > 0 && unknown > 10, "enough cases");
 }

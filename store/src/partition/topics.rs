@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 /// The number of nodes of the topic tree that a search visits in one step. A step takes less than a millisecond.
-const PIECE: usize = 4096;
+const NODES_PER_STEP: usize = 4096;
 
 /// The maximum number of topics in a partition. A limit is needed because clients can invent any number of
 /// topics, and each takes a few hundred bytes of memory.
@@ -65,12 +65,12 @@ pub struct SavedTopics {
 
 /// The topics of a partition.
 #[derive(Debug, Default)]
-pub struct Topics {
+pub struct TopicIndex {
     state: RwLock<CountedTopics>,
     total: AtomicUsize,
 }
 
-impl Topics {
+impl TopicIndex {
     /// Counts committed records, in order. Each one is given as topic, offset and time.
     pub fn count<'a>(&self, records: impl Iterator<Item = (&'a [u8], Offset, u64)>) {
         let mut state = self.state.write();
@@ -98,23 +98,23 @@ impl Topics {
 
     /// Whether the maximum number of topics is reached.
     #[must_use]
-    pub fn are_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.total() >= TOPICS_MAX
     }
 
     /// Whether the partition has this topic.
     #[must_use]
-    pub fn has(&self, topic: &str) -> bool {
+    pub fn contains(&self, topic: &str) -> bool {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
     /// Looks up each of `topics` in this partition. For each one found, returns its index in `topics` and its
     /// statistics.
     #[must_use]
-    pub fn among(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
+    pub fn lookup_many(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();
         let find =
-            |(place, topic): (usize, &&str)| Some((place, *state.stats.get(topic.as_bytes())?));
+            |(index, topic): (usize, &&str)| Some((index, *state.stats.get(topic.as_bytes())?));
         topics.iter().enumerate().filter_map(find).collect()
     }
 
@@ -139,7 +139,8 @@ impl Topics {
                 let stats = state.stats.get(topic.as_bytes());
                 found.extend(stats.map(|stats| (topic.to_owned(), *stats)));
             };
-            let rest = state.names.matching_some(pattern, from.as_deref(), PIECE, &mut visit);
+            let rest =
+                state.names.matching_bounded(pattern, from.as_deref(), NODES_PER_STEP, &mut visit);
             next = rest.map(Some);
             Some(found)
         })
@@ -147,7 +148,7 @@ impl Topics {
 
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
     #[must_use]
-    pub fn newest_us(&self) -> u64 {
+    pub fn latest_us(&self) -> u64 {
         let state = self.state.read();
         state.stats.values().map(|stats| stats.last_time_us).max().unwrap_or_default()
     }

@@ -1,24 +1,26 @@
-//! The task that writes the facts (records of state changes) of a partition's queues while this broker is the leader.
+//! The task that writes the events of a partition's queues while this broker is the leader.
 //!
-//! The dispatcher works in rounds. It collects the waiting requests, chooses messages for the workers, writes all facts
-//! as one batch, and answers when the batch is applied. Requests that arrive meanwhile share the next round. So every
-//! decision is made on the committed state, and there is no second state that could differ from it.
+//! The dispatcher works in rounds. It collects the waiting requests, chooses messages for the workers, writes all
+//! events as one batch, and responds when the batch is applied. Requests that arrive meanwhile share the next round. So
+//! every decision is made on the committed state, and there is no second state that could differ from it.
 //!
-//! A batch whose outcome is unknown may still be committed before the next one. That is safe: no client was told about
-//! its facts, and the answers of a round are read from the queues' table after the round's batch is applied.
+//! A batch whose outcome is unknown may still be committed before the next one. That is safe: no client was notified of
+//! its events, and the responses of a round are read from the queues' table after the round's batch is applied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aklight_common::queue::{QueueName, Receipt};
-use aklight_common::record::{BodyBuilder, Extras, Record};
+use aklight_common::record::{Record, RecordAttributes, RecordBatchBuilder};
 use aklight_common::{Offset, Term};
-use aklight_queue::{Fact, Moment, Offers, Table, Topic};
+use aklight_queue::{ClockReading, MessageSelector, QueueEvent, QueueTable, QueueTopic};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::StoreError;
 use crate::partition::Partition;
-use crate::partition::desk::{Claim, Grant, Job, Requests, Work, Written};
+use crate::partition::queues::{
+    Assignment, PendingAssignment, PendingRequests, QueueOp, QueueWrite, QueueWriteResult,
+};
 use crate::replication::Role;
 
 /// The dispatcher writes one batch in each round. At this size in bytes, further requests wait for the next round.
@@ -27,173 +29,190 @@ const ROUND_BYTES: usize = 1 << 20;
 /// The longest time that the dispatcher sleeps while it waits for a deadline, such as the end of a message's delay. The
 /// limit is needed because the clock for timestamps may change meanwhile, and because disconnected workers are removed
 /// only during a round.
-const REST_MAX: Duration = Duration::from_secs(1);
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// The pause after a round that failed. Without it, a full disk would keep the dispatcher busy.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves the requests for a partition's queues whenever this broker leads the partition. Runs until the partition
 /// stops.
 pub async fn dispatch(partition: &Partition) {
-    let (desk, mut roles) = (&partition.desk, partition.group().roles());
+    let (queues, mut roles) = (&partition.queues, partition.group().roles());
     loop {
         let role = *roles.borrow_and_update();
         // Visibility timeouts restart at each change of role. Only those of the leader have an effect. Followers
         // restart theirs too, so that they report the same message counts.
-        desk.table().restart_timeouts(desk.now());
+        queues.table().restart_timeouts(queues.now());
         let leading = async {
             match role {
-                Role::Leads(term) => lead(partition, term).await,
+                Role::Leader(term) => lead(partition, term).await,
                 _ => std::future::pending().await,
             }
         };
-        let goes_on = tokio::select! {
+        let should_continue = tokio::select! {
             biased;
             () = partition.stop.cancelled() => false,
             changed = roles.wait_for(|now| *now != role) => changed.is_ok(),
             () = leading => false,
         };
         // The role has changed or the partition stops, so all waiting requests are dropped. Their callers notice this,
-        // and ask the next leader.
-        *desk.requests.lock() = Requests::default();
-        if !goes_on {
+        // and retry at the next leader.
+        *queues.requests.lock() = PendingRequests::default();
+        if !should_continue {
             return;
         }
     }
 }
 
 async fn lead(partition: &Partition, term: Term) {
-    let desk = &partition.desk;
+    let queues = &partition.queues;
     loop {
-        let (round, rest) = Round::plan(partition);
+        let (round, sleep_for) = DispatchRound::plan(partition);
         if round.is_empty() {
-            match rest {
-                Some(rest) => drop(timeout(rest, desk.changed.notified()).await),
-                None => desk.changed.notified().await,
+            match sleep_for {
+                Some(sleep_for) => drop(timeout(sleep_for, queues.changed.notified()).await),
+                None => queues.changed.notified().await,
             }
         } else if round.run(partition, term).await.is_err() {
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
-        // A broker that has the only copy commits without waiting, so this task would otherwise never yield.
+        // A broker that has the only replica commits without waiting, so this task would otherwise never yield.
         tokio::task::consume_budget().await;
     }
 }
 
 /// The records of one batch, and the requests that wait for it.
-struct Round {
-    body: BodyBuilder,
+struct DispatchRound {
+    body: RecordBatchBuilder,
     time_us: u64,
     /// The write requests in this batch. Each has the number of messages that it moves, which is 0 except for a
     /// redrive.
-    jobs: Vec<(Job, u64)>,
-    claims: Vec<Claim>,
+    writes: Vec<(QueueWrite, u64)>,
+    assignments: Vec<PendingAssignment>,
 }
 
-impl Round {
+impl DispatchRound {
     /// Decides what to write next. Also returns how long the dispatcher may sleep if no request arrives.
     fn plan(partition: &Partition) -> (Self, Option<Duration>) {
-        let desk = &partition.desk;
-        let (table, now) = desk.table_now();
-        let mut requests = desk.requests.lock();
+        let queues = &partition.queues;
+        let (table, now) = queues.advanced_table();
+        let mut requests = queues.requests.lock();
         let time_us = partition.now_us();
-        let mut round = Self { body: BodyBuilder::new(), time_us, jobs: vec![], claims: vec![] };
-        round.add_jobs(&table, &mut requests);
+        let mut round =
+            Self { body: RecordBatchBuilder::new(), time_us, writes: vec![], assignments: vec![] };
+        round.add_writes(&table, &mut requests);
         for queue in table.iter() {
-            if round.has_room() {
-                queue.chores(now).for_each(|fact| round.add(queue.name(), &fact));
+            if round.has_capacity() {
+                queue.maintenance_events(now).for_each(|event| round.add(queue.name(), &event));
             }
             if !queue.moving(1).is_empty() {
-                partition.moving.notify_one();
+                partition.move_ready.notify_one();
             }
         }
-        let waiter = round.add_takes(&table, &mut requests, now);
+        let waiter = round.add_assignments(&table, &mut requests, now);
         let timer = table.iter().filter_map(|queue| queue.next_change_ms(now)).min();
-        let rest = timer.map(Duration::from_millis).into_iter().chain(waiter).min();
-        (round, rest.map(|rest| rest.min(REST_MAX)))
+        let sleep_for = timer.map(Duration::from_millis).into_iter().chain(waiter).min();
+        (round, sleep_for.map(|sleep_for| sleep_for.min(SLEEP_MAX)))
     }
 
     fn is_empty(&self) -> bool {
-        self.body.is_empty() && self.jobs.is_empty()
+        self.body.is_empty() && self.writes.is_empty()
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.body.len() < ROUND_BYTES
     }
 
-    fn add(&mut self, queue: &QueueName, fact: &Fact) {
-        self.push(&Topic::State.of(queue), b"", &fact.encode(), Extras::NONE);
+    fn add(&mut self, queue: &QueueName, event: &QueueEvent) {
+        self.push(&QueueTopic::State.name_for(queue), b"", &event.encode(), RecordAttributes::NONE);
     }
 
-    fn push(&mut self, topic: &str, key: &[u8], payload: &[u8], extras: Extras<'_>) {
+    fn push(&mut self, topic: &str, key: &[u8], payload: &[u8], attributes: RecordAttributes<'_>) {
         let time_us = self.time_us + u64::from(self.body.records());
-        self.body.push(&Record { time_us, extras, ..Record::new(topic, key, payload) });
+        self.body.push(&Record { time_us, attributes, ..Record::new(topic, key, payload) });
     }
 
-    fn add_jobs(&mut self, table: &Table, requests: &mut Requests) {
+    fn add_writes(&mut self, table: &QueueTable, requests: &mut PendingRequests) {
         let mut done: BTreeMap<QueueName, Vec<Receipt>> = BTreeMap::new();
         let mut done_bytes = 0;
         while self.body.len() + done_bytes < ROUND_BYTES
-            && let Some(job) = requests.jobs.pop_front()
+            && let Some(write) = requests.writes.pop_front()
         {
             let mut messages = 0;
-            match &job.work {
-                Work::Fact(Fact::Done(receipts)) => {
-                    done.entry(job.queue.clone()).or_default().extend(receipts);
+            match &write.op {
+                QueueOp::Event(QueueEvent::Ack(receipts)) => {
+                    done.entry(write.queue.clone()).or_default().extend(receipts);
                     done_bytes += size_of_val(&receipts[..]);
                 }
-                Work::Fact(fact) => self.add(&job.queue, fact),
-                Work::Redrive { to, below } => {
-                    if let Some(ids) = table.get(job.queue.as_str()).and_then(|q| q.free(*below)) {
+                QueueOp::Event(event) => self.add(&write.queue, event),
+                QueueOp::Redrive { to, below } => {
+                    if let Some(ids) =
+                        table.get(write.queue.as_str()).and_then(|q| q.redrivable(*below))
+                    {
                         messages = ids.iter().map(|ids| u64::from(ids.1)).sum();
-                        let fact = Fact::Move { messages: ids, to: to.clone(), dead: false };
-                        self.add(&job.queue, &fact);
+                        let event = QueueEvent::Move {
+                            messages: ids,
+                            to: to.clone(),
+                            is_dead_letter: false,
+                        };
+                        self.add(&write.queue, &event);
                     }
                 }
-                Work::Carry(records) => {
-                    let topic = Topic::Carried.of(&job.queue);
-                    for (key, payload, extras) in records {
-                        self.push(&topic, key, payload, extras.get());
+                QueueOp::Rewrite(records) => {
+                    let topic = QueueTopic::Carried.name_for(&write.queue);
+                    for (key, payload, attributes) in records {
+                        self.push(&topic, key, payload, attributes.get());
                     }
                 }
             }
-            self.jobs.push((job, messages));
+            self.writes.push((write, messages));
         }
         for (queue, mut receipts) in done {
             receipts.sort_unstable();
-            let mut joined = Vec::new();
-            receipts.into_iter().for_each(|receipt| receipt.add_to(&mut joined));
-            self.add(&queue, &Fact::Done(joined));
+            let mut merged = Vec::new();
+            receipts.into_iter().for_each(|receipt| receipt.add_to(&mut merged));
+            self.add(&queue, &QueueEvent::Ack(merged));
         }
     }
 
-    /// Serves the waiting workers in their order, and answers those whose time is up. Returns the time until the
-    /// earliest deadline of the workers that still wait.
-    fn add_takes(
+    /// Serves the waiting workers in their order, and responds to those whose deadline has passed. Returns the time
+    /// until the earliest deadline of the workers that still wait.
+    fn add_assignments(
         &mut self,
-        table: &Table,
-        requests: &mut Requests,
-        now: Moment,
+        table: &QueueTable,
+        requests: &mut PendingRequests,
+        now: ClockReading,
     ) -> Option<Duration> {
         let (instant, mut first) = (Instant::now(), None::<Instant>);
         requests.waiters.retain(|name, waiters| {
-            let mut offers = table.get(name.as_str()).map(|queue| Offers::new(queue, now));
+            let mut selector =
+                table.get(name.as_str()).map(|queue| MessageSelector::new(queue, now));
             for _ in 0..waiters.len() {
-                let Some(waiter) = waiters.pop_front().filter(|w| !w.answer.is_closed()) else {
+                let Some(waiter) = waiters.pop_front().filter(|w| !w.reply.is_closed()) else {
                     continue;
                 };
-                let (wanted, has_room) = (&waiter.wanted, self.has_room());
-                let offers = offers.as_mut().filter(|_| has_room);
-                let messages = offers.map(|offers| offers.pick(wanted.max, wanted.whole_groups));
+                let (params, has_capacity) = (&waiter.request, self.has_capacity());
+                let selector = selector.as_mut().filter(|_| has_capacity);
+                let messages =
+                    selector.map(|selector| selector.pick(params.max, params.whole_groups));
                 if let Some(messages) = messages.filter(|messages| !messages.is_empty()) {
-                    let by = waiter.by.clone();
-                    let claim = Claim::new(table, name.clone(), waiter, messages.clone());
-                    self.add(name, &Fact::Take { messages, hold_ms: claim.hold_ms, by });
-                    self.claims.push(claim);
-                } else if has_room && waiter.until <= instant {
-                    // A worker that has left needs no answer.
-                    let _ = waiter.answer.send(Ok(Grant::default()));
+                    let worker = waiter.worker.clone();
+                    let assignment =
+                        PendingAssignment::new(table, name.clone(), waiter, messages.clone());
+                    self.add(
+                        name,
+                        &QueueEvent::Assign {
+                            messages,
+                            visibility_timeout_ms: assignment.visibility_timeout_ms,
+                            worker,
+                        },
+                    );
+                    self.assignments.push(assignment);
+                } else if has_capacity && waiter.deadline <= instant {
+                    // A worker that has left needs no response.
+                    let _ = waiter.reply.send(Ok(Assignment::default()));
                 } else {
-                    first = Some(first.map_or(waiter.until, |first| first.min(waiter.until)));
+                    first = Some(first.map_or(waiter.deadline, |first| first.min(waiter.deadline)));
                     waiters.push_back(waiter);
                 }
             }
@@ -203,22 +222,26 @@ impl Round {
     }
 
     async fn run(self, partition: &Partition, term: Term) -> Result<(), StoreError> {
-        let Self { body, jobs, claims, .. } = self;
-        let stored =
-            if body.is_empty() { Ok(()) } else { partition.store_own(body.finish(), term).await };
-        // A caller that has left needs no answer.
-        for (Job { queue, work, answer }, messages) in jobs {
-            let _ = answer.send(stored.clone().map(|()| match work {
-                Work::Fact(fact) => {
-                    Written { confirmed: partition.desk.table().confirms(&queue, &fact), messages }
-                }
-                _ => Written { confirmed: Vec::new(), messages },
+        let Self { body, writes, assignments, .. } = self;
+        let stored = if body.is_empty() {
+            Ok(())
+        } else {
+            partition.append_as_leader(body.finish(), term).await
+        };
+        // A caller that has left needs no response.
+        for (QueueWrite { queue, op, reply }, messages) in writes {
+            let _ = reply.send(stored.clone().map(|()| match op {
+                QueueOp::Event(event) => QueueWriteResult {
+                    confirmed: partition.queues.table().confirms(&queue, &event),
+                    messages,
+                },
+                _ => QueueWriteResult { confirmed: Vec::new(), messages },
             }));
         }
-        for claim in claims {
+        for assignment in assignments {
             match &stored {
-                Ok(()) => partition.desk.grant(claim, Offset(0)),
-                Err(error) => drop(claim.waiter.answer.send(Err(error.clone()))),
+                Ok(()) => partition.queues.complete_assignment(assignment, Offset(0)),
+                Err(error) => drop(assignment.waiter.reply.send(Err(error.clone()))),
             }
         }
         stored

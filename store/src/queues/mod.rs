@@ -2,23 +2,23 @@
 //! on the partition's leader, reads messages from the disk, and forwards requests between brokers.
 //!
 //! ```text
-//! access ─▶ asking ─┬─ this broker leads ────────────────▶ serving ─▶ desk ─▶ dispatcher ─▶ the partition's log
-//!                   └─ another one leads ─▶ peer door ─▶ ──┘   └─ reading: the records of the messages
+//! handle ─▶ client ─┬─ this broker leads ───────────────▶ handler ─▶ queues ─▶ dispatcher ─▶ the partition's log
+//!                   └─ another one leads ─▶ peer RPC ─▶ ──┘   └─ read: the records of the messages
 //! ```
 //!
-//! This module does not handle sending, because a message is an ordinary record (`writer.rs`). `control/moves.rs`
+//! This module does not handle sending, because a message is an ordinary record (`writer.rs`). `control/dead_letter.rs`
 //! writes dead letters.
 
-mod asking;
+mod client;
+mod delivered;
 mod dispatcher;
-mod reading;
+mod handler;
+mod read;
 mod request;
-mod serving;
-mod tasks;
 
-pub use asking::{ask, carry};
+pub use client::{rewrite_before, send_to_leader};
+pub use delivered::{DeliveredMessage, DeliveredMessages};
 pub use dispatcher::dispatch;
-pub use reading::read;
-pub use request::Request;
-pub use serving::{serve_peer, write};
-pub use tasks::{Task, Tasks};
+pub use handler::{serve_peer, write};
+pub use read::read;
+pub use request::QueueRequest;

@@ -1,93 +1,107 @@
-//! The requests that only the leader of a partition can answer, and their form between brokers.
+//! The requests that only the leader of a partition can serve, and their form between brokers.
 //!
-//! A request is JSON. An answer is a checksum, JSON, and the records of the messages that a worker receives.
+//! A request is JSON. A response is a checksum, JSON, and the records of the messages that a worker receives.
 
 use std::io;
 use std::time::Duration;
 
 use aklight_common::queue::QueueName;
-use aklight_queue::Fact;
+use aklight_queue::QueueEvent;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::tasks::Tasks;
+use super::delivered::DeliveredMessages;
 use crate::error::StoreError;
-use crate::message::{checked, get_body, get_bytes, open, put_body, put_bytes, seal};
-use crate::partition::desk::{Wanted, Written};
+use crate::message::{
+    get_bytes, get_record_batch, put_bytes, put_record_batch, seal, verify_checksum, with_checksum,
+};
+use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
 
 /// A request to the leader. Every request is safe to repeat.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Hands out messages to the worker `by`.
-    Receive { queue: QueueName, wanted: Wanted, by: String },
-    /// Writes a fact, which is a change of the queue's state.
-    Write { queue: QueueName, fact: Fact },
+pub enum QueueRequest {
+    /// Assigns messages to the worker `by`.
+    Receive {
+        queue: QueueName,
+        #[serde(rename = "wanted")]
+        params: ReceiveRequest,
+        #[serde(rename = "by")]
+        worker: String,
+    },
+    /// Writes a queue event.
+    Write {
+        queue: QueueName,
+        #[serde(rename = "fact")]
+        event: QueueEvent,
+    },
     /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
-    /// Only messages with an id below `below` are moved, and only if no worker holds them.
+    /// Only messages with an id below `below` are moved, and only if they are not in flight.
     Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
     /// Saves unfinished messages before the offset `below` from retention, by copying them to the end of the log. One
     /// request copies at most one batch.
-    Carry { below: u64 },
+    #[serde(rename = "carry")]
+    Rewrite { below: u64 },
 }
 
-/// The answer of the leader. Only one of the two fields is filled, depending on the request.
+/// The response of the leader. Only one of the two fields is filled, depending on the request.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct QueueAnswer {
-    pub written: Written,
-    pub tasks: Tasks,
+pub struct QueueResponse {
+    pub written: QueueWriteResult,
+    pub tasks: DeliveredMessages,
 }
 
 /// The form in which the leader sends a `StoreError` to another broker. Errors without a variant here become `Broken`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Refusal {
+enum RemoteError {
     Busy(String),
     Unavailable(String),
     Unknown(String),
     Broken(String),
 }
 
-impl Request {
+impl QueueRequest {
     /// Returns how long the leader may wait for messages.
     pub(super) fn wait(&self) -> Duration {
         match self {
-            Self::Receive { wanted, .. } => Duration::from_millis(wanted.wait_ms.into()),
+            Self::Receive { params, .. } => Duration::from_millis(params.wait_ms.into()),
             _ => Duration::ZERO,
         }
     }
 }
 
-pub(super) fn encode_answer(answer: Result<QueueAnswer, StoreError>) -> Bytes {
-    let answer = answer.map_err(|error| match error {
-        StoreError::Busy(text) => Refusal::Busy(text),
-        StoreError::Unavailable(text) => Refusal::Unavailable(text),
-        StoreError::Unknown(text) => Refusal::Unknown(text),
-        other => Refusal::Broken(other.to_string()),
+pub(super) fn encode_response(response: Result<QueueResponse, StoreError>) -> Bytes {
+    let response = response.map_err(|error| match error {
+        StoreError::Busy(text) => RemoteError::Busy(text),
+        StoreError::Unavailable(text) => RemoteError::Unavailable(text),
+        StoreError::Unknown(text) => RemoteError::Unknown(text),
+        other => RemoteError::Broken(other.to_string()),
     });
-    // Encoding fails only for maps whose keys are not text, and an answer has none.
-    let head = serde_json::to_vec(&answer).unwrap_or_default();
-    let body = answer.map(|answer| answer.tasks.body).unwrap_or_default();
-    let mut out = checked(64 + head.len() + body.bytes.len());
-    put_bytes(&mut out, &head);
-    put_body(&mut out, &body);
+    // Encoding fails only for maps whose keys are not text, and a response has none.
+    let header = serde_json::to_vec(&response).unwrap_or_default();
+    let body = response.map(|response| response.tasks.body).unwrap_or_default();
+    let mut out = with_checksum(64 + header.len() + body.bytes.len());
+    put_bytes(&mut out, &header);
+    put_record_batch(&mut out, &body);
     seal(out)
 }
 
-pub(super) fn decode_answer(message: Bytes) -> Result<QueueAnswer, StoreError> {
-    let decode = || -> io::Result<Result<QueueAnswer, Refusal>> {
-        let mut message = open(message)?;
-        let mut answer: Result<QueueAnswer, _> = serde_json::from_slice(&get_bytes(&mut message)?)?;
-        if let Ok(answer) = &mut answer {
-            answer.tasks.body = get_body(&mut message)?;
+pub(super) fn decode_response(message: Bytes) -> Result<QueueResponse, StoreError> {
+    let decode = || -> io::Result<Result<QueueResponse, RemoteError>> {
+        let mut message = verify_checksum(message)?;
+        let mut response: Result<QueueResponse, _> =
+            serde_json::from_slice(&get_bytes(&mut message)?)?;
+        if let Ok(response) = &mut response {
+            response.tasks.body = get_record_batch(&mut message)?;
         }
-        Ok(answer)
+        Ok(response)
     };
-    let answer = decode().map_err(|error| StoreError::Unknown(error.to_string()))?;
-    answer.map_err(|refusal| match refusal {
-        Refusal::Busy(text) => StoreError::Busy(text),
-        Refusal::Unavailable(text) => StoreError::Unavailable(text),
-        Refusal::Unknown(text) => StoreError::Unknown(text),
-        Refusal::Broken(text) => StoreError::Broken(text),
+    let response = decode().map_err(|error| StoreError::Unknown(error.to_string()))?;
+    response.map_err(|error| match error {
+        RemoteError::Busy(text) => StoreError::Busy(text),
+        RemoteError::Unavailable(text) => StoreError::Unavailable(text),
+        RemoteError::Unknown(text) => StoreError::Unknown(text),
+        RemoteError::Broken(text) => StoreError::Internal(text),
     })
 }

@@ -1,17 +1,18 @@
-//! Reading: new records as they arrive ([`live`]), the newest record of each topic ([`newest`]), the records of a time
-//! span ([`span`]), and records one after another ([`scan`]). `reader` reads batches for all of them. `when` determines
-//! when a record was received. [`watch`] lets thousands of subscribers skip the new records that they do not want.
+//! Reading: new records as they arrive ([`subscription`]), the latest record of each topic ([`latest`]), the records of
+//! a time range ([`time_range`]), and records one after another ([`scan`]). `reader` reads batches for all of them.
+//! `ingest_time` determines when a record was received. [`watch`] lets thousands of subscribers skip new records that
+//! do not match.
 //!
 //! All of them read the same log, up to the high watermark and never beyond, and pass the records to their caller. A
 //! reader keeps only its position in the log, so a slow reader costs the broker no memory.
 
 pub mod barrier;
-pub mod live;
-pub mod newest;
+mod ingest_time;
+pub mod latest;
 pub mod reader;
 pub mod scan;
-pub mod span;
+pub mod subscription;
+pub mod time_range;
 pub mod watch;
-mod when;
 
-pub use reader::Sink;
+pub use reader::RecordSink;

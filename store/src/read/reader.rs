@@ -12,15 +12,15 @@ use crate::partition::Partition;
 const READ_BYTES: usize = 256 << 10;
 
 /// The size in bytes of the first read, and of each read after the reader has skipped ahead in the log. The reader
-/// skips ahead only if the wanted topics are rare, so a large read would mostly return unwanted records. One block of
-/// the log's index covers about this many bytes.
+/// skips ahead only if the matching topics are rare, so a large read would mostly return non-matching records. One
+/// block of the log's index covers about this many bytes.
 const FIRST_READ_BYTES: usize = 16 << 10;
 
 /// The maximum number of records that are scanned without an index. For so few records, an index lookup would take
 /// longer than the scan.
 const NEAR_RECORDS: u64 = 512;
 
-/// Whether there are so few records between two offsets that asking an index is not worthwhile.
+/// Whether there are so few records between two offsets that an index lookup is not worthwhile.
 #[must_use]
 pub const fn is_near(from: Offset, to: Offset) -> bool {
     to.0.saturating_sub(from.0) <= NEAR_RECORDS
@@ -29,13 +29,13 @@ pub const fn is_near(from: Offset, to: Offset) -> bool {
 /// The size of the next read when a log is read piece by piece. It is small at first and after records were skipped,
 /// and grows as long as each read begins where the previous one ended.
 #[derive(Default)]
-pub struct Stride(usize);
+pub struct ReadAheadSize(usize);
 
-impl Stride {
+impl ReadAheadSize {
     /// Returns the size in bytes of the next read, which begins at `from`. The previous read ended at `before`.
     pub fn next(&mut self, before: Offset, from: Offset) -> usize {
-        let goes_on = from == before && self.0 > 0;
-        self.0 = if goes_on { (4 * self.0).min(READ_BYTES) } else { FIRST_READ_BYTES };
+        let is_sequential = from == before && self.0 > 0;
+        self.0 = if is_sequential { (4 * self.0).min(READ_BYTES) } else { FIRST_READ_BYTES };
         self.0
     }
 
@@ -46,13 +46,13 @@ impl Stride {
 }
 
 /// The function that receives the records that were read.
-pub type Sink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
+pub type RecordSink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
 
 /// Reads batches, starting with the batch that contains the offset `from`, up to the offset `to` (exclusive).
 /// The list is empty if no record is stored there yet.
 ///
 /// # Errors
-/// A [`Gap`] if the records were deleted or are damaged. Any other error ends the read.
+/// A [`Gap`] if the records were deleted or are corrupt. Any other error ends the read.
 pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch>, StoreError> {
     read_up_to(partition, from, to, READ_BYTES)
 }
@@ -85,35 +85,35 @@ pub fn read_up_to(
             resume: first,
             text: format!("the first offset kept in partition {id} is {first}"),
         })),
-        Err(ReadError::Damaged { from, file, .. }) if partition.group().has_copies() => {
+        Err(ReadError::Corrupt { from, file, .. }) if partition.group().is_replicated() => {
             Err(StoreError::Unavailable(format!(
-                "the records from offset {from} on in partition {id} are damaged on this broker's disk (set aside in {}) and are being fetched from another broker: try again, or ask another broker",
+                "the records from offset {from} on in partition {id} are corrupt on this broker's disk (set aside in {}) and are being fetched from another broker: try again, or use another broker",
                 file.display()
             )))
         }
-        Err(ReadError::Damaged { from, resume, file, .. }) => Err(StoreError::Gap(Gap {
+        Err(ReadError::Corrupt { from, resume, file, .. }) => Err(StoreError::Gap(Gap {
             resume,
             text: format!(
-                "the records from offset {from} on in partition {id} are damaged on disk (set aside in {}): the next offset that can be read is {resume}",
+                "the records from offset {from} on in partition {id} are corrupt on disk (set aside in {}): the next offset that can be read is {resume}",
                 file.display()
             ),
         })),
         Err(error) => {
             tracing::error!(partition = id.0, %error, "the log cannot be read");
-            Err(StoreError::Broken(format!("partition {id} cannot be read: {error}")))
+            Err(StoreError::Internal(format!("partition {id} cannot be read: {error}")))
         }
     }
 }
 
 /// Passes the committed records at these offsets to `sink`. The offsets must be in ascending order. Records that were
-/// deleted or are damaged beyond repair are left out.
+/// deleted or are corrupt beyond repair are left out.
 ///
 /// # Errors
-/// When the disk does not answer, or the stored records do not decode.
-pub fn pick(
+/// When the disk does not respond, or the stored records do not decode.
+pub fn read_offsets(
     partition: &Partition,
     mut offsets: &[Offset],
-    sink: Sink<'_>,
+    sink: RecordSink<'_>,
 ) -> Result<(), StoreError> {
     while let Some(&first) = offsets.first() {
         // The read is not limited to the high watermark, because the caller may learn of a committed batch just before
@@ -123,12 +123,12 @@ pub fn pick(
             read => read?.into_iter().next(),
         };
         let end = batch.as_ref().map_or(first, |batch| batch.header.end_offset()).max(first.next());
-        let (wanted, later) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
+        let (in_batch, later) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
         for record in batch.iter().flat_map(|batch| records(batch, first)) {
             let (offset, record) = record?;
-            match wanted.binary_search(&offset) {
+            match in_batch.binary_search(&offset) {
                 Ok(_) => sink(partition.id, offset, &record),
-                Err(after) if after == wanted.len() => break,
+                Err(after) if after == in_batch.len() => break,
                 Err(_) => {}
             }
         }
@@ -142,19 +142,19 @@ pub fn records(
     batch: &Batch,
     from: Offset,
 ) -> impl Iterator<Item = Result<(Offset, Record<'_>), StoreError>> {
-    records_on(batch, from, |_| true)
+    filtered_records(batch, from, |_| true)
 }
 
-/// Returns the records of a batch that have a wanted topic and are at or after `from`, each with its offset.
-/// The names of the other topics are not checked for valid UTF-8, which saves time in a batch with many topics.
-pub fn records_on(
+/// Returns the records of a batch that have a matching topic and are at or after `from`, each with its offset. The
+/// names of the other topics are not checked for valid UTF-8, which saves time in a batch with many topics.
+pub fn filtered_records(
     batch: &Batch,
     from: Offset,
-    wanted: impl Fn(&[u8]) -> bool,
+    predicate: impl Fn(&[u8]) -> bool,
 ) -> impl Iterator<Item = Result<(Offset, Record<'_>), StoreError>> {
     let base = batch.header.base_offset.0;
     let mut records = batch.records();
-    let read = std::iter::from_fn(move || records.next_wanted(&wanted));
+    let read = std::iter::from_fn(move || records.next_matching(&predicate));
     read.zip(base..).skip_while(move |(_, offset)| *offset < from.0).filter_map(
         |(record, offset)| {
             let record = record.transpose()?.map(|record| (Offset(offset), record));

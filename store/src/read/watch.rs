@@ -1,13 +1,13 @@
-//! Tells subscribers which parts of the log hold records for their pattern.
+//! Tracks for subscribers which parts of the log hold records for their pattern.
 //!
 //! A subscriber normally looks at every new record. If 10,000 subscribers each want a different topic, every record is
 //! examined 10,000 times but sent only once. So one task, the scanner, matches each new topic against the patterns of
-//! all [`Watch`]es. For each pattern that matches, it stores the offsets of the batch and wakes the pattern's
+//! all [`PatternWatch`]es. For each pattern that matches, it stores the offsets of the batch and wakes the pattern's
 //! subscribers. The scanner runs only while there is a watch.
 //!
-//! A stretch is a range of offsets that is noted for a pattern. Invariant: each record before the scanner's position
-//! that matches a pattern lies in one of that pattern's stretches. A stretch may also hold other records, so a pattern
-//! needs only a few stretches, however far its subscribers lag.
+//! Each pattern has a list of offset ranges. Invariant: each record before the scanner's position that matches a
+//! pattern lies in one of that pattern's ranges. A range may also hold other records, so a pattern needs only a few
+//! ranges, however far its subscribers lag.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,44 +22,44 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::live::{Live, MET_MAX, Pushed, Take};
 use super::reader;
+use super::subscription::{DeliverFn, MATCH_NODES_MAX, PushResult, SubscriptionSet};
 use crate::error::StoreError;
 use crate::partition::{Partition, Partitions};
 
-/// The maximum number of stretches (offset ranges) that a pattern keeps for a partition. At the limit, the two oldest
-/// are merged, so a subscriber that lags that far also reads the records between them.
-const STRETCHES_MAX: usize = 8;
+/// The maximum number of offset ranges that a pattern keeps for a partition. At the limit, the two oldest are merged,
+/// so a subscriber that lags that far also reads the records between them.
+const RANGES_MAX: usize = 8;
 
 /// The patterns that are watched on this broker.
-pub struct Watches {
+pub struct WatchRegistry {
     partitions: Arc<Partitions>,
-    patterns: Mutex<Patterns>,
+    patterns: Mutex<WatchedPatterns>,
     /// For each partition, the offset up to which records were matched against the patterns. It changes only while
     /// `patterns` is locked.
     scanned: Vec<AtomicU64>,
 }
 
 #[derive(Default)]
-struct Patterns {
-    tree: PatternTree<Watched>,
+struct WatchedPatterns {
+    tree: PatternTree<WatchedPattern>,
     scanner: Option<AbortOnDropHandle<()>>,
 }
 
-struct Watched {
+struct WatchedPattern {
     watches: Cell<usize>,
-    stretches: watch::Sender<Vec<Stretches>>,
+    ranges: watch::Sender<Vec<MatchRanges>>,
 }
 
 /// The parts of one partition that may hold records for a pattern, oldest first.
-struct Stretches(VecDeque<Range<Offset>>);
+struct MatchRanges(VecDeque<Range<Offset>>);
 
-impl Stretches {
+impl MatchRanges {
     fn add(&mut self, new: Range<Offset>) {
         match self.0.back_mut() {
             Some(last) if last.end >= new.start => last.end = new.end,
             _ => {
-                if self.0.len() == STRETCHES_MAX
+                if self.0.len() == RANGES_MAX
                     && let Some(oldest) = self.0.pop_front()
                 {
                     self.0[0].start = oldest.start;
@@ -72,42 +72,44 @@ impl Stretches {
     /// Returns the next offsets that a subscriber at `position` must read. If it need not read any, the range is empty
     /// and begins at the offset to which the subscriber may skip.
     fn after(&self, position: Offset, scanned: Offset) -> Range<Offset> {
-        let next = self.0.iter().find(|stretch| stretch.end > position).cloned();
+        let next = self.0.iter().find(|range| range.end > position).cloned();
         let next = next.unwrap_or(scanned..scanned);
         next.start.max(position)..next.end.max(position)
     }
 }
 
-impl Watched {
-    fn note(&self, partition: PartitionId, stretch: Range<Offset>) {
-        self.stretches.send_modify(|all| all[partition.0 as usize].add(stretch));
+impl WatchedPattern {
+    fn add_range(&self, partition: PartitionId, range: Range<Offset>) {
+        self.ranges.send_modify(|all| all[partition.0 as usize].add(range));
     }
 }
 
-impl Watches {
+impl WatchRegistry {
     pub fn new(partitions: Arc<Partitions>) -> Arc<Self> {
         let scanned = partitions.iter().map(|_| AtomicU64::new(0)).collect();
         Arc::new(Self { partitions, patterns: Mutex::default(), scanned })
     }
 
     /// Begins to watch a pattern.
-    pub fn watch(self: &Arc<Self>, pattern: Pattern) -> Watch {
+    pub fn watch(self: &Arc<Self>, pattern: Pattern) -> PatternWatch {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
             self.partitions.iter().for_each(|all| self.set_scanned(all.id, all.end()));
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
-        let stretches = if let Some(known) = patterns.tree.get(&pattern) {
-            known.watches.update(|watches| watches + 1);
-            known.stretches.subscribe()
+        let ranges = if let Some(entry) = patterns.tree.get(&pattern) {
+            entry.watches.update(|watches| watches + 1);
+            entry.ranges.subscribe()
         } else {
             // All records scanned so far count as possible matches, because they were not checked for this pattern.
-            let past = |of: &Partition| Stretches(VecDeque::from([Offset(0)..self.scanned(of.id)]));
-            let (stretches, receiver) = watch::channel(self.partitions.iter().map(past).collect());
-            patterns.tree.insert(&pattern, Watched { watches: Cell::new(1), stretches });
+            let past = |partition: &Partition| {
+                MatchRanges(VecDeque::from([Offset(0)..self.scanned(partition.id)]))
+            };
+            let (ranges, receiver) = watch::channel(self.partitions.iter().map(past).collect());
+            patterns.tree.insert(&pattern, WatchedPattern { watches: Cell::new(1), ranges });
             receiver
         };
-        Watch { watches: self.clone(), pattern, stretches }
+        PatternWatch { watches: self.clone(), pattern, ranges }
     }
 
     fn scanned(&self, partition: PartitionId) -> Offset {
@@ -138,13 +140,14 @@ impl Watches {
     fn scan_some(&self, partition: &Partition) -> bool {
         let (id, end) = (partition.id, partition.end());
         let batches = reader::read(partition, self.scanned(id), end).unwrap_or_default();
-        let (tree, mut met) = (&mut self.patterns.lock().tree, 0);
+        let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
         let mut from = self.scanned(id);
         let mut is_complete = !batches.is_empty();
         for batch in &batches {
             let upto = batch.header.end_offset();
-            is_complete = upto <= from || note_batch(tree, id, batch, from..upto, &mut met);
+            is_complete =
+                upto <= from || match_batch(tree, id, batch, from..upto, &mut nodes_visited);
             if !is_complete {
                 break;
             }
@@ -153,7 +156,7 @@ impl Watches {
         if !is_complete && from < end {
             // The unscanned records count as possible matches for every pattern. Each subscriber then reads them
             // itself, and sees any read error.
-            tree.for_each_mut(&mut |watched| watched.note(id, from..end));
+            tree.for_each_mut(&mut |watched| watched.add_range(id, from..end));
             from = end;
         }
         self.set_scanned(id, from);
@@ -161,80 +164,85 @@ impl Watches {
     }
 }
 
-/// Adds the offset range `stretch` to every pattern that matches a topic of the batch. Returns false if the batch does
-/// not decode, or if matching has visited so many nodes (`met`) that it would delay other tasks.
-fn note_batch(
-    tree: &PatternTree<Watched>,
+/// Adds the offset range `range` to every pattern that matches a topic of the batch. Returns false if the batch does
+/// not decode, or if matching has visited so many nodes (`nodes_visited`) that it would delay other tasks.
+fn match_batch(
+    tree: &PatternTree<WatchedPattern>,
     partition: PartitionId,
     batch: &Batch,
-    stretch: Range<Offset>,
-    met: &mut usize,
+    range: Range<Offset>,
+    nodes_visited: &mut usize,
 ) -> bool {
-    let mut note = |topic| {
-        tree.matches(std::str::from_utf8(topic).ok()?, met, &mut |watched| {
-            watched.note(partition, stretch.clone());
+    let mut visit = |topic| {
+        tree.matches(std::str::from_utf8(topic).ok()?, nodes_visited, &mut |watched| {
+            watched.add_range(partition, range.clone());
             ControlFlow::Continue(())
         });
-        (*met <= MET_MAX).then_some(())
+        (*nodes_visited <= MATCH_NODES_MAX).then_some(())
     };
     let mut records = batch.stored_records();
-    std::iter::from_fn(|| records.next(&mut note)).all(|record| record.is_ok())
+    std::iter::from_fn(|| records.next(&mut visit)).all(|record| record.is_ok())
 }
 
-/// Tells one subscriber where the log has records for its pattern. Dropping it ends the subscriber's watch.
-pub struct Watch {
-    watches: Arc<Watches>,
+/// Tracks where the log has records for one subscriber's pattern. Dropping it ends the watch.
+pub struct PatternWatch {
+    watches: Arc<WatchRegistry>,
     pattern: Pattern,
-    stretches: watch::Receiver<Vec<Stretches>>,
+    ranges: watch::Receiver<Vec<MatchRanges>>,
 }
 
-impl Watch {
+impl PatternWatch {
     /// Waits until records that may match the pattern have arrived since the last call of `push`.
     pub async fn changed(&mut self) {
         // The sender lives as long as this watch.
-        let _ = self.stretches.changed().await;
+        let _ = self.ranges.changed().await;
     }
 }
 
-/// Works like [`Live::push_batches`], but skips the parts of the log in which `watches` found no match. `live` must
-/// subscribe only to the patterns of these watches.
+/// Works like [`SubscriptionSet::push_batches`], but skips the parts of the log in which `watches` found no match.
+/// `live` must subscribe only to the patterns of these watches.
 pub(crate) fn push(
-    watches: &mut [Watch],
-    live: &mut Live,
-    take: Take<'_>,
-) -> Result<Pushed, StoreError> {
-    watches.iter_mut().for_each(|watch| watch.stretches.mark_unchanged());
-    let (mut pushed, met) = (Pushed::default(), Cell::new(0));
-    let Some(Watch { watches: all, .. }) = watches.first() else { return Ok(pushed) };
+    watches: &mut [PatternWatch],
+    subscriptions: &mut SubscriptionSet,
+    deliver: DeliverFn<'_>,
+) -> Result<PushResult, StoreError> {
+    watches.iter_mut().for_each(|watch| watch.ranges.mark_unchanged());
+    let (mut pushed, nodes_visited) = (PushResult::default(), Cell::new(0));
+    let Some(PatternWatch { watches: all, .. }) = watches.first() else { return Ok(pushed) };
     for partition in all.partitions.iter() {
-        let next = skip(all, watches, live, partition.id);
-        live.push_range(partition, next, take, &met, &mut pushed)?;
-        pushed.more |= !skip(all, watches, live, partition.id).is_empty();
+        let next = skip(all, watches, subscriptions, partition.id);
+        subscriptions.push_range(partition, next, deliver, &nodes_visited, &mut pushed)?;
+        pushed.more |= !skip(all, watches, subscriptions, partition.id).is_empty();
     }
     Ok(pushed)
 }
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
-fn skip(all: &Watches, own: &[Watch], live: &mut Live, partition: PartitionId) -> Range<Offset> {
-    // `scanned` must be read before the stretches (the offset ranges with matches). The scanner adds a stretch before
-    // it advances `scanned`, so in this order no match is missed.
-    let (scanned, position) = (all.scanned(partition), live.next(partition));
+fn skip(
+    all: &WatchRegistry,
+    own: &[PatternWatch],
+    subscriptions: &mut SubscriptionSet,
+    partition: PartitionId,
+) -> Range<Offset> {
+    // `scanned` must be read before the match ranges. The scanner adds a range before it advances `scanned`, so in this
+    // order no match is missed.
+    let (scanned, position) = (all.scanned(partition), subscriptions.next(partition));
     let after =
-        |watch: &Watch| watch.stretches.borrow()[partition.0 as usize].after(position, scanned);
+        |watch: &PatternWatch| watch.ranges.borrow()[partition.0 as usize].after(position, scanned);
     let first = own.iter().map(after).filter(|next| !next.is_empty()).min_by_key(|next| next.start);
-    // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not noted
-    // yet.
-    let known = scanned.max(position);
-    let next = first.map_or(known..known, |first| first.start.min(known)..first.end);
-    live.reach(partition, next.start);
+    // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not
+    // recorded yet.
+    let limit = scanned.max(position);
+    let next = first.map_or(limit..limit, |first| first.start.min(limit)..first.end);
+    subscriptions.advance_to(partition, next.start);
     next
 }
 
-impl Drop for Watch {
+impl Drop for PatternWatch {
     fn drop(&mut self) {
         let mut patterns = self.watches.patterns.lock();
-        let Some(known) = patterns.tree.get(&self.pattern) else { return };
-        if known.watches.replace(known.watches.get() - 1) == 1 {
+        let Some(entry) = patterns.tree.get(&self.pattern) else { return };
+        if entry.watches.replace(entry.watches.get() - 1) == 1 {
             patterns.tree.remove(&self.pattern);
         }
         if patterns.tree.is_empty() {
@@ -255,13 +263,13 @@ mod tests {
             matches in prop::collection::vec(any::<bool>(), 0..80),
             start in 0..90_u64,
         ) {
-            let mut stretches = Stretches(VecDeque::new());
+            let mut ranges = MatchRanges(VecDeque::new());
             let matching = (0..).zip(&matches).filter_map(|(at, is)| is.then_some(at));
-            matching.clone().for_each(|at| stretches.add(Offset(at)..Offset(at + 1)));
-            prop_assert!(stretches.0.len() <= STRETCHES_MAX);
+            matching.clone().for_each(|at| ranges.add(Offset(at)..Offset(at + 1)));
+            prop_assert!(ranges.0.len() <= RANGES_MAX);
             let (scanned, mut position, mut read) = (Offset(matches.len() as u64), Offset(start), vec![]);
             loop {
-                let next = stretches.after(position, scanned);
+                let next = ranges.after(position, scanned);
                 read.extend(next.start.0..next.end.0);
                 position = next.end;
                 if next.is_empty() {
@@ -269,9 +277,9 @@ mod tests {
                 }
             }
             prop_assert_eq!(position, scanned.max(Offset(start)));
-            let wanted: Vec<_> = matching.filter(|at| *at >= start).collect();
-            prop_assert!(wanted.iter().all(|at| read.contains(at)));
-            prop_assert!(wanted.len() >= STRETCHES_MAX - 1 || read == wanted);
+            let expected: Vec<_> = matching.filter(|at| *at >= start).collect();
+            prop_assert!(expected.iter().all(|at| read.contains(at)));
+            prop_assert!(expected.len() >= RANGES_MAX - 1 || read == expected);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Encodes Raft's own state: votes, log ids and memberships. The formats are this project's own, so that a new version
 //! of openraft changes no file on disk.
 //!
-//! Votes and log ids are little-endian numbers. Memberships are JSON, because people may want to read them:
+//! Votes and log ids are little-endian numbers. Memberships are JSON, because users may want to read them:
 //! `{"configs":[[1,2,3]],"nodes":{"1":"broker1:7090"}}`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_log::{Batch, BatchKind};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -42,12 +42,12 @@ fn membership_from(file: MembershipFile) -> io::Result<Membership> {
     Membership::new(file.configs, nodes).map_err(io::Error::other)
 }
 
-/// Encodes a membership (which brokers have copies of a Raft group) as the body of a log entry.
+/// Encodes a membership (which brokers have replicas of a Raft group) as the body of a log entry.
 pub(super) fn encode_membership(membership: &Membership) -> io::Result<Bytes> {
     Ok(serde_json::to_vec(&membership_file(membership))?.into())
 }
 
-/// Decodes a membership (which brokers have copies of a Raft group) from the body of a log entry.
+/// Decodes a membership (which brokers have replicas of a Raft group) from the body of a log entry.
 pub(super) fn decode_membership(body: &[u8]) -> io::Result<Membership> {
     membership_from(serde_json::from_slice(body)?)
 }
@@ -82,7 +82,7 @@ pub(super) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let (term, rest) = number(bytes)?;
     let (voted_for, rest) = number(rest)?;
     let [committed @ (0 | 1)] = rest else {
-        return Err(nonsense("vote"));
+        return Err(decode_error("vote"));
     };
     let leader = openraft::impls::leader_id_std::LeaderId { term, voted_for };
     Ok(Vote::from_leader_id(leader, *committed == 1))
@@ -103,17 +103,17 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
     let (term, rest) = number(bytes)?;
     let (index, rest) = number(rest)?;
     if !rest.is_empty() {
-        return Err(nonsense("log id"));
+        return Err(decode_error("log id"));
     }
     Ok(Some(log_id(term, index)))
 }
 
 /// Converts an entry of openraft into a batch of the log.
-pub(super) fn batch_of(entry: Entry) -> io::Result<Batch> {
+pub(super) fn entry_to_batch(entry: Entry) -> io::Result<Batch> {
     let (kind, body) = match entry.payload {
-        EntryPayload::Blank => (BatchKind::Blank, Body::default()),
+        EntryPayload::Blank => (BatchKind::Blank, RecordBatch::default()),
         EntryPayload::Membership(membership) => {
-            (BatchKind::Membership, Body::other(encode_membership(&membership)?))
+            (BatchKind::Membership, RecordBatch::opaque(encode_membership(&membership)?))
         }
         EntryPayload::Normal(Proposal { kind, body, .. }) => (kind, body),
     };
@@ -122,7 +122,7 @@ pub(super) fn batch_of(entry: Entry) -> io::Result<Batch> {
 }
 
 /// Converts a batch of the log into an entry of openraft.
-pub(super) fn entry_of(batch: Batch) -> io::Result<Entry> {
+pub(super) fn batch_to_entry(batch: Batch) -> io::Result<Entry> {
     let header = batch.header;
     let payload = match header.kind {
         BatchKind::Blank => Payload::Blank,
@@ -137,8 +137,8 @@ pub(super) fn entry_of(batch: Batch) -> io::Result<Entry> {
 
 /// Converts a batch that another broker sent into an entry of openraft. Its offset in this broker's log is not known
 /// yet.
-pub(super) fn sent_entry_of(batch: Batch) -> io::Result<Entry> {
-    let mut entry = entry_of(batch)?;
+pub(super) fn received_batch_to_entry(batch: Batch) -> io::Result<Entry> {
+    let mut entry = batch_to_entry(batch)?;
     if let Payload::Normal(proposal) = &mut entry.payload {
         proposal.base_offset = None;
     }
@@ -149,9 +149,9 @@ fn number(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
     bytes
         .split_first_chunk::<8>()
         .map(|(number, rest)| (u64::from_le_bytes(*number), rest))
-        .ok_or_else(|| nonsense("number"))
+        .ok_or_else(|| decode_error("number"))
 }
 
-fn nonsense(what: &str) -> io::Error {
+fn decode_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("a stored {what} cannot be decoded"))
 }

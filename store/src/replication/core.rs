@@ -1,4 +1,4 @@
-//! The component that decides the order of a Raft group's entries: this broker by itself if it has the only copy, or
+//! The component that decides the order of a Raft group's entries: this broker by itself if it has the only replica, or
 //! else the library openraft.
 
 use std::io;
@@ -6,25 +6,25 @@ use std::sync::Arc;
 
 use openraft::{Config, Raft, SnapshotPolicy};
 
-use super::alone::Alone;
 use super::log_store::LogStore;
 use super::network::Network;
 use super::peers::Peers;
-use super::state_machine::StateMachine;
-use super::terms::Terms;
+use super::single_replica::SingleReplica;
+use super::state_machine::StateMachineAdapter;
+use super::terms::TermValidator;
 use super::transport::GroupId;
-use super::types::Types;
+use super::types::RaftTypes;
 
 /// The component that decides the order of a Raft group's entries.
 #[derive(Clone)]
-pub(super) enum Core {
-    /// This broker has the only copy of the log, and orders the entries by itself.
-    Alone(Arc<Alone>),
-    Raft(Raft<Types, StateMachine>),
+pub(super) enum Consensus {
+    /// This broker has the only replica of the log, and orders the entries by itself.
+    Single(Arc<SingleReplica>),
+    Raft(Raft<RaftTypes, StateMachineAdapter>),
 }
 
 /// Starts an election with this broker as the candidate.
-pub(super) async fn elect(raft: &Raft<Types, StateMachine>) -> io::Result<()> {
+pub(super) async fn elect(raft: &Raft<RaftTypes, StateMachineAdapter>) -> io::Result<()> {
     raft.trigger().elect(false).await.map_err(io::Error::other)
 }
 
@@ -33,9 +33,9 @@ pub(super) async fn start_raft(
     id: GroupId,
     peers: &Arc<Peers>,
     store: LogStore,
-    state: &StateMachine,
-    terms: &Arc<Terms>,
-) -> io::Result<Raft<Types, StateMachine>> {
+    state: &StateMachineAdapter,
+    terms: &Arc<TermValidator>,
+) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
     let network = Network { peers: peers.clone(), group: id, terms: terms.clone() };
     let config = Arc::new(raft_config(id)?);
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
@@ -56,7 +56,7 @@ fn raft_config(id: GroupId) -> io::Result<Config> {
         election_timeout_max: 450,
         enable_pre_vote: Some(true),
         // A restarted leader must not continue in its old term. It could then become the leader before it has applied
-        // its log's entries of that term. That would break the promise of `Role::Leads` that a leader has applied all
+        // its log's entries of that term. That would break the promise of `Role::Leader` that a leader has applied all
         // entries from before it took over.
         enable_leader_restore: Some(false),
         max_payload_entries: 64,

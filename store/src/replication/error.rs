@@ -24,12 +24,12 @@ pub fn too_new(what: &str) -> io::Error {
 }
 
 /// Returns advice for the user about a Raft group that does not start. There is no advice if a newer release wrote the
-/// data folder, because the folder is then not damaged, and `cause` already says what to do.
+/// data directory, because the directory is then not corrupt, and `cause` already says what to do.
 fn advice(cause: &io::Error) -> &'static str {
     if cause.to_string().contains(TOO_NEW) {
         return "";
     }
-    "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older folder does not have; if this is the only broker, restore its folder from a backup"
+    "; if the cluster has other brokers, replace this one (aklight cluster replace), because they rely on votes and records that an empty or older data directory does not have; if this is the only broker, restore its data directory from a backup"
 }
 
 #[cfg(test)]
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_of_a_newer_release_is_not_to_be_replaced() {
+    fn a_data_directory_of_a_newer_release_gets_no_replace_advice() {
         let text = |cause| GroupError { id: GroupId::Metadata, what: "fails", cause }.to_string();
         let through_openraft = io::Error::other(format!("when applying: {}", too_new("level 9")));
         for cause in [too_new("level 9"), through_openraft] {

@@ -1,16 +1,16 @@
 //! One replicated log and its state machine, ready for proposals.
 //!
-//! [`Group::propose`] keeps the order of its callers: entries are appended in the order proposed. The answer comes when
-//! the entry is durable on a majority and applied. Until then the caller holds a [`Proposed`], and may propose more.
-//! Proposals are accepted only on the broker that leads the group. [`Group::write`] passes a command on to the leader,
-//! and [`Group::barrier`] asks the leader how far the group is committed.
+//! [`RaftGroup::propose`] keeps the order of its callers: entries are appended in the order proposed. The response
+//! comes when the entry is durable on a majority and applied. Until then the caller holds a [`PendingProposal`], and
+//! may propose more. Proposals are accepted only on the broker that leads the group. [`RaftGroup::write`] forwards a
+//! command to the leader, and [`RaftGroup::barrier`] fetches the commit index from the leader.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{BrokerId, Offset, RaftIndex, Term};
-use aklight_log::{Health, Log};
+use aklight_log::{Log, LogHealth};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::ClientWriteError;
@@ -21,66 +21,66 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::alone::Alone;
-use super::core::{Core, elect, start_raft};
+use super::core::{Consensus, elect, start_raft};
 use super::error::GroupError;
 use super::log_store::LogStore;
-use super::machine::Machine;
 use super::peers::Peers;
-use super::questions::Questions;
+use super::replicated_state::ReplicatedStateMachine;
 use super::role::{self, Role};
-use super::state_machine::{StateMachine, off_the_runtime};
-use super::terms::Terms;
+use super::single_replica::SingleReplica;
+use super::singleflight::SingleFlight;
+use super::state_machine::{StateMachineAdapter, spawn_blocking_io};
+use super::terms::TermValidator;
 use super::transport::{GroupId, Peer};
-use super::types::{Applied, Proposal, ProposeError, Types, log_id};
+use super::types::{AppliedEntry, Proposal, ProposeError, RaftTypes, log_id};
 
 /// How long a starting broker may take to become the leader and apply the log, if it is the only voter of a
 /// Raft group. Applying the entries since the last checkpoint usually takes less than a second. The limit is
 /// a minute to allow for a slow disk.
-const RECOVERY_WAIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long retention waits for a purge. If it takes longer, the next round of retention tries again.
-const PURGE_WAIT: Duration = Duration::from_secs(10);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The free disk space, in bytes, that is required to reopen a log that has stopped accepting writes.
-const RENEWAL_BYTES: u64 = 1 << 20;
+const REOPEN_BYTES: u64 = 1 << 20;
 
 /// What a Raft group needs to start on this broker.
 pub struct GroupConfig {
     /// The id of the group.
     pub id: GroupId,
-    /// The group's log, which is open and not damaged.
+    /// The group's log, which is open and not corrupt.
     pub log: Log,
     /// The state machine that the group replicates.
-    pub machine: Arc<dyn Machine>,
+    pub state_machine: Arc<dyn ReplicatedStateMachine>,
     /// The other brokers.
     pub peers: Arc<Peers>,
-    /// Which brokers have copies of the group's log at first. Used only if the group is new.
-    pub begin: Begin,
+    /// Which brokers have replicas of the group's log at first. Used only if the group is new.
+    pub bootstrap: BootstrapMode,
 }
 
 /// How a new Raft group begins. A group that already has stored state ignores this setting.
 #[derive(Debug, Clone)]
-pub enum Begin {
+pub enum BootstrapMode {
     /// The new Raft group consists of the listed brokers, including this one. Each writes the first log entry by
     /// itself, so the group can begin even if some of them are not running. The first broker of the list starts an
     /// election at once.
-    With(Vec<Peer>),
-    /// Other brokers already have copies of the log, and will send the existing entries to this broker.
+    Members(Vec<Peer>),
+    /// Other brokers already have replicas of the log, and will send the existing entries to this broker.
     Join,
 }
 
-/// A proposal that is not answered yet.
-pub struct Proposed(ProposalAnswer);
+/// A proposal whose result is not known yet.
+pub struct PendingProposal(ProposalReceiver);
 
-enum ProposalAnswer {
-    Raft(oneshot::Receiver<ClientWriteResult<Types>>),
-    Alone(oneshot::Receiver<Applied>),
+enum ProposalReceiver {
+    Raft(oneshot::Receiver<ClientWriteResult<RaftTypes>>),
+    Single(oneshot::Receiver<AppliedEntry>),
 }
 
-/// Which broker leads a Raft group, and whether this broker's copy of its log can be written.
+/// Which broker leads a Raft group, and whether the local replica can be written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupStatus {
+pub struct GroupHealth {
     /// The broker that leads, if there is one.
     pub leader: Option<BrokerId>,
     /// Why the log can no longer be written, or `None` if it can.
@@ -89,76 +89,82 @@ pub struct GroupStatus {
 
 /// This broker's part in a running Raft group. Clones are handles of the same group.
 #[derive(Clone)]
-pub struct Group {
+pub struct RaftGroup {
     pub(super) id: GroupId,
-    core: Arc<RwLock<Core>>,
+    core: Arc<RwLock<Consensus>>,
     /// Held while the group switches to openraft from [`Alone`], the code that runs a group with only one replica. The
     /// `bool` says whether the group was shut down.
-    opening: Arc<Mutex<bool>>,
-    pub(super) state: StateMachine,
+    switch_lock: Arc<Mutex<bool>>,
+    pub(super) state: StateMachineAdapter,
     pub(super) peers: Arc<Peers>,
     pub(super) log: Log,
-    pub(super) terms: Arc<Terms>,
-    pub(super) questions: Arc<Questions>,
+    pub(super) terms: Arc<TermValidator>,
+    pub(super) read_index_requests: Arc<SingleFlight>,
     roles: Arc<watch::Sender<Role>>,
 }
 
-impl Group {
+impl RaftGroup {
     /// Starts this broker's replica of a Raft group. If it is the only replica, then on return this broker is the
     /// leader and has applied all entries of the log.
     ///
     /// # Errors
-    /// When the stored state is damaged, or this broker does not become the leader.
+    /// When the stored state is corrupt, or this broker does not become the leader.
     pub async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let id = config.id;
         // `recover` runs in a separate task, so that several Raft groups can read their logs in parallel.
         let started = AbortOnDropHandle::new(tokio::spawn(Self::recover(config))).await;
-        let died = |died| GroupError { id, what: "does not start", cause: io::Error::other(died) };
-        started.map_err(died)?
+        let join_error = |join_error| GroupError {
+            id,
+            what: "does not start",
+            cause: io::Error::other(join_error),
+        };
+        started.map_err(join_error)?
     }
 
     /// Starts the group from the entries that its log holds.
     async fn recover(config: GroupConfig) -> Result<Self, GroupError> {
-        let GroupConfig { id, log, machine, peers, begin } = config;
+        let GroupConfig { id, log, state_machine, peers, bootstrap } = config;
         let failed = |what, cause| GroupError { id, what, cause };
-        let state =
-            StateMachine::open(machine, log.clone()).map_err(|e| failed("cannot be opened", e))?;
-        let terms = Arc::new(Terms::default());
+        let state = StateMachineAdapter::open(state_machine, log.clone())
+            .map_err(|e| failed("cannot be opened", e))?;
+        let terms = Arc::new(TermValidator::default());
         let mut store = LogStore::new(log.clone(), state.clone(), terms.clone(), peers.clone());
         store.finish_install().await.map_err(|e| failed("cannot be recovered", e))?;
-        let has_first_turn = match begin {
-            Begin::With(members) => {
+        let is_initial_leader = match bootstrap {
+            BootstrapMode::Members(members) => {
                 let is_first = members.first().is_some_and(|first| first.id == peers.me());
-                store.begin(members).await.map_err(|e| failed("cannot be created", e))? && is_first
+                store.bootstrap(members).await.map_err(|e| failed("cannot be created", e))?
+                    && is_first
             }
-            Begin::Join => false,
+            BootstrapMode::Join => false,
         };
         // The Raft group runs without openraft (as `Alone`) only if this broker knows no other brokers. If it knows
-        // any, it must not lead by itself: its data folder may be an old copy, and another broker may be the leader by
-        // now.
-        let alone = if peers.others().is_empty() {
-            let alone = Alone::start(peers.me(), &log, &state, &mut store).await;
-            alone.map_err(|e| failed("cannot be recovered", e))?
+        // any, it must not lead by itself: its data directory may be an old copy, and another broker may be the leader
+        // by now.
+        let single = if peers.others().is_empty() {
+            let single = SingleReplica::start(peers.me(), &log, &state, &mut store).await;
+            single.map_err(|e| failed("cannot be recovered", e))?
         } else {
             None
         };
-        let is_alone = alone.is_some();
-        let core = match alone {
-            Some(alone) => Core::Alone(alone),
+        let is_single = single.is_some();
+        let core = match single {
+            Some(single) => Consensus::Single(single),
             None => {
                 let raft = start_raft(id, &peers, store, &state, &terms).await;
-                Core::Raft(raft.map_err(|e| failed("cannot be recovered", e))?)
+                Consensus::Raft(raft.map_err(|e| failed("cannot be recovered", e))?)
             }
         };
-        let roles = Arc::new(watch::channel(Role::Nobody).0);
-        let (core, opening) = (Arc::new(RwLock::new(core)), Arc::default());
-        let questions = Arc::default();
-        let group = Self { id, core, opening, state, peers, log, terms, questions, roles };
+        let roles = Arc::new(watch::channel(Role::NoLeader).0);
+        let (core, switch_lock) = (Arc::new(RwLock::new(core)), Arc::default());
+        let read_index_requests = Arc::default();
+        let group =
+            Self { id, core, switch_lock, state, peers, log, terms, read_index_requests, roles };
         group.follow_roles();
-        if is_alone {
-            group.keep_apart(has_first_turn);
+        if is_single {
+            group.checkpoint_membership(is_initial_leader);
         } else {
-            let started = group.ask_to_lead(has_first_turn).await;
+            let started = group.campaign(is_initial_leader).await;
             started.map_err(|e| failed("does not become the leader", e))?;
         }
         Ok(group)
@@ -166,47 +172,47 @@ impl Group {
 
     fn follow_roles(&self) {
         match self.core() {
-            Core::Alone(alone) => drop(self.roles.send_replace(Role::Leads(alone.term()))),
-            Core::Raft(raft) => role::follow(&raft, self.peers.me(), self.roles.clone()),
+            Consensus::Single(single) => drop(self.roles.send_replace(Role::Leader(single.term()))),
+            Consensus::Raft(raft) => role::follow(&raft, self.peers.me(), self.roles.clone()),
         }
     }
 
-    fn core(&self) -> Core {
+    fn core(&self) -> Consensus {
         self.core.read().clone()
     }
 
-    /// Returns the handle of openraft, or `None` if this broker has the only copy and orders the entries by itself.
-    pub(super) fn raft(&self) -> Option<Raft<Types, StateMachine>> {
+    /// Returns the handle of openraft, or `None` if this broker has the only replica and orders the entries by itself.
+    pub(super) fn raft(&self) -> Option<Raft<RaftTypes, StateMachineAdapter>> {
         match self.core() {
-            Core::Alone(_) => None,
-            Core::Raft(raft) => Some(raft),
+            Consensus::Single(_) => None,
+            Consensus::Raft(raft) => Some(raft),
         }
     }
 
-    /// Allows other brokers to have copies of the log. [`Alone`] can manage only a single copy, so this function
+    /// Allows other brokers to have replicas of the log. [`Alone`] can manage only a single replica, so this function
     /// replaces it with openraft. Until openraft has elected a leader, no entry is proposed, and callers have to try
     /// again.
-    pub(super) async fn open_to_others(&self) -> io::Result<Raft<Types, StateMachine>> {
+    pub(super) async fn ensure_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
         let group = self.clone();
-        // The switch to openraft (`hand_over`) runs in a separate task, so that it completes even if the caller is
+        // The switch to openraft (`switch_to_raft`) runs in a separate task, so that it completes even if the caller is
         // cancelled. A half-done switch could leave the group with neither `Alone` nor openraft running.
-        tokio::spawn(async move { group.hand_over().await }).await.map_err(io::Error::other)?
+        tokio::spawn(async move { group.switch_to_raft().await }).await.map_err(io::Error::other)?
     }
 
-    async fn hand_over(&self) -> io::Result<Raft<Types, StateMachine>> {
-        let is_shut_down = self.opening.lock().await;
+    async fn switch_to_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
+        let is_shut_down = self.switch_lock.lock().await;
         if *is_shut_down {
             return Err(io::Error::other("the broker is shutting down"));
         }
-        let alone = match self.core() {
-            Core::Raft(raft) => return Ok(raft),
-            Core::Alone(alone) => alone,
+        let single = match self.core() {
+            Consensus::Raft(raft) => return Ok(raft),
+            Consensus::Single(single) => single,
         };
         // Write the checkpoint before giving up the leader's role. If the write fails because the disk is full, nothing
         // has changed yet, and this broker remains the leader.
         self.checkpoint().await?;
-        self.roles.send_replace(Role::Nobody);
-        let closed = alone.close().await;
+        self.roles.send_replace(Role::NoLeader);
+        let closed = single.close().await;
         // Closing fails if the log has failed. `follow_roles` then makes this broker the leader again, so that the log
         // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
@@ -214,23 +220,24 @@ impl Group {
         let raft = match raft.await {
             Ok(raft) => raft,
             Err(error) => {
-                self.stay_alone().await?;
+                self.restart_single_replica().await?;
                 return Err(error);
             }
         };
-        *self.core.write() = Core::Raft(raft.clone());
+        *self.core.write() = Consensus::Raft(raft.clone());
         self.follow_roles();
-        self.ask_to_lead(false).await?;
+        self.campaign(false).await?;
         Ok(raft)
     }
 
     /// Called after openraft has failed to start. Returns the group to the mode without Raft, in which this broker has
-    /// the only copy of the log.
-    async fn stay_alone(&self) -> io::Result<()> {
+    /// the only replica of the log.
+    async fn restart_single_replica(&self) -> io::Result<()> {
         let mut store = self.log_store();
-        let alone = Alone::start(self.peers.me(), &self.log, &self.state, &mut store).await?;
-        if let Some(alone) = alone {
-            *self.core.write() = Core::Alone(alone);
+        let single =
+            SingleReplica::start(self.peers.me(), &self.log, &self.state, &mut store).await?;
+        if let Some(single) = single {
+            *self.core.write() = Consensus::Single(single);
             self.follow_roles();
         }
         Ok(())
@@ -241,16 +248,16 @@ impl Group {
     }
 
     /// Starts an election without waiting for the election timeout, if this broker is the only voter or is chosen to be
-    /// the group's first leader (`has_first_turn`).
-    async fn ask_to_lead(&self, has_first_turn: bool) -> io::Result<()> {
+    /// the group's first leader (`is_initial_leader`).
+    async fn campaign(&self, is_initial_leader: bool) -> io::Result<()> {
         let Some(raft) = self.raft() else { return Ok(()) };
-        // `is_initialized` must be called before `voters`. Until openraft has answered that call, `voters` may not
+        // `is_initialized` must be called before `voters`. Until openraft has completed that call, `voters` may not
         // reflect the membership stored in the log.
         if !raft.is_initialized().await.map_err(io::Error::other)? {
             Ok(())
         } else if self.voters() == [self.peers.me()] {
-            self.lead_alone(&raft, has_first_turn).await
-        } else if has_first_turn {
+            self.elect_sole_voter(&raft, is_initial_leader).await
+        } else if is_initial_leader {
             elect(&raft).await
         } else {
             Ok(())
@@ -258,71 +265,78 @@ impl Group {
     }
 
     /// Sets whether this broker may be elected. It votes in any case.
-    pub fn may_lead(&self, may: bool) {
+    pub fn set_electable(&self, electable: bool) {
         if let Some(raft) = self.raft() {
-            raft.runtime_config().elect(may);
+            raft.runtime_config().elect(electable);
         }
     }
 
-    /// Stops openraft's timers if this broker leads and has the only copy of the log, and starts them otherwise.
+    /// Stops openraft's timers if this broker leads and has the only replica of the log, and starts them otherwise.
     /// Without followers, no heartbeats are needed. The timers tick fifty times a second, which would take most of the
     /// processor time of an idle broker.
-    pub fn rest_if_alone(&self) {
+    pub fn pause_ticks_if_single(&self) {
         let Some(raft) = self.raft() else { return };
-        let rests = self.state.is_only_copy() && matches!(self.role(), Role::Leads(_));
-        raft.runtime_config().tick(!rests);
+        let is_idle = self.state.is_single_replica() && matches!(self.role(), Role::Leader(_));
+        raft.runtime_config().tick(!is_idle);
     }
 
     /// Makes this broker the leader at once. As the only voter it need not wait for a message from another leader.
-    async fn lead_alone(&self, raft: &Raft<Types, StateMachine>, is_new: bool) -> io::Result<()> {
+    async fn elect_sole_voter(
+        &self,
+        raft: &Raft<RaftTypes, StateMachineAdapter>,
+        is_new: bool,
+    ) -> io::Result<()> {
         if raft.current_leader().await.is_none() {
             elect(raft).await?;
         }
         let mut roles = self.roles.subscribe();
-        tokio::time::timeout(RECOVERY_WAIT, roles.wait_for(|role| matches!(role, Role::Leads(_))))
-            .await
-            .map_err(|_| io::Error::other("it took too long"))?
-            .map_err(io::Error::other)?;
-        self.keep_apart(is_new);
+        tokio::time::timeout(
+            RECOVERY_TIMEOUT,
+            roles.wait_for(|role| matches!(role, Role::Leader(_))),
+        )
+        .await
+        .map_err(|_| io::Error::other("it took too long"))?
+        .map_err(io::Error::other)?;
+        self.checkpoint_membership(is_new);
         Ok(())
     }
 
-    /// Writes a checkpoint if the group is new or has no checkpoint. The checkpoint is a backup of the
-    /// membership, which is otherwise only in the log's first entry. Without the backup, damage to that entry
-    /// could mean that no broker can become the leader.
-    fn keep_apart(&self, is_new: bool) {
+    /// Writes a checkpoint if the group is new or has no checkpoint. The checkpoint is a backup of the membership,
+    /// which is otherwise only in the log's first entry. Without the backup, corruption to that entry could mean that
+    /// no broker can become the leader.
+    fn checkpoint_membership(&self, is_new: bool) {
         if is_new || !matches!(self.log.read_checkpoint(), Ok(Some(_))) {
             self.checkpoint_soon();
         }
     }
 
-    /// Whether this broker has the only copy of the log and commits entries without the Raft library (openraft).
+    /// Whether this broker has the only replica of the log and commits entries without the Raft library (openraft).
     #[must_use]
-    pub fn commits_alone(&self) -> bool {
-        matches!(&*self.core.read(), Core::Alone(_))
+    pub fn is_single_replica(&self) -> bool {
+        matches!(&*self.core.read(), Consensus::Single(_))
     }
 
-    /// Whether other brokers have copies of the group's log too.
+    /// Whether other brokers have replicas of the group's log too.
     #[must_use]
-    pub fn has_copies(&self) -> bool {
-        !self.state.is_alone()
+    pub fn is_replicated(&self) -> bool {
+        !self.state.has_no_known_peers()
     }
 
-    /// Whether reopening this broker's copy of the log might make it writable again. The disk must have room.
-    /// Without other copies, the log itself must have failed, because an entry that cannot be applied would fail again.
+    /// Whether reopening the local replica might make it writable again. The disk must have space. Without other
+    /// replicas, the log itself must have failed, because an entry that cannot be applied would fail again.
     #[must_use]
-    pub fn may_be_renewed(&self) -> bool {
-        let is_repairable = self.has_copies() || self.log.health() != Health::Writable;
-        is_repairable && self.log.check_room(RENEWAL_BYTES).is_ok()
+    pub fn may_reopen(&self) -> bool {
+        let is_repairable = self.is_replicated() || self.log.health() != LogHealth::Writable;
+        is_repairable && self.log.check_space(REOPEN_BYTES).is_ok()
     }
 
-    /// Whether a read of this broker's copy has found damage that can be repaired from another copy.
+    /// Whether a read of the local replica has found corruption that can be repaired from another replica.
     #[must_use]
-    pub fn is_damaged(&self) -> bool {
-        self.has_copies() && self.log.has_found_damage()
+    pub fn needs_repair(&self) -> bool {
+        self.is_replicated() && self.log.has_found_corruption()
     }
 
-    /// Returns this broker's copy of the group's log.
+    /// Returns the local replica.
     #[must_use]
     pub const fn log(&self) -> &Log {
         &self.log
@@ -352,7 +366,7 @@ impl Group {
     /// When the state cannot be written.
     pub async fn checkpoint(&self) -> io::Result<()> {
         let state = self.state.clone();
-        off_the_runtime(move || state.write_checkpoint()).await
+        spawn_blocking_io(move || state.write_checkpoint()).await
     }
 
     /// Writes a checkpoint in the background. No caller waits for it, because the log holds the same data.
@@ -367,38 +381,42 @@ impl Group {
     ///
     /// # Errors
     /// When the group has stopped.
-    pub async fn propose(&self, proposal: Proposal, term: Term) -> Result<Proposed, ProposeError> {
+    pub async fn propose(
+        &self,
+        proposal: Proposal,
+        term: Term,
+    ) -> Result<PendingProposal, ProposeError> {
         let raft = match self.core() {
-            Core::Alone(alone) if alone.term() == term => {
-                return alone
+            Consensus::Single(single) if single.term() == term => {
+                return single
                     .propose(proposal)
                     .await
-                    .map(|told| Proposed(ProposalAnswer::Alone(told)));
+                    .map(|receiver| PendingProposal(ProposalReceiver::Single(receiver)));
             }
-            Core::Alone(_) => return Err(ProposeError::NoLeader),
-            Core::Raft(raft) => raft,
+            Consensus::Single(_) => return Err(ProposeError::NoLeader),
+            Consensus::Raft(raft) => raft,
         };
-        let (responder, answer) = ProgressResponder::complete_only();
+        let (responder, response) = ProgressResponder::complete_only();
         raft.write(proposal)
             .with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(term.0))
             .responder(responder)
             .await
             .map_err(|error| self.stopped(&error.to_string()))?;
-        Ok(Proposed(ProposalAnswer::Raft(answer)))
+        Ok(PendingProposal(ProposalReceiver::Raft(response)))
     }
 
     /// Waits until a proposal is durable on a majority and applied.
     ///
     /// # Errors
     /// When the proposal will not be committed, or when that cannot be known.
-    pub async fn committed(&self, proposed: Proposed) -> Result<Applied, ProposeError> {
-        let answer = match proposed.0 {
-            ProposalAnswer::Alone(told) => {
-                return told.await.map_err(|_| self.stopped("the log has failed"));
+    pub async fn committed(&self, proposed: PendingProposal) -> Result<AppliedEntry, ProposeError> {
+        let response = match proposed.0 {
+            ProposalReceiver::Single(receiver) => {
+                return receiver.await.map_err(|_| self.stopped("the log has failed"));
             }
-            ProposalAnswer::Raft(answer) => answer,
+            ProposalReceiver::Raft(response) => response,
         };
-        match answer.await {
+        match response.await {
             Ok(Ok(response)) => Ok(response.data),
             Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NoLeader),
             Ok(Err(error @ ClientWriteError::LogEntryDiscarded(_))) => {
@@ -421,16 +439,16 @@ impl Group {
         let end = Offset(last.header.base_offset.0 + u64::from(last.header.records));
         let id = log_id(last.header.term.0, upto.0);
         self.state.allow_purge(id, end);
-        let opening = self.opening.lock().await;
+        let switch_lock = self.switch_lock.lock().await;
         let Some(raft) = self.raft() else {
             // This broker is the group's only member, so openraft is not running. If openraft is started later, it
             // expects a snapshot that covers the purged entries, so one is built here.
             self.state.clone().build_snapshot().await?;
             return self.log_store().purge(id).await;
         };
-        drop(opening);
+        drop(switch_lock);
         raft.trigger().snapshot().await.map_err(io::Error::other)?;
-        raft.wait(Some(PURGE_WAIT))
+        raft.wait(Some(PURGE_TIMEOUT))
             .metrics(|m| m.purged.as_ref().is_some_and(|id| id.index >= upto.0), "purged")
             .await
             .map_err(io::Error::other)?;
@@ -445,19 +463,19 @@ impl Group {
 
     /// Returns which broker leads, and whether the log can still be written.
     #[must_use]
-    pub fn status(&self) -> GroupStatus {
+    pub fn status(&self) -> GroupHealth {
         let stopped = match self.core() {
-            Core::Alone(alone) => alone.failure(),
-            Core::Raft(raft) => {
+            Consensus::Single(single) => single.failure(),
+            Consensus::Raft(raft) => {
                 let metrics = raft.metrics();
                 metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string)
             }
         };
         let failed = match self.log.health() {
-            Health::Writable => stopped,
-            Health::Failed(why) => Some(why),
+            LogHealth::Writable => stopped,
+            LogHealth::Failed(reason) => Some(reason),
         };
-        GroupStatus { leader: self.role().leader(self.peers.me()), failed }
+        GroupHealth { leader: self.role().leader(self.peers.me()), failed }
     }
 
     /// Stops the group. It accepts no more entries, and writes those that it has accepted. It then writes its state to
@@ -466,16 +484,16 @@ impl Group {
     /// # Errors
     /// When the checkpoint cannot be written. The log is complete all the same.
     pub async fn shutdown(self) -> io::Result<()> {
-        // The group may be switching from single-broker mode to openraft. Locking `opening` waits for that switch to
-        // finish. Setting it to `true` marks the group as shut down, which prevents a later switch.
-        *self.opening.lock().await = true;
+        // The group may be switching from single-broker mode to openraft. Locking `switch_lock` waits for that switch
+        // to finish. Setting it to `true` marks the group as shut down, which prevents a later switch.
+        *self.switch_lock.lock().await = true;
         match self.core() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot
             // be written.
-            Core::Alone(alone) => drop(alone.close().await),
-            Core::Raft(raft) => raft.shutdown().await.map_err(io::Error::other)?,
+            Consensus::Single(single) => drop(single.close().await),
+            Consensus::Raft(raft) => raft.shutdown().await.map_err(io::Error::other)?,
         }
-        off_the_runtime(move || {
+        spawn_blocking_io(move || {
             let written = self.state.write_checkpoint();
             self.log.close();
             written
@@ -483,12 +501,12 @@ impl Group {
         .await
     }
 
-    pub(super) fn stopped(&self, why: &str) -> ProposeError {
-        let why = match self.log.health() {
-            Health::Failed(cause) => cause,
-            Health::Writable => why.to_owned(),
+    pub(super) fn stopped(&self, reason: &str) -> ProposeError {
+        let reason = match self.log.health() {
+            LogHealth::Failed(cause) => cause,
+            LogHealth::Writable => reason.to_owned(),
         };
-        tracing::debug!(group = %self.id, %why, "a proposal has no answer");
-        ProposeError::Stopped(why)
+        tracing::debug!(group = %self.id, %reason, "a proposal has no result");
+        ProposeError::Stopped(reason)
     }
 }

@@ -1,4 +1,4 @@
-//! Handles the messages that other brokers send to this broker's copy of a Raft group.
+//! Handles the messages that other brokers send to the local replica of a Raft group.
 //!
 //! The caller has already checked that the message is for this broker, this cluster and this group. A message is
 //! refused if it does not decode or if its term is impossibly high (see the module `terms`).
@@ -12,70 +12,74 @@ use futures_util::{StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftStateMachine as _;
 
-use super::group::Group;
-use super::transport::{Answers, Kind, MESSAGE_BYTES_MAX, PeerError};
-use super::types::{Snapshot, Types, Vote};
+use super::group::RaftGroup;
+use super::transport::{MESSAGE_BYTES_MAX, PeerError, ResponseStream, RpcKind};
+use super::types::{RaftTypes, Snapshot, Vote};
 use super::wire;
 
-impl Group {
-    /// Answers one message of another broker.
+impl RaftGroup {
+    /// Handles one message of another broker.
     ///
     /// # Errors
     /// When the message is invalid, or the group has stopped.
-    pub async fn handle(&self, kind: Kind, body: Bytes) -> Result<Bytes, PeerError> {
+    pub async fn handle(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
         match kind {
-            Kind::Command => return self.answer_command(body).await,
-            Kind::Barrier => return self.answer_barrier().await,
+            RpcKind::Command => return self.handle_command(body).await,
+            RpcKind::Barrier => return self.handle_barrier().await,
             _ => {}
         }
-        let raft = self.raft().ok_or_else(only_copy)?;
+        let raft = self.raft().ok_or_else(single_replica_error)?;
         match kind {
-            Kind::Append | Kind::Heartbeat => {
+            RpcKind::Append | RpcKind::Heartbeat => {
                 let request = self.append_request(body)?;
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-                let answer = raft.append_entries(request).await.map_err(refused)?;
-                Ok(wire::encode_append_answer(&answer.into_stream_result(prev, last)))
+                let response = raft.append_entries(request).await.map_err(refused)?;
+                Ok(wire::encode_append_response(&response.into_stream_result(prev, last)))
             }
-            Kind::Vote => {
+            RpcKind::Vote => {
                 let request = self.vote_request(body)?;
-                let answer = raft.vote(request).await.map_err(refused)?;
-                Ok(wire::encode_vote_answer(&answer))
+                let response = raft.vote(request).await.map_err(refused)?;
+                Ok(wire::encode_vote_response(&response))
             }
-            Kind::PreVote => {
+            RpcKind::PreVote => {
                 let request = self.vote_request(body)?;
-                let answer = raft.pre_vote(request).await.map_err(refused)?;
-                Ok(wire::encode_vote_answer(&answer))
+                let response = raft.pre_vote(request).await.map_err(refused)?;
+                Ok(wire::encode_vote_response(&response))
             }
-            Kind::TransferLeader => {
+            RpcKind::TransferLeader => {
                 let request = wire::decode_transfer(body).map_err(refused)?;
                 self.terms.check(request.from_leader()).map_err(refused)?;
-                let answer = raft.handle_transfer_leader(request).await.map_err(refused)?;
-                answer.map_err(refused)?;
+                let response = raft.handle_transfer_leader(request).await.map_err(refused)?;
+                response.map_err(refused)?;
                 Ok(Bytes::new())
             }
-            other => Err(PeerError::Refused(format!("a group does not answer {other:?}"))),
+            other => Err(PeerError::Refused(format!("a group does not handle {other:?}"))),
         }
     }
 
-    fn append_request(&self, body: Bytes) -> Result<AppendEntriesRequest<Types>, PeerError> {
+    fn append_request(&self, body: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
         let request = wire::decode_append(body).map_err(refused)?;
         self.terms.check(&request.vote).map_err(refused)?;
         Ok(request)
     }
 
-    fn vote_request(&self, body: Bytes) -> Result<VoteRequest<Types>, PeerError> {
+    fn vote_request(&self, body: Bytes) -> Result<VoteRequest<RaftTypes>, PeerError> {
         let request = wire::decode_vote_request(body).map_err(refused)?;
         self.terms.check(&request.vote).map_err(refused)?;
         Ok(request)
     }
 
-    /// Answers a stream of messages of another broker.
+    /// Handles a stream of messages of another broker.
     #[must_use]
-    pub fn handle_stream(&self, kind: Kind, bodies: BoxStream<'static, Bytes>) -> Answers {
+    pub fn handle_stream(
+        &self,
+        kind: RpcKind,
+        bodies: BoxStream<'static, Bytes>,
+    ) -> ResponseStream {
         match kind {
-            Kind::Append => self.take_entries(bodies),
-            Kind::Snapshot => self.take_snapshot(bodies),
+            RpcKind::Append => self.receive_entries(bodies),
+            RpcKind::Snapshot => self.receive_snapshot(bodies),
             other => {
                 let text = format!("a group does not accept streams of the kind {other:?}");
                 stream::iter([Err(PeerError::Refused(text))]).boxed()
@@ -83,18 +87,20 @@ impl Group {
         }
     }
 
-    fn take_entries(&self, bodies: BoxStream<'static, Bytes>) -> Answers {
-        let Some(raft) = self.raft() else { return stream::iter([Err(only_copy())]).boxed() };
+    fn receive_entries(&self, bodies: BoxStream<'static, Bytes>) -> ResponseStream {
+        let Some(raft) = self.raft() else {
+            return stream::iter([Err(single_replica_error())]).boxed();
+        };
         // If a message in `bodies` cannot be decoded, the stream ends. The leader then opens a new stream.
         let group = self.clone();
         let requests = bodies.scan((), move |(), body| {
-            // Refuse the entries if the disk has no room for them, because a failed append would stop this follower
+            // Refuse the entries if the disk has no space for them, because a failed append would stop this follower
             // until a restart. A refusal only ends the stream. The leader tries again later, so the follower catches up
-            // when there is room. Brokers keep some disk space free, and a follower may use half of that reserve.
+            // when there is space. Brokers keep some disk space free, and a follower may use half of that reserve.
             // Finishing a message of a queue writes an entry, and workers must be able to do that on full disks.
             let bytes = body.len() as u64;
-            if let Err(full) = group.log.check_room(bytes)
-                && !full.leaves_of_reserve(50, bytes)
+            if let Err(full) = group.log.check_space(bytes)
+                && !full.leaves_reserve(50, bytes)
             {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
@@ -104,39 +110,39 @@ impl Group {
                 |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
             ready(request.inspect_err(warn).ok())
         });
-        let requests: BoxStream<'static, AppendEntriesRequest<Types>> = requests.boxed();
+        let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> = requests.boxed();
         raft.stream_append(requests)
-            .map(|answer| match answer {
-                Ok(answer) => Ok(wire::encode_append_answer(&answer)),
+            .map(|response| match response {
+                Ok(response) => Ok(wire::encode_append_response(&response)),
                 Err(fatal) => Err(refused(fatal)),
             })
             .boxed()
     }
 
-    /// Receives a snapshot: first its header, then its bytes in pieces. Each message gets an answer. The last answer
+    /// Receives a snapshot: first its header, then its bytes in pieces. Each message gets a response. The last response
     /// contains this broker's Raft vote.
-    fn take_snapshot(&self, bodies: BoxStream<'static, Bytes>) -> Answers {
+    fn receive_snapshot(&self, bodies: BoxStream<'static, Bytes>) -> ResponseStream {
         let group = self.clone();
-        stream::unfold(Some((bodies, Incoming::Nothing)), move |state| {
+        stream::unfold(Some((bodies, IncomingSnapshot::Empty)), move |state| {
             let group = group.clone();
             async move {
                 let (mut bodies, incoming) = state?;
                 let body = bodies.next().await?;
-                let taken = match incoming.take(body) {
-                    Ok(Incoming::Whole(vote, snapshot)) => {
+                let received = match incoming.push(body) {
+                    Ok(IncomingSnapshot::Complete(vote, snapshot)) => {
                         if let Err(error) = group.terms.check(&vote) {
                             return Some((Err(refused(error)), None));
                         }
                         let Some(raft) = group.raft() else {
-                            return Some((Err(only_copy()), None));
+                            return Some((Err(single_replica_error()), None));
                         };
                         let installed = raft.install_full_snapshot(vote, snapshot).await;
-                        let answer = installed.map(|answer| wire::encode_vote(&answer.vote));
-                        return Some((answer.map_err(refused), None));
+                        let response = installed.map(|response| wire::encode_vote(&response.vote));
+                        return Some((response.map_err(refused), None));
                     }
-                    taken => taken,
+                    received => received,
                 };
-                Some(match taken {
+                Some(match received {
                     Ok(incoming) => (Ok(Bytes::new()), Some((bodies, incoming))),
                     Err(error) => (Err(error), None),
                 })
@@ -145,8 +151,8 @@ impl Group {
         .boxed()
     }
 
-    /// Returns the committed entries from index `from` up to `to` (exclusive), as many as fit into one message.
-    /// Another broker uses them to repair its damaged copy.
+    /// Returns the committed entries from index `from` up to `to` (exclusive), as many as fit into one message. Another
+    /// broker uses them to repair its corrupt replica.
     ///
     /// # Errors
     /// When the log does not hold the entries.
@@ -155,12 +161,12 @@ impl Group {
         committed_entries(&self.log, committed, from, to)
     }
 
-    /// Serves another broker that repairs its copy and needs the entry `index`. If this broker has purged that entry,
-    /// returns the snapshot that replaces it. Otherwise returns empty bytes.
+    /// Serves another broker that repairs its replica and needs the entry `index`. If this broker has purged that
+    /// entry, returns the snapshot that replaces it. Otherwise returns empty bytes.
     ///
     /// # Errors
-    /// When this broker has not applied that entry yet. This broker may be unable to apply it until the asking broker
-    /// is repaired.
+    /// When this broker has not applied that entry yet. This broker may be unable to apply it until the requesting
+    /// broker is repaired.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         if self.applied() < Some(index) {
             return Err(refused(format!("it has not applied entry {index} yet")));
@@ -192,50 +198,50 @@ pub fn committed_entries(
     wire::encode_entries(&batches).map_err(refused)
 }
 
-/// The maximum size in bytes of the entries in one answer to a broker that repairs its copy.
+/// The maximum size in bytes of the entries in one response to a broker that repairs its replica.
 const ENTRIES_BYTES_MAX: usize = 4 << 20;
 
-enum Incoming {
-    Nothing,
-    Some(Box<(wire::SnapshotHead, BytesMut)>),
-    Whole(Vote, Snapshot),
+enum IncomingSnapshot {
+    Empty,
+    Partial(Box<(wire::SnapshotHeader, BytesMut)>),
+    Complete(Vote, Snapshot),
 }
 
-impl Incoming {
-    fn take(self, body: Bytes) -> Result<Self, PeerError> {
+impl IncomingSnapshot {
+    fn push(self, body: Bytes) -> Result<Self, PeerError> {
         let refuse = |text: &str| Err(PeerError::Refused(text.to_owned()));
-        let taken = match self {
-            Self::Nothing => {
-                let head = wire::decode_snapshot_head(body).map_err(refused)?;
-                if head.bytes > MESSAGE_BYTES_MAX * 16 {
-                    return refuse(&format!("a snapshot of {} bytes is too long", head.bytes));
+        let received = match self {
+            Self::Empty => {
+                let header = wire::decode_snapshot_header(body).map_err(refused)?;
+                if header.bytes > MESSAGE_BYTES_MAX * 16 {
+                    return refuse(&format!("a snapshot of {} bytes is too long", header.bytes));
                 }
-                Box::new((head, BytesMut::new()))
+                Box::new((header, BytesMut::new()))
             }
-            Self::Some(mut taken) => {
-                if taken.1.len() + body.len() > taken.0.bytes {
-                    return refuse("a snapshot is longer than its first message says");
+            Self::Partial(mut received) => {
+                if received.1.len() + body.len() > received.0.bytes {
+                    return refuse("a snapshot is longer than its header states");
                 }
-                taken.1.extend_from_slice(&body);
-                taken
+                received.1.extend_from_slice(&body);
+                received
             }
-            Self::Whole(..) => return refuse("the snapshot is already complete"),
+            Self::Complete(..) => return refuse("the snapshot is already complete"),
         };
-        if taken.1.len() < taken.0.bytes {
-            return Ok(Self::Some(taken));
+        if received.1.len() < received.0.bytes {
+            return Ok(Self::Partial(received));
         }
-        let (head, bytes) = *taken;
-        if !head.announces(&bytes) {
-            return refuse("a snapshot was damaged on the network");
+        let (header, bytes) = *received;
+        if !header.matches(&bytes) {
+            return refuse("a snapshot was corrupted in transit");
         }
-        Ok(Self::Whole(head.vote, Snapshot { meta: head.meta, snapshot: bytes.freeze() }))
+        Ok(Self::Complete(header.vote, Snapshot { meta: header.meta, snapshot: bytes.freeze() }))
     }
 }
 
-/// Returns the error for a Raft message about a group whose only copy is on this broker. No other broker can have a
+/// Returns the error for a Raft message about a group whose only replica is on this broker. No other broker can have a
 /// valid vote or entries for such a group.
-fn only_copy() -> PeerError {
-    PeerError::Refused("this broker has the only copy of this group".to_owned())
+fn single_replica_error() -> PeerError {
+    PeerError::Refused("this broker has the only replica of this group".to_owned())
 }
 
 fn refused(error: impl std::fmt::Display) -> PeerError {

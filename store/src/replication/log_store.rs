@@ -18,10 +18,10 @@ use tokio::sync::oneshot;
 
 use super::codec;
 use super::peers::Peers;
-use super::state_machine::StateMachine;
-use super::terms::Terms;
+use super::state_machine::StateMachineAdapter;
+use super::terms::TermValidator;
 use super::transport::Peer;
-use super::types::{Entry, LogId, Membership, Payload, Types, Vote, log_id};
+use super::types::{Entry, LogId, Membership, Payload, RaftTypes, Vote, log_id};
 
 /// The maximum size in bytes of the entries that one read for replication returns. A follower gets the remaining
 /// entries with the next messages. This is a quarter of gRPC's usual limit of 4 MiB a message.
@@ -31,20 +31,25 @@ const READ_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) struct LogStore {
     log: Log,
-    state: StateMachine,
-    terms: Arc<Terms>,
+    state: StateMachineAdapter,
+    terms: Arc<TermValidator>,
     peers: Arc<Peers>,
 }
 
 impl LogStore {
-    pub(super) fn new(log: Log, state: StateMachine, terms: Arc<Terms>, peers: Arc<Peers>) -> Self {
+    pub(super) fn new(
+        log: Log,
+        state: StateMachineAdapter,
+        terms: Arc<TermValidator>,
+        peers: Arc<Peers>,
+    ) -> Self {
         Self { log, state, terms, peers }
     }
 
-    /// Whether no other broker has a copy. Checking the membership is not enough, because a broker that starts without
-    /// a checkpoint reads entries before it has applied any membership.
-    fn has_only_copy(&self) -> bool {
-        self.state.is_alone() && self.peers.others().is_empty()
+    /// Whether no other broker has a replica. Checking the membership is not enough, because a broker that starts
+    /// without a checkpoint reads entries before it has applied any membership.
+    fn is_single_replica(&self) -> bool {
+        self.state.has_no_known_peers() && self.peers.others().is_empty()
     }
 
     /// Finishes a snapshot installation that a crash interrupted, by purging the log up to the snapshot. openraft does
@@ -53,18 +58,18 @@ impl LogStore {
     /// them.
     pub(super) async fn finish_install(&mut self) -> io::Result<()> {
         match self.state.is_ahead_of_log() {
-            Some(place) => self.purge(place.log_id).await,
+            Some(applied) => self.purge(applied.log_id).await,
             None => Ok(()),
         }
     }
 
-    /// Writes the first entry of a group if the log is empty. This entry names the brokers that have a copy.
-    /// Returns whether the entry was written.
+    /// Writes the first entry of a group if the log is empty. This entry names the brokers that have a replica. Returns
+    /// whether the entry was written.
     ///
     /// Every member writes an identical entry, as if it had received the entry from the others. The entry's
     /// term is lower than that of any election. So writing it is safe even if votes were already cast, and no
     /// particular broker has to be running to create the group.
-    pub(super) async fn begin(&self, members: Vec<Peer>) -> io::Result<bool> {
+    pub(super) async fn bootstrap(&self, members: Vec<Peer>) -> io::Result<bool> {
         let bounds = self.log.bounds();
         if bounds.last.is_some() || bounds.purged.is_some() {
             return Ok(false);
@@ -74,29 +79,29 @@ impl LogStore {
         let voters = vec![nodes.keys().copied().collect()];
         let membership = Membership::new(voters, nodes).map_err(io::Error::other)?;
         let first = Entry { log_id: log_id(0, 0), payload: Payload::Membership(membership) };
-        let (done, waiting) = oneshot::channel();
-        let batches = vec![codec::batch_of(first)?];
-        self.log.append(batches, answer(done)).map_err(io::Error::other)?;
-        finished(waiting).await?;
+        let (done, receiver) = oneshot::channel();
+        let batches = vec![codec::entry_to_batch(first)?];
+        self.log.append(batches, completion_callback(done)).map_err(io::Error::other)?;
+        finished(receiver).await?;
         Ok(true)
     }
 
     fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         match self.log.read_indexes(RaftIndex(from), RaftIndex(to), bytes_max) {
-            Ok(batches) => batches.into_iter().map(codec::entry_of).collect(),
-            Err(ReadError::Damaged { resume_index, .. }) if self.has_only_copy() => {
-                self.stand_ins(from, resume_index.0.min(to))
+            Ok(batches) => batches.into_iter().map(codec::batch_to_entry).collect(),
+            Err(ReadError::Corrupt { resume_index, .. }) if self.is_single_replica() => {
+                self.placeholders(from, resume_index.0.min(to))
             }
-            // A broker in a cluster does not skip damaged entries, because the other brokers have copies of them. It
-            // returns the error, and repairs its log from those copies at its next start.
+            // A broker in a cluster does not skip corrupt entries, because the other brokers have replicas of them. It
+            // returns the error, and repairs its log from those replicas at its next start.
             Err(error) => Err(io::Error::other(error)),
         }
     }
 
-    /// Returns blank entries for a damaged part of the log, so that a broker without peers can skip that part. The
+    /// Returns blank entries for a corrupt part of the log, so that a broker without peers can skip that part. The
     /// state machine learns from the next readable entry which offsets are lost. A broker in a cluster fetches the real
     /// entries from its peers instead.
-    fn stand_ins(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    fn placeholders(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let term = self.term_before(from)?;
         Ok((from..to)
             .map(|index| Entry { log_id: log_id(term, index), payload: Payload::Blank })
@@ -135,7 +140,7 @@ impl LogStore {
     }
 }
 
-impl RaftLogReader<Types> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -156,7 +161,7 @@ impl RaftLogReader<Types> for LogStore {
         let Some(bytes) = vote else { return Ok(None) };
         let last = self.get_log_state().await?.last_log_id;
         let logged = last.map_or(0, |id| id.leader_id.term);
-        Ok(Some(self.terms.read(codec::decode_vote(&bytes)?, logged)))
+        Ok(Some(self.terms.sanitize_stored(codec::decode_vote(&bytes)?, logged)))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -168,10 +173,10 @@ impl RaftLogReader<Types> for LogStore {
     }
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<RaftTypes>> {
         let bounds = self.log.bounds();
         let id = |(term, index): (Term, RaftIndex)| log_id(term.0, index.0);
         let purged = bounds.purged.map(id);
@@ -184,10 +189,10 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.terms.note(vote);
-        let (done, waiting) = oneshot::channel();
-        self.log.save_vote(codec::encode_vote(vote), answer(done));
-        finished(waiting).await
+        self.terms.observe(vote);
+        let (done, receiver) = oneshot::channel();
+        self.log.save_vote(codec::encode_vote(vote), completion_callback(done));
+        finished(receiver).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -206,39 +211,40 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(committed.min(last))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let batches = entries.into_iter().map(codec::batch_of).collect::<io::Result<Vec<_>>>()?;
-        let done: aklight_log::Done = Box::new(move |result| callback.io_completed(result));
+        let batches =
+            entries.into_iter().map(codec::entry_to_batch).collect::<io::Result<Vec<_>>>()?;
+        let done: aklight_log::DoneCallback = Box::new(move |result| callback.io_completed(result));
         self.log.append(batches, done).map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        let (done, waiting) = oneshot::channel();
-        self.log.truncate_after(last.map(|id| RaftIndex(id.index)), answer(done));
-        finished(waiting).await
+        let (done, receiver) = oneshot::channel();
+        self.log.truncate_after(last.map(|id| RaftIndex(id.index)), completion_callback(done));
+        finished(receiver).await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let (done, waiting) = oneshot::channel();
-        // The purge may go past the end of the log. The log then has to be told the offset of its next record
-        // (`end_offset`). The installed snapshot provides that offset (`known`). Without a snapshot, the log keeps its
-        // current end offset.
+        let (done, receiver) = oneshot::channel();
+        // The purge may go past the end of the log. The log then needs the offset of its next record (`end_offset`).
+        // The installed snapshot provides that offset (`snapshot_end`). Without a snapshot, the log keeps its current
+        // end offset.
         let bounds = self.log.bounds();
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);
-        let known = self.state.end_of(upto);
-        let end_offset = known.or_else(|| is_past_end.then_some(bounds.end_offset));
+        let snapshot_end = self.state.end_of(upto);
+        let end_offset = snapshot_end.or_else(|| is_past_end.then_some(bounds.end_offset));
         let (term, upto) = (Term(upto.leader_id.term), RaftIndex(upto.index));
-        self.log.purge_to(term, upto, end_offset, answer(done));
-        finished(waiting).await
+        self.log.purge_to(term, upto, end_offset, completion_callback(done));
+        finished(receiver).await
     }
 }
 
-/// Decodes the index of the last committed entry from the bytes that a log has saved. This function is for
-/// programs that read a data folder without opening the log.
+/// Decodes the index of the last committed entry from the bytes that a log has saved. This function is for programs
+/// that read a data directory without opening the log.
 #[must_use]
 pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
     codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))
@@ -254,13 +260,13 @@ pub fn committed_hint(log: &Log) -> u64 {
 
 /// Returns a callback that sends an operation's result to the task that waits on `done`. The log's writer thread calls
 /// it.
-fn answer(done: oneshot::Sender<io::Result<()>>) -> aklight_log::Done {
+fn completion_callback(done: oneshot::Sender<io::Result<()>>) -> aklight_log::DoneCallback {
     Box::new(move |result| {
         // Sending fails only if the waiting task was cancelled. Then no task needs the result.
         let _ = done.send(result);
     })
 }
 
-async fn finished(waiting: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
-    waiting.await.map_err(|_| io::Error::other("the log was closed"))?
+async fn finished(receiver: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
+    receiver.await.map_err(|_| io::Error::other("the log was closed"))?
 }

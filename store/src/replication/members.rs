@@ -1,4 +1,4 @@
-//! The members of a Raft group: which brokers have copies of its log, and which of them leads.
+//! The members of a Raft group: which brokers have replicas of its log, and which of them leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,15 +9,15 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{BasicNode, ChangeMembers};
 use tokio::time::timeout;
 
-use super::group::Group;
+use super::group::RaftGroup;
 use super::role::{Role, role_of};
 use super::transport::Peer;
 
 /// How long a change of a group's members may take. A change needs two log entries, and a majority must
 /// store each of them.
-const CHANGE_WAIT: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The brokers that have copies of a Raft group's log.
+/// The brokers that have replicas of a Raft group's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     /// The brokers that vote.
@@ -31,42 +31,42 @@ pub struct Members {
 }
 
 impl Members {
-    /// Whether a broker has a copy of the group's log.
+    /// Whether a broker has a replica of the group's log.
     #[must_use]
-    pub fn has(&self, broker: BrokerId) -> bool {
+    pub fn contains(&self, broker: BrokerId) -> bool {
         self.voters.contains(&broker) || self.learners.contains(&broker)
     }
 }
 
 /// The state of a Raft group as this broker sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
+pub struct RaftGroupState {
     /// The current Raft term.
     pub term: Term,
-    /// The role of this broker in the current term. [`Group::role`] may still return the role of an earlier term.
+    /// The role of this broker in the current term. [`RaftGroup::role`] may still return the role of an earlier term.
     pub role: Role,
     /// The last entry in this broker's log.
     pub last: Option<RaftIndex>,
     /// The last entry that this broker knows to be committed.
     pub committed: Option<RaftIndex>,
-    /// The brokers that have copies of the Raft group's log.
+    /// The brokers that have replicas of the Raft group's log.
     pub members: Members,
-    /// The last entry that each copy is known to have. Only the leader knows this.
-    pub copies: BTreeMap<BrokerId, Option<RaftIndex>>,
+    /// The last entry that each replica is known to have. Only the leader knows this.
+    pub replicas: BTreeMap<BrokerId, Option<RaftIndex>>,
 }
 
-impl Group {
+impl RaftGroup {
     /// Returns the current state of the group as this broker sees it.
     #[must_use]
-    pub fn view(&self) -> View {
-        let Some(raft) = self.raft() else { return self.view_alone() };
+    pub fn view(&self) -> RaftGroupState {
+        let Some(raft) = self.raft() else { return self.single_replica_view() };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();
         let index = |id: &super::types::LogId| RaftIndex(id.index);
         let brokers = |ids: &mut dyn Iterator<Item = u64>| ids.map(BrokerId).collect();
-        View {
+        RaftGroupState {
             term: Term(metrics.current_term),
             role: role_of(&metrics, self.peers.me()),
             last: metrics.last_log_index.map(RaftIndex),
@@ -78,7 +78,7 @@ impl Group {
                 committed: metrics.membership_config.log_id().as_ref().map(|id| id.index)
                     <= metrics.local_committed.as_ref().map(|id| id.index),
             },
-            copies: metrics
+            replicas: metrics
                 .replication
                 .iter()
                 .flatten()
@@ -87,13 +87,13 @@ impl Group {
         }
     }
 
-    fn view_alone(&self) -> View {
+    fn single_replica_view(&self) -> RaftGroupState {
         let me = self.peers.me();
         let (role, last) = (self.role(), self.log.bounds().last);
-        View {
+        RaftGroupState {
             role,
             term: match role {
-                Role::Leads(term) => term,
+                Role::Leader(term) => term,
                 _ => last.map_or(Term(0), |(term, _)| term),
             },
             last: last.map(|(_, index)| index),
@@ -104,7 +104,7 @@ impl Group {
                 changing: false,
                 committed: true,
             },
-            copies: BTreeMap::from([(me, last.map(|(_, index)| index))]),
+            replicas: BTreeMap::from([(me, last.map(|(_, index)| index))]),
         }
     }
 
@@ -114,20 +114,23 @@ impl Group {
         self.view().members.voters.into_iter().collect()
     }
 
-    /// Adds a broker as a learner: it gets a copy of the log, but does not vote. Only the leader can do this.
+    /// Adds a broker as a learner: it gets a replica of the log, but does not vote. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.
     pub async fn add_learner(&self, peer: &Peer) -> io::Result<()> {
         let node = BasicNode { addr: peer.address.clone() };
-        let raft = self.open_to_others().await?;
+        let raft = self.ensure_raft().await?;
         let added = raft.add_learner(peer.id.0, node, false);
-        timeout(CHANGE_WAIT, added).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        timeout(CHANGE_TIMEOUT, added)
+            .await
+            .map_err(io::Error::other)?
+            .map_err(io::Error::other)?;
         Ok(())
     }
 
-    /// Makes these brokers the voters. Each of them must already have a copy of the group's log. A broker that was a
-    /// voter and is not in the list loses its copy. Only the leader can do this.
+    /// Makes these brokers the voters. Each of them must already have a replica of the group's log. A broker that was a
+    /// voter and is not in the list loses its replica. Only the leader can do this.
     ///
     /// # Errors
     /// When the change is not complete in time.
@@ -146,18 +149,21 @@ impl Group {
     }
 
     async fn change(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {
-        let raft = self.open_to_others().await?;
+        let raft = self.ensure_raft().await?;
         let changed = raft.change_membership(change, false);
-        timeout(CHANGE_WAIT, changed).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        timeout(CHANGE_TIMEOUT, changed)
+            .await
+            .map_err(io::Error::other)?
+            .map_err(io::Error::other)?;
         Ok(())
     }
 
-    /// Asks another broker to lead instead of this one. That broker receives all entries before it takes over.
+    /// Transfers the leadership to another broker. That broker receives all entries before it takes over.
     ///
     /// # Errors
     /// When the group has stopped.
     pub async fn transfer_to(&self, to: BrokerId) -> io::Result<()> {
-        let raft = self.open_to_others().await?;
+        let raft = self.ensure_raft().await?;
         raft.trigger().transfer_leader(to.0).await.map_err(io::Error::other)
     }
 }

@@ -15,18 +15,18 @@ use futures_util::stream::BoxStream;
 use parking_lot::RwLock;
 
 use super::transport::{
-    Answers, Envelope, GroupId, Kind, Peer, PeerError, PeerTransport, WIRE_VERSION,
+    Envelope, GroupId, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
 };
 
 /// Sends messages to other brokers. All senders share one instance.
 pub struct Peers {
     me: BrokerId,
     transport: Arc<dyn PeerTransport>,
-    known: RwLock<Known>,
+    directory: RwLock<PeerDirectory>,
 }
 
 #[derive(Default)]
-struct Known {
+struct PeerDirectory {
     cluster: String,
     addresses: BTreeMap<BrokerId, String>,
 }
@@ -35,7 +35,7 @@ impl Peers {
     /// Creates an instance that knows no brokers yet.
     #[must_use]
     pub fn new(me: BrokerId, transport: Arc<dyn PeerTransport>) -> Self {
-        Self { me, transport, known: RwLock::default() }
+        Self { me, transport, directory: RwLock::default() }
     }
 
     /// Returns the id of this broker.
@@ -47,30 +47,30 @@ impl Peers {
     /// Returns the cluster's id. It is empty while this broker belongs to no cluster.
     #[must_use]
     pub fn cluster(&self) -> String {
-        self.known.read().cluster.clone()
+        self.directory.read().cluster.clone()
     }
 
     /// Sets the cluster's id.
     pub fn set_cluster(&self, cluster: &str) {
-        cluster.clone_into(&mut self.known.write().cluster);
+        cluster.clone_into(&mut self.directory.write().cluster);
     }
 
     /// Sets the address at which other brokers reach a broker.
     pub fn set_address(&self, id: BrokerId, address: &str) {
-        self.known.write().addresses.insert(id, address.to_owned());
+        self.directory.write().addresses.insert(id, address.to_owned());
     }
 
     /// Whether a broker's address is known.
     #[must_use]
-    pub fn knows(&self, id: BrokerId) -> bool {
-        self.known.read().addresses.contains_key(&id)
+    pub fn contains(&self, id: BrokerId) -> bool {
+        self.directory.read().addresses.contains_key(&id)
     }
 
     /// Returns all brokers whose address is known. This can include this broker.
     #[must_use]
     pub fn all(&self) -> Vec<Peer> {
-        let known = self.known.read();
-        known
+        let directory = self.directory.read();
+        directory
             .addresses
             .iter()
             .map(|(id, address)| Peer { id: *id, address: address.clone() })
@@ -91,7 +91,7 @@ impl Peers {
         &self,
         to: BrokerId,
         group: GroupId,
-        kind: Kind,
+        kind: RpcKind,
         body: Bytes,
         ttl: Duration,
     ) -> Result<Bytes, PeerError> {
@@ -99,7 +99,7 @@ impl Peers {
         self.transport.call(&peer, Envelope { body, ..header }, ttl).await
     }
 
-    /// Sends a stream of messages to a broker. Each message gets one answer, in the same order.
+    /// Sends a stream of messages to a broker. Each message gets one response, in the same order.
     ///
     /// # Errors
     /// When the broker cannot be reached.
@@ -107,10 +107,10 @@ impl Peers {
         &self,
         to: BrokerId,
         group: GroupId,
-        kind: Kind,
+        kind: RpcKind,
         bodies: BoxStream<'static, Bytes>,
         ttl: Duration,
-    ) -> Result<Answers, PeerError> {
+    ) -> Result<ResponseStream, PeerError> {
         let (peer, header) = self.header(to, group, kind)?;
         let messages = bodies.map(move |body| Envelope { body, ..header.clone() }).boxed();
         self.transport.stream(&peer, kind, messages, ttl).await
@@ -120,15 +120,15 @@ impl Peers {
         &self,
         to: BrokerId,
         group: GroupId,
-        kind: Kind,
+        kind: RpcKind,
     ) -> Result<(Peer, Envelope), PeerError> {
-        let known = self.known.read();
-        let address = known.addresses.get(&to).cloned();
+        let directory = self.directory.read();
+        let address = directory.addresses.get(&to).cloned();
         let address = address
             .ok_or_else(|| PeerError::Unreachable(format!("no address of broker {to} is known")))?;
         let header = Envelope {
             version: WIRE_VERSION,
-            cluster: known.cluster.clone(),
+            cluster: directory.cluster.clone(),
             from: self.me.0,
             to: to.0,
             group: group.number(),

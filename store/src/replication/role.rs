@@ -8,18 +8,18 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
-use super::state_machine::StateMachine;
-use super::types::Types;
+use super::state_machine::StateMachineAdapter;
+use super::types::RaftTypes;
 
 /// The role of this broker in a Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// This broker leads and has applied all entries of earlier terms, so its state is complete.
-    Leads(Term),
+    Leader(Term),
     /// This broker follows another one.
-    Follows(BrokerId),
+    Follower(BrokerId),
     /// No leader is known, or this broker was elected but is not ready to lead yet.
-    Nobody,
+    NoLeader,
 }
 
 impl Role {
@@ -27,73 +27,73 @@ impl Role {
     #[must_use]
     pub const fn leader(self, me: BrokerId) -> Option<BrokerId> {
         match self {
-            Self::Leads(_) => Some(me),
-            Self::Follows(leader) => Some(leader),
-            Self::Nobody => None,
+            Self::Leader(_) => Some(me),
+            Self::Follower(leader) => Some(leader),
+            Self::NoLeader => None,
         }
     }
 }
 
-type Raft = openraft::Raft<Types, StateMachine>;
-type Metrics = openraft::RaftMetrics<Types>;
+type Raft = openraft::Raft<RaftTypes, StateMachineAdapter>;
+type Metrics = openraft::RaftMetrics<RaftTypes>;
 
 /// Keeps `roles` up to date until the group stops.
 ///
 /// openraft publishes two sets of metrics. The full metrics change three times for each record, but the server metrics
-/// change only when the leader changes. So the task watches only the server metrics whenever it can (see `is_settled`).
+/// change only when the leader changes. So the task watches only the server metrics whenever it can (see `is_stable`).
 /// This saves a tenth of the CPU time when records are stored one at a time.
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
     let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
     roles.send_replace(role_of(&metrics.borrow_watched(), me));
     tokio::spawn(async move {
         loop {
-            let (now, is_settled) = {
+            let (current, is_stable) = {
                 // `metrics` and `server` are borrowed together, so that openraft cannot update either while they are
                 // compared. An update between the two reads could count as already seen, and `changed()` below would
                 // not report it.
                 let (metrics, server) = (metrics.borrow_watched(), server.borrow_watched());
-                (role_of(&metrics, me), is_settled(&metrics, &server))
+                (role_of(&metrics, me), is_stable(&metrics, &server))
             };
-            roles.send_if_modified(|role| std::mem::replace(role, now) != now);
-            let changed = if is_settled { server.changed().await } else { metrics.changed().await };
+            roles.send_if_modified(|role| std::mem::replace(role, current) != current);
+            let changed = if is_stable { server.changed().await } else { metrics.changed().await };
             if changed.is_err() {
                 break;
             }
         }
-        roles.send_replace(Role::Nobody);
+        roles.send_replace(Role::NoLeader);
     });
 }
 
 /// Whether this broker's last change of role is complete. openraft publishes a change of role first in `server` and
 /// later in `metrics`. The change is complete when both show it. After that, the caller need only watch `server`, which
 /// changes far less often.
-fn is_settled(metrics: &Metrics, server: &RaftServerMetrics<Types>) -> bool {
+fn is_stable(metrics: &Metrics, server: &RaftServerMetrics<RaftTypes>) -> bool {
     metrics.running_state.is_ok()
         && (metrics.state, metrics.current_leader) == (server.state, server.current_leader)
         && metrics.vote == server.vote
         // openraft publishes a new term at once, but the new vote only when it is on disk. So the vote's term may lag
         // behind.
         && metrics.current_term == metrics.vote.leader_id.term
-        && (metrics.state != ServerState::Leader || has_applied_its_first(metrics))
+        && (metrics.state != ServerState::Leader || has_applied_noop(metrics))
 }
 
 /// Whether the blank entry that a new leader writes at the start of its term is applied. If so, the entries of all
 /// earlier terms are applied too.
-fn has_applied_its_first(metrics: &Metrics) -> bool {
+fn has_applied_noop(metrics: &Metrics) -> bool {
     metrics.last_applied.as_ref().map(|id| id.leader_id.term) == Some(metrics.current_term)
 }
 
 pub(super) fn role_of(metrics: &Metrics, me: BrokerId) -> Role {
     if metrics.running_state.is_err() {
-        return Role::Nobody;
+        return Role::NoLeader;
     }
     if metrics.state == ServerState::Leader {
         let term = Term(metrics.current_term);
-        return if has_applied_its_first(metrics) { Role::Leads(term) } else { Role::Nobody };
+        return if has_applied_noop(metrics) { Role::Leader(term) } else { Role::NoLeader };
     }
     match metrics.current_leader {
-        Some(leader) if leader != me.0 => Role::Follows(BrokerId(leader)),
-        _ => Role::Nobody,
+        Some(leader) if leader != me.0 => Role::Follower(BrokerId(leader)),
+        _ => Role::NoLeader,
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
 
     /// Builds openraft metrics for a test. `term` is the current term, `voted` is the term of the vote, and `applied`
     /// is the term of the last applied entry.
-    fn told(
+    fn metrics_with(
         state: ServerState,
         leader: Option<u64>,
         (term, voted): (u64, u64),
@@ -123,7 +123,7 @@ mod tests {
         metrics
     }
 
-    fn server_of(metrics: &Metrics) -> RaftServerMetrics<Types> {
+    fn server_of(metrics: &Metrics) -> RaftServerMetrics<RaftTypes> {
         RaftServerMetrics {
             id: metrics.id,
             vote: metrics.vote,
@@ -135,31 +135,32 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_settled_once_nothing_but_the_server_can_change_it() {
-        let candidate = told(ServerState::Candidate, None, (3, 3), 2);
-        let elected = told(ServerState::Leader, Some(1), (3, 3), 2);
-        let leads = told(ServerState::Leader, Some(1), (3, 3), 3);
-        let unsaved = told(ServerState::Leader, Some(1), (3, 2), 3);
-        let follows = told(ServerState::Follower, Some(2), (4, 4), 3);
-        for (metrics, role, settled) in [
-            (&candidate, Role::Nobody, true),
-            // A new leader has the role `Nobody` until it has applied the first entry of its term.
-            (&elected, Role::Nobody, false),
-            (&leads, Role::Leads(Term(3)), true),
-            (&unsaved, Role::Leads(Term(3)), false),
-            (&follows, Role::Follows(BrokerId(2)), true),
+    fn a_role_is_stable_once_only_server_metrics_can_change_it() {
+        let candidate = metrics_with(ServerState::Candidate, None, (3, 3), 2);
+        let elected = metrics_with(ServerState::Leader, Some(1), (3, 3), 2);
+        let leader = metrics_with(ServerState::Leader, Some(1), (3, 3), 3);
+        let unsaved = metrics_with(ServerState::Leader, Some(1), (3, 2), 3);
+        let follower = metrics_with(ServerState::Follower, Some(2), (4, 4), 3);
+        for (metrics, role, stable) in [
+            (&candidate, Role::NoLeader, true),
+            // A new leader has the role `NoLeader` until it has applied the first entry of its term.
+            (&elected, Role::NoLeader, false),
+            (&leader, Role::Leader(Term(3)), true),
+            (&unsaved, Role::Leader(Term(3)), false),
+            (&follower, Role::Follower(BrokerId(2)), true),
         ] {
             assert_eq!(role_of(metrics, ME), role);
-            assert_eq!(is_settled(metrics, &server_of(metrics)), settled, "{role:?}");
+            assert_eq!(is_stable(metrics, &server_of(metrics)), stable, "{role:?}");
         }
         // openraft publishes each change first in a short summary (`ahead`), and then in its full `metrics`. In these
         // cases, only the summary shows the change so far.
-        for (metrics, ahead) in [(&candidate, &elected), (&leads, &follows), (&unsaved, &leads)] {
-            assert!(!is_settled(metrics, &server_of(ahead)));
+        for (metrics, ahead) in [(&candidate, &elected), (&leader, &follower), (&unsaved, &leader)]
+        {
+            assert!(!is_stable(metrics, &server_of(ahead)));
         }
-        let mut ended = leads;
+        let mut ended = leader;
         ended.running_state = Err(openraft::errors::Fatal::Stopped);
-        assert_eq!(role_of(&ended, ME), Role::Nobody);
-        assert!(!is_settled(&ended, &server_of(&ended)));
+        assert_eq!(role_of(&ended, ME), Role::NoLeader);
+        assert!(!is_stable(&ended, &server_of(&ended)));
     }
 }

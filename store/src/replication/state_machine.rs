@@ -1,27 +1,27 @@
 //! Applies the committed entries of a Raft group to its state machine, in order and once.
 //!
-//! For its [`Machine`], the group stores the last applied entry, the membership, and the offset of the next record.
-//! These three and the machine's own state are written to disk together, as a checkpoint: after every
-//! [`CHECKPOINT_BYTES`] of applied entries, before a purge, and at shutdown. After a start the machine receives the
-//! checkpoint and then the entries that follow it in the log.
+//! For its [`ReplicatedStateMachine`], the group stores the last applied entry, the membership, and the offset of the
+//! next record. These three and the state machine's own state are written to disk together, as a checkpoint: after
+//! every [`CHECKPOINT_BYTES`] of applied entries, before a purge, and at shutdown. After a start the state machine
+//! receives the checkpoint and then the entries that follow it in the log.
 //!
 //! ```text
 //! purged ≤ checkpoint ≤ applied ≤ committed ≤ the log's end
 //! ```
 //!
 //! openraft uses a snapshot for two purposes. First, openraft purges the log only up to the entry that the snapshot
-//! names. So the snapshot names the last entry that retention may drop ([`StateMachine::allow_purge`]), or the last
-//! applied entry if no purge was allowed. Second, the snapshot is sent to another broker that needs entries which are
-//! already purged. That broker applies all entries after the named one, so the snapshot must hold the state directly
-//! after the named entry, never a later state. Some machines can reconstruct such an earlier state
-//! ([`Machine::snapshot`]). For the other machines, the snapshot holds the current state.
+//! names. So the snapshot names the last entry that retention may drop ([`StateMachineAdapter::allow_purge`]), or the
+//! last applied entry if no purge was allowed. Second, the snapshot is sent to another broker that needs entries which
+//! are already purged. That broker applies all entries after the named one, so the snapshot must hold the state
+//! directly after the named entry, never a later state. Some state machines can reconstruct such an earlier state
+//! ([`ReplicatedStateMachine::snapshot`]). For the others, the snapshot holds the current state.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Log, Point};
+use aklight_log::{Log, LogPosition};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -32,9 +32,9 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::watch;
 
 use super::codec;
-use super::machine::{Committed, Machine};
+use super::replicated_state::{CommittedEntry, ReplicatedStateMachine};
 use super::types::{
-    Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id,
+    AppliedEntry, Entry, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership, log_id,
 };
 
 /// A checkpoint is written each time this many bytes of the log have been applied. After a crash, about this much has
@@ -51,7 +51,7 @@ pub(super) struct AppliedUpTo {
 
 /// How far the entries of a Raft group are applied. The data of the state machine is not included.
 #[derive(Debug, Clone, Default)]
-struct Progress {
+struct ApplyProgress {
     applied: Option<LogId>,
     /// The applied memberships, newest last. A snapshot contains the membership that was valid at the snapshot's last
     /// entry.
@@ -62,31 +62,31 @@ struct Progress {
     purge_allowed: Option<AppliedUpTo>,
     bytes_since_checkpoint: usize,
     /// Whether the state machine failed to apply an entry. The entry may then be partly applied.
-    is_torn: bool,
+    is_partly_applied: bool,
 }
 
-impl Progress {
+impl ApplyProgress {
     fn membership(&self) -> StoredMembership {
         self.memberships.last().cloned().unwrap_or_default()
     }
 
     fn membership_at(&self, log_id: &LogId) -> StoredMembership {
-        let held = |stored: &&StoredMembership| stored.log_id().as_ref() <= Some(log_id);
-        self.memberships.iter().rev().find(held).cloned().unwrap_or_default()
+        let effective = |stored: &&StoredMembership| stored.log_id().as_ref() <= Some(log_id);
+        self.memberships.iter().rev().find(effective).cloned().unwrap_or_default()
     }
 
     /// Removes the Raft memberships that are older than the one in force at `log_id`. No later snapshot needs them.
     fn forget_memberships_before(&mut self, log_id: &LogId) {
-        let held = self.membership_at(log_id);
-        self.memberships.retain(|stored| stored.log_id() >= held.log_id());
+        let effective = self.membership_at(log_id);
+        self.memberships.retain(|stored| stored.log_id() >= effective.log_id());
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct CheckpointHead {
+struct CheckpointHeader {
     applied: Option<(u64, u64)>,
     membership: Vec<u8>,
-    /// The memberships (sets of brokers that have copies) that came before the current one, oldest first. Checkpoints
+    /// The memberships (sets of brokers that have replicas) that came before the current one, oldest first. Checkpoints
     /// of version 1 do not have this field.
     #[serde(default)]
     earlier: Vec<Vec<u8>>,
@@ -95,30 +95,33 @@ struct CheckpointHead {
 
 /// A Raft group's state machine, in the form that openraft needs. Clones share all data.
 #[derive(Clone)]
-pub(super) struct StateMachine {
-    machine: Arc<dyn Machine>,
+pub(super) struct StateMachineAdapter {
+    state_machine: Arc<dyn ReplicatedStateMachine>,
     log: Log,
-    progress: Arc<Mutex<Progress>>,
-    /// The number of brokers that have a copy of the log according to the newest membership, or 0 if no membership is
-    /// known. The number is kept outside the field `progress`, so that reading it does not wait while that field is
+    progress: Arc<Mutex<ApplyProgress>>,
+    /// The number of brokers that have a replica of the log according to the newest membership, or 0 if no membership
+    /// is known. The number is kept outside the field `progress`, so that reading it does not wait while that field is
     /// locked to encode a checkpoint.
-    copies: Arc<AtomicUsize>,
+    replica_count: Arc<AtomicUsize>,
     applied: Arc<watch::Sender<Option<LogId>>>,
     checkpointing: Arc<AtomicBool>,
-    checkpoint_turn: Arc<Mutex<()>>,
+    checkpoint_lock: Arc<Mutex<()>>,
 }
 
-impl StateMachine {
+impl StateMachineAdapter {
     /// Creates the state machine, with the state from the last checkpoint of `log`.
-    pub(super) fn open(machine: Arc<dyn Machine>, log: Log) -> io::Result<Self> {
+    pub(super) fn open(
+        state_machine: Arc<dyn ReplicatedStateMachine>,
+        log: Log,
+    ) -> io::Result<Self> {
         let this = Self {
-            machine,
+            state_machine,
             log,
             progress: Arc::default(),
-            copies: Arc::default(),
+            replica_count: Arc::default(),
             applied: Arc::new(watch::channel(None).0),
             checkpointing: Arc::default(),
-            checkpoint_turn: Arc::default(),
+            checkpoint_lock: Arc::default(),
         };
         let purged = this.log.bounds().purged;
         match this.log.read_checkpoint().map_err(io::Error::other)? {
@@ -126,13 +129,13 @@ impl StateMachine {
             None if purged.is_some() => {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "the checkpoint is missing or damaged, and the entries before it were purged",
+                    "the checkpoint is missing or corrupt, and the entries before it were purged",
                 ));
             }
-            None => this.machine.restore(Offset(0), &[])?,
+            None => this.state_machine.restore(Offset(0), &[])?,
         }
-        // openraft expects a snapshot that covers all purged entries, even after a restart. So it is told that there is
-        // a snapshot up to the entry `newest`.
+        // openraft expects a snapshot that covers all purged entries, even after a restart. So a snapshot is reported
+        // up to the entry `newest`.
         let newest = match this.is_ahead_of_log() {
             Some(applied) => Some(applied),
             None => purged.map(|(term, index)| AppliedUpTo {
@@ -157,7 +160,7 @@ impl StateMachine {
     /// Writes a checkpoint of the current state. Blocks on the disk.
     pub(super) fn write_checkpoint(&self) -> io::Result<()> {
         // Only one checkpoint is written at a time, so that an older state cannot replace a newer one.
-        let _turn = self.checkpoint_turn.lock();
+        let _guard = self.checkpoint_lock.lock();
         let (index, bytes) = {
             let mut progress = self.progress.lock();
             let Some(applied) = progress.applied else { return Ok(()) };
@@ -177,24 +180,24 @@ impl StateMachine {
     }
 
     /// Returns a receiver for the id of the last applied entry.
-    pub(super) fn follow_applied(&self) -> watch::Receiver<Option<LogId>> {
+    pub(super) fn subscribe_applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.subscribe()
     }
 
-    /// Whether this broker has the only known copy of the Raft group's log.
-    pub(super) fn is_alone(&self) -> bool {
-        self.copies.load(Ordering::Acquire) <= 1
+    /// Whether this broker has the only known replica of the Raft group's log.
+    pub(super) fn has_no_known_peers(&self) -> bool {
+        self.replica_count.load(Ordering::Acquire) <= 1
     }
 
-    /// Whether this broker is known to have the only copy of the group's log. This is false on a broker that has just
-    /// joined, because it knows of no copies yet.
-    pub(super) fn is_only_copy(&self) -> bool {
-        self.copies.load(Ordering::Acquire) == 1
+    /// Whether this broker is known to have the only replica of the group's log. This is false on a broker that has
+    /// just joined, because it knows of no replicas yet.
+    pub(super) fn is_single_replica(&self) -> bool {
+        self.replica_count.load(Ordering::Acquire) == 1
     }
 
-    fn see_membership(&self, progress: &Progress) {
-        let copies = progress.membership().membership().nodes().count();
-        self.copies.store(copies, Ordering::Release);
+    fn update_replica_count(&self, progress: &ApplyProgress) {
+        let replica_count = progress.membership().membership().nodes().count();
+        self.replica_count.store(replica_count, Ordering::Release);
     }
 
     /// Returns the offset after the last record of the entry `upto`, but only if `upto` is the last applied entry. That
@@ -204,8 +207,8 @@ impl StateMachine {
         (progress.applied == Some(upto)).then_some(progress.next_offset)
     }
 
-    fn encode(&self, progress: &Progress) -> io::Result<Vec<u8>> {
-        if progress.is_torn {
+    fn encode(&self, progress: &ApplyProgress) -> io::Result<Vec<u8>> {
+        if progress.is_partly_applied {
             return Err(io::Error::other("the state is not saved: an entry could not be applied"));
         }
         let mut memberships = progress
@@ -217,30 +220,30 @@ impl StateMachine {
             Some(newest) => newest,
             None => codec::encode_stored_membership(&StoredMembership::default())?,
         };
-        let head = CheckpointHead {
+        let header = CheckpointHeader {
             applied: progress.applied.as_ref().map(|id| (id.leader_id.term, id.index)),
             membership,
             earlier: memberships,
             next_offset: progress.next_offset.0,
         };
-        join(&head, &self.machine.checkpoint()?)
+        encode_checkpoint(&header, &self.state_machine.checkpoint()?)
     }
 
-    /// Returns the snapshot that covers everything up to `place`. If the state machine cannot provide its state as of
-    /// `place`, the snapshot covers all applied entries instead.
-    fn snapshot_at(&self, progress: &Progress, place: AppliedUpTo) -> io::Result<Snapshot> {
-        let (meta, bytes) = match (self.machine.snapshot(place.end), progress.applied) {
+    /// Returns the snapshot that covers everything up to `upto`. If the state machine cannot provide its state as of
+    /// `upto`, the snapshot covers all applied entries instead.
+    fn snapshot_at(&self, progress: &ApplyProgress, upto: AppliedUpTo) -> io::Result<Snapshot> {
+        let (meta, bytes) = match (self.state_machine.snapshot(upto.end), progress.applied) {
             (Some(state), _) => {
-                let last_membership = progress.membership_at(&place.log_id);
-                let head = CheckpointHead {
-                    applied: Some((place.log_id.leader_id.term, place.log_id.index)),
+                let last_membership = progress.membership_at(&upto.log_id);
+                let header = CheckpointHeader {
+                    applied: Some((upto.log_id.leader_id.term, upto.log_id.index)),
                     membership: codec::encode_stored_membership(&last_membership)?,
                     earlier: Vec::new(),
-                    next_offset: place.end.0,
+                    next_offset: upto.end.0,
                 };
                 (
-                    SnapshotMeta { last_log_id: Some(place.log_id), last_membership },
-                    join(&head, &state?)?,
+                    SnapshotMeta { last_log_id: Some(upto.log_id), last_membership },
+                    encode_checkpoint(&header, &state?)?,
                 )
             }
             (None, applied) => {
@@ -252,21 +255,21 @@ impl StateMachine {
     }
 
     fn restore(&self, bytes: &[u8]) -> io::Result<()> {
-        let (head, state) = split(bytes)?;
-        let next_offset = Offset(head.next_offset);
-        let memberships = head
+        let (header, state) = decode_checkpoint(bytes)?;
+        let next_offset = Offset(header.next_offset);
+        let memberships = header
             .earlier
             .iter()
-            .chain([&head.membership])
+            .chain([&header.membership])
             .map(|bytes| codec::decode_stored_membership(bytes))
             .collect::<io::Result<_>>()?;
         // The lock is held for both changes. Otherwise a checkpoint that is written in between could combine the new
         // state of the state machine with the old position in the log.
         let mut progress = self.progress.lock();
-        self.machine.restore(next_offset, state)?;
-        progress.applied = head.applied.map(|(term, index)| log_id(term, index));
+        self.state_machine.restore(next_offset, state)?;
+        progress.applied = header.applied.map(|(term, index)| log_id(term, index));
         progress.memberships = memberships;
-        self.see_membership(&progress);
+        self.update_replica_count(&progress);
         progress.next_offset = next_offset;
         let applied = progress.applied;
         drop(progress);
@@ -274,7 +277,7 @@ impl StateMachine {
         Ok(())
     }
 
-    pub(super) fn apply_one(&self, entry: Entry) -> io::Result<Applied> {
+    pub(super) fn apply_one(&self, entry: Entry) -> io::Result<AppliedEntry> {
         let mut progress = self.progress.lock();
         let base_offset = self.base_offset(&entry, progress.next_offset)?;
         progress.next_offset = base_offset;
@@ -283,17 +286,17 @@ impl StateMachine {
             EntryPayload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(entry.log_id), membership);
                 progress.memberships.push(stored);
-                self.see_membership(&progress);
+                self.update_replica_count(&progress);
             }
             EntryPayload::Normal(proposal) => {
-                let applied = self.machine.apply(&Committed {
+                let applied = self.state_machine.apply(&CommittedEntry {
                     index: RaftIndex(entry.log_id.index),
                     term: Term(entry.log_id.leader_id.term),
                     kind: proposal.kind,
                     base_offset,
                     body: &proposal.body,
                 });
-                applied.inspect_err(|_| progress.is_torn = true)?;
+                applied.inspect_err(|_| progress.is_partly_applied = true)?;
                 progress.next_offset = Offset(base_offset.0 + u64::from(proposal.body.records));
                 progress.bytes_since_checkpoint += proposal.body.bytes.len();
             }
@@ -301,28 +304,28 @@ impl StateMachine {
         progress.applied = Some(entry.log_id);
         drop(progress);
         self.applied.send_replace(Some(entry.log_id));
-        Ok(Applied { base_offset })
+        Ok(AppliedEntry { base_offset })
     }
 
-    /// Notes that the records between the last applied one and `end` are lost. Does nothing if there are none.
-    pub(super) fn lose_up_to(&self, end: Offset) {
+    /// Records that the records between the last applied one and `end` are lost. Does nothing if there are none.
+    pub(super) fn skip_lost(&self, end: Offset) {
         let mut progress = self.progress.lock();
         if end > progress.next_offset {
             progress.next_offset = end;
-            self.machine.lose(end);
+            self.state_machine.skip_lost(end);
         }
     }
 
     /// Returns the offset of an entry's first record. This is normally `expected`, the end offset of the previous
-    /// entry. It is higher if damage has destroyed records between the two entries.
+    /// entry. It is higher if corruption has destroyed records between the two entries.
     fn base_offset(&self, entry: &Entry, expected: Offset) -> io::Result<Offset> {
-        let known = match &entry.payload {
+        let proposed = match &entry.payload {
             EntryPayload::Normal(proposal) => proposal.base_offset,
             _ => None,
         };
-        match known.or_else(|| self.log.offset_of(RaftIndex(entry.log_id.index))) {
+        match proposed.or_else(|| self.log.offset_of(RaftIndex(entry.log_id.index))) {
             Some(stored) if stored > expected => {
-                self.machine.lose(stored);
+                self.state_machine.skip_lost(stored);
                 Ok(stored)
             }
             Some(stored) if stored < expected => Err(io::Error::new(
@@ -352,14 +355,14 @@ impl StateMachine {
     /// Tries to write a checkpoint. A failure does no harm, because the state can still be rebuilt from the log.
     pub(super) async fn try_checkpoint(&self) {
         let this = self.clone();
-        let written = off_the_runtime(move || this.write_checkpoint()).await;
+        let written = spawn_blocking_io(move || this.write_checkpoint()).await;
         if let Err(error) = written {
             tracing::warn!(%error, "cannot write a checkpoint: the next start reads more of the log");
         }
     }
 }
 
-impl RaftStateMachine<Types> for StateMachine {
+impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
     type SnapshotData = Bytes;
     type SnapshotBuilder = Self;
 
@@ -370,7 +373,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
     where
-        Strm: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+        Strm: Stream<Item = io::Result<EntryResponder<RaftTypes>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let applied = self.apply_one(entry)?;
@@ -391,8 +394,8 @@ impl RaftStateMachine<Types> for StateMachine {
         self.restore(&snapshot)?;
         {
             let mut progress = self.progress.lock();
-            let told = (progress.applied, progress.membership());
-            if told != (meta.last_log_id, meta.last_membership.clone()) {
+            let restored = (progress.applied, progress.membership());
+            if restored != (meta.last_log_id, meta.last_membership.clone()) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a snapshot does not hold the state at the entry that it names",
@@ -403,35 +406,35 @@ impl RaftStateMachine<Types> for StateMachine {
         }
         // The checkpoint must be durable before the log drops the entries that the snapshot covers.
         let this = self.clone();
-        off_the_runtime(move || this.write_checkpoint()).await
+        spawn_blocking_io(move || this.write_checkpoint()).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let progress = self.progress.lock();
-        let Some(place) = progress.snapshot else { return Ok(None) };
-        Ok(Some(self.snapshot_at(&progress, place)?))
+        let Some(upto) = progress.snapshot else { return Ok(None) };
+        Ok(Some(self.snapshot_at(&progress, upto)?))
     }
 }
 
-impl RaftSnapshotBuilder<Types> for StateMachine {
+impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut progress = self.progress.lock();
         let now = progress.applied.map(|log_id| AppliedUpTo { log_id, end: progress.next_offset });
-        let Some(place) = progress.purge_allowed.take().or(now) else {
+        let Some(upto) = progress.purge_allowed.take().or(now) else {
             // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
             // purge anything.
             let snapshot = self.encode(&progress)?.into();
             return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
         };
-        let snapshot = self.snapshot_at(&progress, place)?;
+        let snapshot = self.snapshot_at(&progress, upto)?;
         // A snapshot that covers more entries may have been installed in the meantime. Keep that newer snapshot,
         // because the entries that it covers are purged from the log.
-        let newest = progress.snapshot.map(|place| place.log_id);
+        let newest = progress.snapshot.map(|upto| upto.log_id);
         if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
             progress.forget_memberships_before(&log_id);
-            progress.snapshot = Some(AppliedUpTo { log_id, end: place.end });
+            progress.snapshot = Some(AppliedUpTo { log_id, end: upto.end });
         }
         Ok(snapshot)
     }
@@ -439,7 +442,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 
 /// Runs work that may wait for the disk, without blocking the runtime's threads. A runtime with a single thread (a
 /// simulation) has no other thread for the work and runs it directly.
-pub(crate) async fn off_the_runtime<T: Send + 'static>(
+pub(crate) async fn spawn_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     match tokio::runtime::Handle::current().runtime_flavor() {
@@ -448,34 +451,39 @@ pub(crate) async fn off_the_runtime<T: Send + 'static>(
     }
 }
 
-fn join(head: &CheckpointHead, state: &[u8]) -> io::Result<Vec<u8>> {
-    let head = serde_json::to_vec(head)?;
-    let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-    Ok([&length.to_le_bytes()[..], &head, state].concat())
+fn encode_checkpoint(header: &CheckpointHeader, state: &[u8]) -> io::Result<Vec<u8>> {
+    let header = serde_json::to_vec(header)?;
+    let length = u32::try_from(header.len()).map_err(io::Error::other)?;
+    Ok([&length.to_le_bytes()[..], &header, state].concat())
 }
 
-fn split(checkpoint: &[u8]) -> io::Result<(CheckpointHead, &[u8])> {
-    let (length, rest) = checkpoint.split_first_chunk::<4>().ok_or_else(nonsense)?;
-    let (head, state) =
-        rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(nonsense)?;
-    Ok((serde_json::from_slice(head)?, state))
+fn decode_checkpoint(checkpoint: &[u8]) -> io::Result<(CheckpointHeader, &[u8])> {
+    let (length, rest) = checkpoint.split_first_chunk::<4>().ok_or_else(corrupt_checkpoint)?;
+    let (header, state) = rest
+        .split_at_checked(u32::from_le_bytes(*length) as usize)
+        .ok_or_else(corrupt_checkpoint)?;
+    Ok((serde_json::from_slice(header)?, state))
 }
 
-/// Returns the part of a checkpoint that [`Machine::checkpoint`] wrote.
+/// Returns the part of a checkpoint that [`ReplicatedStateMachine::checkpoint`] wrote.
 pub(crate) fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
-    Ok(split(checkpoint)?.1)
+    Ok(decode_checkpoint(checkpoint)?.1)
 }
 
-fn nonsense() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is damaged")
+fn corrupt_checkpoint() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is corrupt")
 }
 
 /// Returns the last entry that a snapshot covers.
 ///
 /// # Errors
 /// When the bytes are not a snapshot.
-pub fn end_of_snapshot(snapshot: &[u8]) -> io::Result<Point> {
-    let (head, _) = split(snapshot)?;
-    let (term, index) = head.applied.ok_or_else(nonsense)?;
-    Ok(Point { term: Term(term), index: RaftIndex(index), end_offset: Offset(head.next_offset) })
+pub fn end_of_snapshot(snapshot: &[u8]) -> io::Result<LogPosition> {
+    let (header, _) = decode_checkpoint(snapshot)?;
+    let (term, index) = header.applied.ok_or_else(corrupt_checkpoint)?;
+    Ok(LogPosition {
+        term: Term(term),
+        index: RaftIndex(index),
+        end_offset: Offset(header.next_offset),
+    })
 }

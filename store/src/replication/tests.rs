@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_common::record::{Body, BodyBuilder, Record};
+use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 use aklight_log::disk::MemoryDisk;
 use aklight_log::{Batch, BatchKind, Log, LogOptions, ReadError, RealDisk};
@@ -23,25 +23,27 @@ use openraft::vote::RaftVote as _;
 use tokio::time::sleep;
 
 use super::codec;
-use super::group::{Begin, Group, GroupConfig};
+use super::group::{BootstrapMode, GroupConfig, RaftGroup};
 use super::log_store::LogStore;
-use super::machine::{Committed, Machine};
 use super::peers::Peers;
+use super::replicated_state::{CommittedEntry, ReplicatedStateMachine};
 use super::role::Role;
-use super::state_machine::StateMachine;
-use super::transport::{Answers, Envelope, GroupId, Kind, NoPeers, Peer, PeerError, PeerTransport};
-use super::types::{Proposal, ProposeError, Types, Vote};
+use super::state_machine::StateMachineAdapter;
+use super::transport::{
+    Envelope, GroupId, NoPeers, Peer, PeerError, PeerTransport, ResponseStream, RpcKind,
+};
+use super::types::{Proposal, ProposeError, RaftTypes, Vote};
 
 /// A state machine without a state. The tests of openraft check only logs, votes, memberships and
 /// snapshots.
-struct Nothing;
+struct NoopStateMachine;
 
-impl Machine for Nothing {
-    fn apply(&self, _entry: &Committed<'_>) -> io::Result<()> {
+impl ReplicatedStateMachine for NoopStateMachine {
+    fn apply(&self, _entry: &CommittedEntry<'_>) -> io::Result<()> {
         Ok(())
     }
 
-    fn lose(&self, _upto: Offset) {}
+    fn skip_lost(&self, _upto: Offset) {}
 
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
@@ -54,22 +56,22 @@ impl Machine for Nothing {
 
 struct OnDisk;
 
-impl StoreBuilder<Types, LogStore, StateMachine, tempfile::TempDir> for OnDisk {
+impl StoreBuilder<RaftTypes, LogStore, StateMachineAdapter, tempfile::TempDir> for OnDisk {
     async fn build(
         &self,
-    ) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<Types>> {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = empty_log(folder.path());
-        let state = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
+    ) -> Result<(tempfile::TempDir, LogStore, StateMachineAdapter), StorageError<RaftTypes>> {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let log = empty_log(dir.path());
+        let state =
+            StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
         let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
-        Ok((folder, LogStore::new(log, state.clone(), Arc::default(), peers), state))
+        Ok((dir, LogStore::new(log, state.clone(), Arc::default(), peers), state))
     }
 }
 
-fn empty_log(folder: &Path) -> Log {
-    let folder = folder.join("partition_0.log");
-    let opened =
-        Log::open(RealDisk::shared(), &folder, LogOptions::default(), SystemClock::shared());
+fn empty_log(dir: &Path) -> Log {
+    let dir = dir.join("partition_0.log");
+    let opened = Log::open(RealDisk::shared(), &dir, LogOptions::default(), SystemClock::shared());
     opened.expect("an empty log opens").0
 }
 
@@ -79,14 +81,14 @@ async fn openrafts_storage_suite_passes_on_the_segmented_log() {
 }
 
 /// If the leader makes this many connection attempts, the test concludes that it retries without a pause.
-const TOO_OFTEN: u64 = 500;
+const ATTEMPTS_MAX: u64 = 500;
 
 /// A transport on which every attempt fails at once, as with a closed port. It counts the attempts
 /// to send entries.
 #[derive(Default)]
-struct Refused(AtomicU64);
+struct RefusingTransport(AtomicU64);
 
-impl PeerTransport for Refused {
+impl PeerTransport for RefusingTransport {
     fn call(
         &self,
         _to: &Peer,
@@ -99,12 +101,12 @@ impl PeerTransport for Refused {
     fn stream(
         &self,
         _to: &Peer,
-        _kind: Kind,
+        _kind: RpcKind,
         _messages: BoxStream<'static, Envelope>,
         _ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
-        if self.0.fetch_add(1, Ordering::SeqCst) >= TOO_OFTEN {
-            // The leader has retried too often, so the test has failed. Stop the retries by never answering. Otherwise
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
+        if self.0.fetch_add(1, Ordering::SeqCst) >= ATTEMPTS_MAX {
+            // The leader has retried too often, so the test has failed. Stop the retries by never responding. Otherwise
             // the test would never end, because tokio's paused clock does not advance while the leader is busy
             // retrying.
             return pending().boxed();
@@ -114,99 +116,110 @@ impl PeerTransport for Refused {
 }
 
 #[tokio::test]
-async fn a_follower_that_is_away_is_not_tried_without_a_pause() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let transport = Arc::new(Refused::default());
+async fn an_unreachable_follower_is_retried_with_backoff() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let transport = Arc::new(RefusingTransport::default());
     let peers = Arc::new(Peers::new(BrokerId(1), transport.clone()));
-    let away = Peer { id: BrokerId(2), address: "away:7090".to_owned() };
-    peers.set_address(away.id, &away.address);
-    let group = Group::start(GroupConfig {
+    let unreachable = Peer { id: BrokerId(2), address: "away:7090".to_owned() };
+    peers.set_address(unreachable.id, &unreachable.address);
+    let group = RaftGroup::start(GroupConfig {
         id: GroupId::Partition(PartitionId(0)),
-        log: empty_log(folder.path()),
-        machine: Arc::new(Nothing),
+        log: empty_log(dir.path()),
+        state_machine: Arc::new(NoopStateMachine),
         peers,
-        begin: alone(1),
+        bootstrap: single(1),
     })
     .await
-    .expect("it leads alone");
-    group.add_learner(&away).await.expect("the follower is added");
+    .expect("it leads as the only replica");
+    group.add_learner(&unreachable).await.expect("the follower is added");
     tokio::time::pause();
     for _ in 0..100 {
         sleep(Duration::from_millis(100)).await;
         let tried = transport.0.load(Ordering::SeqCst);
-        assert!(tried < TOO_OFTEN, "tried {tried} times");
+        assert!(tried < ATTEMPTS_MAX, "tried {tried} times");
     }
     assert!(transport.0.load(Ordering::SeqCst) > 1, "it is tried again");
 }
 
-fn with(members: &[u64]) -> Begin {
+fn members(members: &[u64]) -> BootstrapMode {
     let peer = |id: &u64| Peer { id: BrokerId(*id), address: format!("broker{id}:7090") };
-    Begin::With(members.iter().map(peer).collect())
+    BootstrapMode::Members(members.iter().map(peer).collect())
 }
 
-fn alone(me: u64) -> Begin {
-    with(&[me])
+fn single(me: u64) -> BootstrapMode {
+    members(&[me])
 }
 
-fn group_on(me: u64, log: Log, begin: Begin) -> GroupConfig {
+fn group_on(me: u64, log: Log, bootstrap: BootstrapMode) -> GroupConfig {
     let peers = Arc::new(Peers::new(BrokerId(me), Arc::new(NoPeers)));
-    GroupConfig { id: GroupId::Metadata, log, machine: Arc::new(Nothing), peers, begin }
+    GroupConfig {
+        id: GroupId::Metadata,
+        log,
+        state_machine: Arc::new(NoopStateMachine),
+        peers,
+        bootstrap,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = empty_log(&folder.path().join("a"));
-    let leader = Group::start(group_on(1, log, alone(1)));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let log = empty_log(&dir.path().join("a"));
+    let leader = RaftGroup::start(group_on(1, log, single(1)));
     let leader = leader.await.expect("it leads");
     for _ in 0..9 {
-        let mut body = BodyBuilder::default();
+        let mut body = RecordBatchBuilder::default();
         body.push(&Record::new("t", b"", b"x"));
         let proposed = leader.propose(Proposal::records(body.finish()), leader.view().term).await;
         leader.committed(proposed.expect("it is taken")).await.expect("it is written");
     }
     leader.purge(leader.applied().expect("something is")).await.expect("purged");
-    let snapshot = leader.state.clone().get_current_snapshot().await.expect("it can be told");
+    let snapshot =
+        leader.state.clone().get_current_snapshot().await.expect("the snapshot is readable");
     let snapshot = snapshot.expect("there is one");
 
-    let log = empty_log(&folder.path().join("b"));
+    let log = empty_log(&dir.path().join("b"));
     let never_committed = |index| {
         Batch::new(
             RaftIndex(index),
             Term(5),
             BatchKind::Command,
-            Body::other(Bytes::from_static(b"y")),
+            RecordBatch::opaque(Bytes::from_static(b"y")),
         )
     };
     let tail = (0..4).map(never_committed).collect();
     log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
-    let mut copy = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
-    copy.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("it is installed");
+    let mut follower =
+        StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
+    follower.install_snapshot(&snapshot.meta, snapshot.snapshot).await.expect("it is installed");
     let stale = log.read_offsets(Offset(0), Offset(1), 1000);
     assert!(matches!(stale, Err(ReadError::Purged { .. })), "{stale:?}");
     // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
     // purge instead.
-    let copy = Group::start(group_on(2, log.clone(), Begin::Join)).await.expect("it starts again");
-    let stands_for = snapshot.meta.last_log_id.expect("entries");
+    let follower = RaftGroup::start(group_on(2, log.clone(), BootstrapMode::Join))
+        .await
+        .expect("it starts again");
+    let last_covered = snapshot.meta.last_log_id.expect("entries");
     let purged = log.bounds().purged.map(|(term, index)| (term.0, index.0));
-    assert_eq!(purged, Some((stands_for.leader_id.term, stands_for.index)));
-    assert_eq!(copy.view().last, Some(RaftIndex(stands_for.index)));
-    let kept = copy.state.clone().get_current_snapshot().await.expect("told").expect("kept");
-    assert_eq!(kept.meta, snapshot.meta);
+    assert_eq!(purged, Some((last_covered.leader_id.term, last_covered.index)));
+    assert_eq!(follower.view().last, Some(RaftIndex(last_covered.index)));
+    let current =
+        follower.state.clone().get_current_snapshot().await.expect("a result").expect("kept");
+    assert_eq!(current.meta, snapshot.meta);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_that_voted_and_was_sent_nothing_has_the_first_entry_all_the_same() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = empty_log(folder.path());
+async fn an_initial_member_that_voted_first_still_writes_the_first_entry() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let log = empty_log(dir.path());
     let for_broker_2 = openraft::impls::leader_id_std::LeaderId { term: 1, voted_for: 2 };
     let vote = Vote::from_leader_id(for_broker_2, false);
     let (done, saved) = std::sync::mpsc::channel();
     let done = Box::new(move |result| done.send(result).expect("waited for"));
     log.save_vote(codec::encode_vote(&vote), done);
-    saved.recv().expect("told").expect("saved");
+    saved.recv().expect("a result").expect("saved");
     for round in 0..2 {
-        let group = Group::start(group_on(3, log.clone(), with(&[1, 2, 3])));
+        let group = RaftGroup::start(group_on(3, log.clone(), members(&[1, 2, 3])));
         let group = group.await.expect("it starts");
         let view = group.view();
         assert_eq!(view.last, Some(RaftIndex(0)), "round {round}");
@@ -217,26 +230,26 @@ async fn a_founder_that_voted_and_was_sent_nothing_has_the_first_entry_all_the_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_was_led_to_the_last_term_there_is_elects_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = empty_log(folder.path());
-    let group = Group::start(group_on(1, log, alone(1))).await.expect("it leads");
+async fn a_replica_with_the_maximum_term_can_elect_again() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let log = empty_log(dir.path());
+    let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads");
     group.shutdown().await.expect("it ends");
-    let log = empty_log(folder.path());
-    let stranger = openraft::impls::leader_id_std::LeaderId { term: u64::MAX, voted_for: 99 };
+    let log = empty_log(dir.path());
+    let bogus_leader = openraft::impls::leader_id_std::LeaderId { term: u64::MAX, voted_for: 99 };
     let (done, saved) = std::sync::mpsc::channel();
     let done = Box::new(move |result| done.send(result).expect("waited for"));
-    log.save_vote(codec::encode_vote(&Vote::from_leader_id(stranger, false)), done);
-    saved.recv().expect("told").expect("saved");
-    let group = Group::start(group_on(1, log, alone(1))).await.expect("it leads again");
+    log.save_vote(codec::encode_vote(&Vote::from_leader_id(bogus_leader, false)), done);
+    saved.recv().expect("a result").expect("saved");
+    let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads again");
     let command = Proposal::command(Bytes::from_static(b"x"), 1);
     group.write(command, Duration::from_secs(9)).await.expect("it is written");
     assert!(group.view().term < Term(1 << 24));
 }
 
 fn log_on(disk: &MemoryDisk) -> Log {
-    let (folder, clock) = (Path::new("/partition_0.log"), SystemClock::shared());
-    let opened = Log::open(Arc::new(disk.clone()), folder, LogOptions::default(), clock);
+    let (dir, clock) = (Path::new("/partition_0.log"), SystemClock::shared());
+    let opened = Log::open(Arc::new(disk.clone()), dir, LogOptions::default(), clock);
     opened.expect("it opens").0
 }
 
@@ -245,35 +258,35 @@ fn command() -> Proposal {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_copy_refuses_all_after_a_failed_sync_and_goes_on_after_a_restart() {
+async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
     let disk = MemoryDisk::new();
-    let group = Group::start(group_on(1, log_on(&disk), alone(1))).await.expect("it leads");
+    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
     group.write(command(), Duration::from_secs(9)).await.expect("it is written");
     let (term, applied) = (group.view().term, group.applied());
     disk.fail("sync", ".log", 0, io::ErrorKind::Other);
     let proposed = group.propose(command(), term).await.expect("it is taken");
-    let answer = group.committed(proposed).await;
-    assert!(matches!(answer, Err(ProposeError::Stopped(_))), "{answer:?}");
+    let response = group.committed(proposed).await;
+    assert!(matches!(response, Err(ProposeError::Stopped(_))), "{response:?}");
     let refused = group.propose(command(), term).await.err();
     assert_eq!(refused, Some(ProposeError::NoLeader));
     assert!(group.status().failed.is_some());
     assert_eq!(group.applied(), applied);
     let _ = group.shutdown().await;
 
-    let group = Group::start(group_on(1, log_on(&disk), alone(1))).await.expect("it leads");
+    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
     group.write(command(), Duration::from_secs(9)).await.expect("it is written again");
     assert!(group.view().term > term);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_copy_is_added_while_commands_are_written_or_nothing_changes() {
+async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
     const COMMANDS: u64 = 300;
     let disk = MemoryDisk::new();
-    let group = Group::start(group_on(1, log_on(&disk), alone(1))).await.expect("it leads");
+    let group = RaftGroup::start(group_on(1, log_on(&disk), single(1))).await.expect("it leads");
     let other = Peer { id: BrokerId(2), address: "broker2:7090".to_owned() };
     disk.fail_always(&["create", "write"], "checkpoint", io::ErrorKind::StorageFull);
-    group.add_learner(&other).await.expect_err("no room for a checkpoint");
-    assert!(group.commits_alone() && matches!(group.role(), Role::Leads(_)));
+    group.add_learner(&other).await.expect_err("no space for a checkpoint");
+    assert!(group.is_single_replica() && matches!(group.role(), Role::Leader(_)));
     disk.clear_faults();
 
     let writing = {
@@ -285,39 +298,39 @@ async fn a_second_copy_is_added_while_commands_are_written_or_nothing_changes() 
         })
     };
     group.add_learner(&other).await.expect("it is added");
-    assert!(!group.commits_alone());
+    assert!(!group.is_single_replica());
     writing.await.expect("all are written");
     assert!(group.applied() > Some(RaftIndex(COMMANDS)), "{:?}", group.applied());
     assert!(group.view().members.learners.contains(&other.id));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_voter_that_only_the_log_names_is_asked_for_its_vote() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn a_voter_known_only_from_the_log_gets_vote_requests() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
-    let config = group_on(1, empty_log(folder.path()), with(&[1, 2, 3]));
-    let group = Group::start(GroupConfig { peers: peers.clone(), ..config }).await;
+    let config = group_on(1, empty_log(dir.path()), members(&[1, 2, 3]));
+    let group = RaftGroup::start(GroupConfig { peers: peers.clone(), ..config }).await;
     let _group = group.expect("it starts");
-    let known = async {
-        while !peers.knows(BrokerId(2)) {
+    let resolved = async {
+        while !peers.contains(BrokerId(2)) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(9), known).await.expect("the log has its address");
+    tokio::time::timeout(Duration::from_secs(9), resolved).await.expect("the log has its address");
 }
 
 /// A state machine that records the offset and the body of each entry. If the body is `bad`, it records the entry
 /// and then returns an error.
 #[derive(Default)]
-struct Keeping(parking_lot::Mutex<Vec<(u64, Vec<u8>)>>);
+struct RecordingStateMachine(parking_lot::Mutex<Vec<(u64, Vec<u8>)>>);
 
-impl Machine for Keeping {
-    fn apply(&self, entry: &Committed<'_>) -> io::Result<()> {
+impl ReplicatedStateMachine for RecordingStateMachine {
+    fn apply(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
         self.0.lock().push((entry.base_offset.0, entry.body.bytes.to_vec()));
         if entry.body.bytes == "bad" { Err(io::Error::other("a bad entry")) } else { Ok(()) }
     }
 
-    fn lose(&self, _upto: Offset) {}
+    fn skip_lost(&self, _upto: Offset) {}
 
     fn checkpoint(&self) -> io::Result<Vec<u8>> {
         Ok(serde_json::to_vec(&*self.0.lock())?)
@@ -328,28 +341,29 @@ impl Machine for Keeping {
     }
 }
 
-/// Starts a group with one copy, with or without openraft.
-async fn keeping(with_raft: bool) -> (Group, Arc<Keeping>) {
-    let machine = Arc::new(Keeping::default());
-    let config = group_on(1, log_on(&MemoryDisk::new()), alone(1));
-    let group = Group::start(GroupConfig { machine: machine.clone(), ..config }).await;
+/// Starts a group with one replica, with or without openraft.
+async fn recording_group(with_raft: bool) -> (RaftGroup, Arc<RecordingStateMachine>) {
+    let state_machine = Arc::new(RecordingStateMachine::default());
+    let config = group_on(1, log_on(&MemoryDisk::new()), single(1));
+    let group =
+        RaftGroup::start(GroupConfig { state_machine: state_machine.clone(), ..config }).await;
     let group = group.expect("it leads");
     if with_raft {
-        group.open_to_others().await.expect("openraft takes over");
+        group.ensure_raft().await.expect("openraft takes over");
     }
-    assert_eq!(group.commits_alone(), !with_raft);
+    assert_eq!(group.is_single_replica(), !with_raft);
     group.write(command(), Duration::from_secs(9)).await.expect("it is written");
-    (group, machine)
+    (group, state_machine)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() {
+async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
     let mut results = Vec::new();
     for with_raft in [false, true] {
-        let (group, machine) = keeping(with_raft).await;
-        let (mut proposed, mut answers) = (Vec::new(), Vec::new());
+        let (group, state_machine) = recording_group(with_raft).await;
+        let (mut proposed, mut responses) = (Vec::new(), Vec::new());
         for number in 1..=100 {
-            let mut body = BodyBuilder::default();
+            let mut body = RecordBatchBuilder::default();
             // The batch size varies so that both ways of writing are tested: only small batches are written in the
             // caller's thread.
             for _ in 0..=number % 5 {
@@ -359,9 +373,9 @@ async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() 
             proposed.push(group.propose(proposal, group.view().term).await.expect("it is taken"));
         }
         for proposed in proposed {
-            answers.push(group.committed(proposed).await.expect("it is committed"));
+            responses.push(group.committed(proposed).await.expect("it is committed"));
         }
-        results.push((answers, machine.0.lock().clone()));
+        results.push((responses, state_machine.0.lock().clone()));
     }
     assert!(results[0] == results[1] && results[0].1.len() == 101);
 }
@@ -369,7 +383,7 @@ async fn the_only_copy_answers_and_applies_the_same_with_and_without_openraft() 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_checkpoint_is_written_after_an_entry_that_was_applied_in_part() {
     for with_raft in [false, true] {
-        let (group, _) = keeping(with_raft).await;
+        let (group, _) = recording_group(with_raft).await;
         let bad = Proposal::command(Bytes::from_static(b"bad"), 1);
         group.write(bad, Duration::from_secs(2)).await.expect_err("it cannot be applied");
         let refused = group.checkpoint().await.expect_err("the state holds a part of the entry");
@@ -379,17 +393,17 @@ async fn no_checkpoint_is_written_after_an_entry_that_was_applied_in_part() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openraft_does_not_take_over_a_group_that_was_shut_down() {
-    let (group, _) = keeping(false).await;
+    let (group, _) = recording_group(false).await;
     group.clone().shutdown().await.expect("it ends");
-    let Err(refused) = group.open_to_others().await else { panic!("openraft has started") };
+    let Err(refused) = group.ensure_raft().await else { panic!("openraft has started") };
     assert!(refused.to_string().contains("shutting down"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_entry_is_skipped_only_by_a_broker_that_knows_no_others() {
+async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
     let disk = MemoryDisk::new();
     let log = log_on(&disk);
-    let body = Body::other(Bytes::from_static(&[7; 100]));
+    let body = RecordBatch::opaque(Bytes::from_static(&[7; 100]));
     let entry = |index| Batch::new(RaftIndex(index), Term(1), BatchKind::Command, body.clone());
     let done = Box::new(|written: io::Result<()>| written.expect("written"));
     log.append((0..3).map(entry).collect(), done).expect("it takes them");
@@ -398,13 +412,13 @@ async fn a_damaged_entry_is_skipped_only_by_a_broker_that_knows_no_others() {
     let (segment, _) = disk.files().into_iter().find(|(path, _)| is_segment(path)).expect("one");
     disk.flip_bit(&segment, 8 * (2 * aklight_log::HEADER_BYTES + 150));
 
-    // There is no checkpoint, so the state machine does not know yet who has copies.
+    // There is no checkpoint, so the state machine does not know yet who has replicas.
     let log = log_on(&disk);
-    let state = StateMachine::open(Arc::new(Nothing), log.clone()).expect("opens");
+    let state = StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
     let peers = Arc::new(Peers::new(BrokerId(1), Arc::new(NoPeers)));
     let mut store = LogStore::new(log, state, Arc::default(), peers.clone());
     assert_eq!(store.try_get_log_entries(0..3).await.expect("it is skipped").len(), 3);
     peers.set_address(BrokerId(2), "broker2:7090");
     let refused = store.try_get_log_entries(0..3).await.expect_err("it must be repaired");
-    assert!(refused.to_string().contains("damaged"), "{refused}");
+    assert!(refused.to_string().contains("corrupt"), "{refused}");
 }

@@ -6,7 +6,7 @@
 //! effect.
 //!
 //! ```text
-//! Group, Partition, … ──Envelope──▶ PeerTransport ~~~ network ~~~▶ PeerHandler ──▶ Group, …
+//! RaftGroup, Partition, … ──Envelope──▶ PeerTransport ~~~ network ~~~▶ PeerHandler ──▶ RaftGroup, …
 //! ```
 //!
 //! Versions: a broker of version N understands N - 1 and N + 1. New fields are only ever added at the end of a body,
@@ -31,44 +31,44 @@ pub const MESSAGE_BYTES_MAX: usize = 72 << 20;
 /// The kind of a message. It decides which connection carries the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u32)]
-pub enum Kind {
-    /// Raft: entries for a follower. A message without entries only says how far the log is committed.
+pub enum RpcKind {
+    /// Raft: entries for a follower. A message without entries only carries the commit index.
     Append = 1,
     /// Raft: a request for a vote.
     Vote = 2,
-    /// Raft: asks whether a vote would be granted.
+    /// Raft: a pre-vote request.
     PreVote = 3,
     /// Raft: the state that replaces purged entries.
     Snapshot = 4,
-    /// Raft: asks the receiver to become the leader.
+    /// Raft: makes the receiver the leader.
     TransferLeader = 5,
     /// Records that a broker forwards, in order, to the leader of their partition.
     Produce = 6,
     /// A command for the leader of the Raft group that stores the cluster's metadata.
     Command = 7,
-    /// Asks a group's leader up to which entry the group's log is committed.
+    /// Fetches the commit index from a group's leader.
     Barrier = 8,
-    /// Asks a broker who it is and which cluster it belongs to.
-    Hello = 9,
-    /// Asks a broker to become a member of a new cluster.
-    Form = 10,
-    /// Asks for committed entries of a Raft group's log, to repair a damaged copy of it.
-    Entries = 11,
-    /// Asks for the status of a broker and of each of its groups.
+    /// Identifies a broker and its cluster.
+    Handshake = 9,
+    /// Makes a broker an initial member of a new cluster.
+    Bootstrap = 10,
+    /// Fetches committed entries of a Raft group's log, to repair a corrupt replica of it.
+    FetchEntries = 11,
+    /// Fetches the status of a broker and of each of its groups.
     Status = 12,
     /// Injects a fault into a broker, or removes the fault.
     Fault = 13,
-    /// Asks that another broker become the leader of a group.
-    MoveLeader = 14,
+    /// Requests that a group's leader transfer its leadership to another broker.
+    RequestLeaderTransfer = 14,
     /// Raft: a heartbeat.
     Heartbeat = 15,
     /// A request about queues for the leader of a partition.
     Queue = 16,
-    /// Like `Queue`, but the leader may delay its answer until messages arrive for a worker.
+    /// Like `Queue`, but the leader may delay its response until messages arrive for a worker.
     Receive = 17,
-    /// Asks for a snapshot, to repair a damaged copy of a log. It is needed if the receiver has purged the lost
+    /// Fetches a snapshot, to repair a corrupt replica of a log. It is needed if the receiver has purged the lost
     /// entries.
-    Purged = 18,
+    FetchSnapshot = 18,
 }
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
@@ -78,15 +78,15 @@ pub enum Lane {
     Control,
     /// Entries for followers.
     Append,
-    /// Snapshots, and entries that are sent to repair a damaged copy of a log.
+    /// Snapshots, and entries that are sent to repair a corrupt replica of a log.
     Bulk,
     /// Records and commands that a broker forwards to the leader of a Raft group.
     Forward,
     /// Requests of queue workers that wait for messages. Such a request can stay open for minutes.
-    Waiting,
+    LongPoll,
 }
 
-impl Kind {
+impl RpcKind {
     const ALL: [Self; 18] = [
         Self::Append,
         Self::Vote,
@@ -96,16 +96,16 @@ impl Kind {
         Self::Produce,
         Self::Command,
         Self::Barrier,
-        Self::Hello,
-        Self::Form,
-        Self::Entries,
+        Self::Handshake,
+        Self::Bootstrap,
+        Self::FetchEntries,
         Self::Status,
         Self::Fault,
-        Self::MoveLeader,
+        Self::RequestLeaderTransfer,
         Self::Heartbeat,
         Self::Queue,
         Self::Receive,
-        Self::Purged,
+        Self::FetchSnapshot,
     ];
 
     /// Returns the message kind that is encoded as `number`, or `None` if this release does not know it.
@@ -119,9 +119,9 @@ impl Kind {
     pub const fn lane(self) -> Lane {
         match self {
             Self::Append => Lane::Append,
-            Self::Snapshot | Self::Entries | Self::Purged => Lane::Bulk,
+            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot => Lane::Bulk,
             Self::Produce | Self::Command | Self::Queue => Lane::Forward,
-            Self::Receive => Lane::Waiting,
+            Self::Receive => Lane::LongPoll,
             _ => Lane::Control,
         }
     }
@@ -188,16 +188,16 @@ pub struct Envelope {
     pub to: u64,
     /// The id of the Raft group: see [`GroupId::number`].
     pub group: u32,
-    /// The kind's number: see [`Kind`].
+    /// The kind's number: see [`RpcKind`].
     pub kind: u32,
     /// The content. Its format depends on the kind.
     pub body: Bytes,
 }
 
-/// Why a message has no answer.
+/// Why a message has no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// The message or its answer did not arrive. It is not known whether the request was carried out.
+    /// The message or its response did not arrive. It is not known whether the request was carried out.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
     /// The message arrived and was refused. It had no effect.
@@ -205,12 +205,12 @@ pub enum PeerError {
     Refused(String),
 }
 
-/// The answers to a stream of messages, in the order of the messages.
-pub type Answers = BoxStream<'static, Result<Bytes, PeerError>>;
+/// The responses to a stream of messages, in the order of the messages.
+pub type ResponseStream = BoxStream<'static, Result<Bytes, PeerError>>;
 
 /// Carries messages to other brokers.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// Sends one message and waits for its answer, no longer than `ttl`.
+    /// Sends one message and waits for its response, no longer than `ttl`.
     fn call(
         &self,
         to: &Peer,
@@ -218,16 +218,16 @@ pub trait PeerTransport: Send + Sync + 'static {
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
-    /// Sends a stream of messages in order and returns one answer for each, in the same order. All messages belong to
-    /// one group and have the same `kind`. No answer follows an error, and it is then not known whether the unanswered
+    /// Sends a stream of messages in order and returns one response for each, in the same order. All messages belong to
+    /// one group and have the same `kind`. No response follows an error, and it is then not known whether the in-flight
     /// messages arrived. `ttl` limits the time to connect.
     fn stream(
         &self,
         to: &Peer,
-        kind: Kind,
+        kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>>;
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>>;
 }
 
 /// A transport that carries no messages, for a cluster of one broker.
@@ -240,31 +240,31 @@ impl PeerTransport for NoPeers {
         _message: Envelope,
         _ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        ready(Err(alone())).boxed()
+        ready(Err(no_peers_error())).boxed()
     }
 
     fn stream(
         &self,
         _to: &Peer,
-        _kind: Kind,
+        _kind: RpcKind,
         _messages: BoxStream<'static, Envelope>,
         _ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
-        ready(Err(alone())).boxed()
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
+        ready(Err(no_peers_error())).boxed()
     }
 }
 
-fn alone() -> PeerError {
+fn no_peers_error() -> PeerError {
     PeerError::Unreachable("this broker was started without --peers".to_owned())
 }
 
 /// Handles messages from other brokers.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Answers one message.
+    /// Handles one message.
     fn call(&self, message: Envelope) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
-    /// Answers a stream of messages, in order. No answer follows an error.
-    fn stream(&self, messages: BoxStream<'static, Envelope>) -> Answers;
+    /// Handles a stream of messages, in order. No response follows an error.
+    fn stream(&self, messages: BoxStream<'static, Envelope>) -> ResponseStream;
 }
 
 #[cfg(test)]
@@ -272,9 +272,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_lead_back_to_their_kinds_and_groups() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::from_number(kind as u32), Some(kind));
+    fn kinds_and_groups_round_trip_through_their_numbers() {
+        for kind in RpcKind::ALL {
+            assert_eq!(RpcKind::from_number(kind as u32), Some(kind));
         }
         for group in [GroupId::Metadata, GroupId::Partition(PartitionId(7))] {
             assert_eq!(GroupId::from_number(group.number()), group);

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use aklight_common::Offset;
-use aklight_common::record::Body;
+use aklight_common::record::RecordBatch;
 use aklight_log::BatchKind;
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ pub struct Proposal {
     /// What `body` holds, such as records or a command.
     pub kind: BatchKind,
     /// The records, or a command that changes the cluster's metadata.
-    pub body: Body,
+    pub body: RecordBatch,
     /// The offset of the first record, if it is already known. Otherwise the offset is looked up in the log when the
     /// entry is applied.
     pub base_offset: Option<Offset>,
@@ -22,7 +22,7 @@ pub struct Proposal {
 impl Proposal {
     /// Creates a proposal for a batch of records.
     #[must_use]
-    pub const fn records(body: Body) -> Self {
+    pub const fn records(body: RecordBatch) -> Self {
         Self { kind: BatchKind::Records, body, base_offset: None }
     }
 
@@ -30,26 +30,30 @@ impl Proposal {
     /// not get an offset.
     #[must_use]
     pub fn command(bytes: Bytes, time_us: u64) -> Self {
-        let body = Body { first_time_us: time_us, last_time_us: time_us, ..Body::other(bytes) };
+        let body = RecordBatch {
+            first_time_us: time_us,
+            last_time_us: time_us,
+            ..RecordBatch::opaque(bytes)
+        };
         Self { kind: BatchKind::Command, body, base_offset: None }
     }
 }
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Body { records, bytes, .. } = &self.body;
+        let RecordBatch { records, bytes, .. } = &self.body;
         write!(f, "{:?} of {records} records, {} bytes", self.kind, bytes.len())
     }
 }
 
-/// The answer to the caller that proposed an entry, once the entry is committed and applied.
+/// The response to the caller that proposed an entry, once the entry is committed and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// The offset of the entry's first record. For an entry without records, the offset of the next record.
     pub base_offset: Offset,
 }
 
-impl fmt::Display for Applied {
+impl fmt::Display for AppliedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "applied at offset {}", self.base_offset)
     }
@@ -58,9 +62,9 @@ impl fmt::Display for Applied {
 openraft::declare_raft_types!(
     /// The types that openraft uses here. Leader ids are those of standard Raft: a term has at most one leader, so the
     /// term is enough to identify the leader that wrote a log entry.
-    pub(super) Types:
+    pub(super) RaftTypes:
         D = Proposal,
-        R = Applied,
+        R = AppliedEntry,
         NodeId = u64,
         Node = openraft::BasicNode,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
@@ -68,14 +72,14 @@ openraft::declare_raft_types!(
 
 pub(super) use openraft::type_config::alias;
 
-pub(super) type LogId = alias::LogIdOf<Types>;
-pub(super) type Entry = alias::EntryOf<Types>;
-pub(super) type Payload = alias::PayloadOf<Types>;
-pub(super) type Vote = alias::VoteOf<Types>;
-pub(super) type StoredMembership = alias::StoredMembershipOf<Types>;
+pub(super) type LogId = alias::LogIdOf<RaftTypes>;
+pub(super) type Entry = alias::EntryOf<RaftTypes>;
+pub(super) type Payload = alias::PayloadOf<RaftTypes>;
+pub(super) type Vote = alias::VoteOf<RaftTypes>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<RaftTypes>;
 pub(super) type Membership = openraft::Membership<u64, openraft::BasicNode>;
-pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
-pub(super) type Snapshot = alias::SnapshotOf<Types, Bytes>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
+pub(super) type Snapshot = alias::SnapshotOf<RaftTypes, Bytes>;
 
 /// Creates a log id from its parts.
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
@@ -86,11 +90,11 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The group has no leader, or another broker leads it. The entry was not appended and never will be.
-    #[error("no broker leads this group at the moment")]
+    #[error("no broker leads this group")]
     NoLeader,
     /// The leader's disk is nearly full. The entry was not appended.
     #[error("{0}")]
-    NoRoom(String),
+    DiskFull(String),
     /// The leader changed. It is not known whether the entry is stored.
     #[error("the result is not known: {0}")]
     Unknown(String),

@@ -1,5 +1,5 @@
-//! The format of the messages between the copies of a Raft group. It does not depend on openraft, so two releases with
-//! different versions of openraft understand each other.
+//! The format of the messages between the replicas of a Raft group. It does not depend on openraft, so two releases
+//! with different versions of openraft understand each other.
 //!
 //! A log id is `u8` 1, `u64` term, `u64` index; a missing log id is only `u8` 0. A vote is `u64` term, `u64` broker,
 //! `u8` committed. An entry is `u64` index, `u64` term, `u8` kind (the same number as in the log), `u32` records, `u64`
@@ -18,10 +18,10 @@ use openraft::raft::{
 use openraft::vote::RaftVote as _;
 
 use super::codec;
-use super::types::{Entry, LogId, Proposal, SnapshotMeta, Types, Vote, log_id};
+use super::types::{Entry, LogId, Proposal, RaftTypes, SnapshotMeta, Vote, log_id};
 use crate::message::{
-    checked, damaged, get_body, get_bytes, get_u8, get_u32, get_u64, open, put_body, put_bytes,
-    seal,
+    decode_error, get_bytes, get_record_batch, get_u8, get_u32, get_u64, put_bytes,
+    put_record_batch, seal, verify_checksum, with_checksum,
 };
 
 /// The maximum value of a term or a log index. No log reaches this value. Larger values are refused, because adding one
@@ -29,35 +29,35 @@ use crate::message::{
 const NUMBER_MAX: u64 = 1 << 62;
 
 /// The size of an entry in bytes, not counting its body.
-const ENTRY_HEAD_BYTES: usize = 41;
+const ENTRY_HEADER_BYTES: usize = 41;
 
 /// Encodes an AppendEntries request.
-pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> io::Result<Bytes> {
-    let mut out = checked(256);
+pub(super) fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> io::Result<Bytes> {
+    let mut out = with_checksum(256);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.prev_log_id.as_ref());
     put_log_id(&mut out, request.leader_commit.as_ref());
     out.put_u32_le(count(request.entries.len())?);
     for entry in request.entries {
-        put_batch(&mut out, &codec::batch_of(entry)?);
+        put_batch(&mut out, &codec::entry_to_batch(entry)?);
     }
     Ok(seal(out))
 }
 
 /// Reads what [`encode_append`] wrote.
-pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<Types>> {
-    let mut body = open(body)?;
+pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<RaftTypes>> {
+    let mut body = verify_checksum(body)?;
     let vote = get_vote(&mut body)?;
     let prev_log_id = get_log_id(&mut body)?;
     let leader_commit = get_log_id(&mut body)?;
     let entries = (0..get_u32(&mut body)?)
         // Entries are sent without their offsets, because each broker computes the offsets from its own log.
-        .map(|_| codec::sent_entry_of(get_batch(&mut body, Offset(0))?))
+        .map(|_| codec::received_batch_to_entry(get_batch(&mut body, Offset(0))?))
         .collect::<io::Result<Vec<Entry>>>()?;
     let ids = prev_log_id.iter().chain(entries.iter().map(|entry| &entry.log_id));
     let first = prev_log_id.is_none().then_some(0);
     if !are_in_order(ids, first, vote.leader_id.term) {
-        return Err(damaged("its entries are out of order"));
+        return Err(decode_error("its entries are out of order"));
     }
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
@@ -80,10 +80,10 @@ fn are_in_order<'a>(
     true
 }
 
-/// Encodes the answer to one AppendEntries request.
-pub(super) fn encode_append_answer(answer: &StreamAppendResult<Types>) -> Bytes {
+/// Encodes the response to one AppendEntries request.
+pub(super) fn encode_append_response(response: &StreamAppendResult<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(24);
-    match answer {
+    match response {
         Ok(matching) => {
             out.put_u8(0);
             put_log_id(&mut out, matching.as_ref());
@@ -100,21 +100,22 @@ pub(super) fn encode_append_answer(answer: &StreamAppendResult<Types>) -> Bytes 
     out.freeze()
 }
 
-/// Reads what [`encode_append_answer`] wrote.
-pub(super) fn decode_append_answer(mut body: Bytes) -> io::Result<StreamAppendResult<Types>> {
+/// Reads what [`encode_append_response`] wrote.
+pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<StreamAppendResult<RaftTypes>> {
     Ok(match get_u8(&mut body)? {
         0 => Ok(get_log_id(&mut body)?),
         1 => {
-            let at = get_log_id(&mut body)?.ok_or_else(|| damaged("a conflict names no entry"))?;
+            let at =
+                get_log_id(&mut body)?.ok_or_else(|| decode_error("a conflict names no entry"))?;
             Err(StreamAppendError::Conflict(at))
         }
         2 => Err(StreamAppendError::HigherVote(get_vote(&mut body)?)),
-        _ => return Err(damaged("the answer is of an unknown kind")),
+        _ => return Err(decode_error("the response is of an unknown kind")),
     })
 }
 
 /// Encodes a request for a vote.
-pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
+pub(super) fn encode_vote_request(request: &VoteRequest<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(40);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
@@ -123,24 +124,24 @@ pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
 }
 
 /// Reads what [`encode_vote_request`] wrote.
-pub(super) fn decode_vote_request(mut body: Bytes) -> io::Result<VoteRequest<Types>> {
+pub(super) fn decode_vote_request(mut body: Bytes) -> io::Result<VoteRequest<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
     let leadership_transfer = get_u8(&mut body)? == 1;
     Ok(VoteRequest { vote, last_log_id, leadership_transfer })
 }
 
-/// Encodes the answer to a request for a vote.
-pub(super) fn encode_vote_answer(answer: &VoteResponse<Types>) -> Bytes {
+/// Encodes the response to a request for a vote.
+pub(super) fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(40);
-    put_vote(&mut out, &answer.vote);
-    out.put_u8(u8::from(answer.vote_granted));
-    put_log_id(&mut out, answer.last_log_id.as_ref());
+    put_vote(&mut out, &response.vote);
+    out.put_u8(u8::from(response.vote_granted));
+    put_log_id(&mut out, response.last_log_id.as_ref());
     out.freeze()
 }
 
-/// Reads what [`encode_vote_answer`] wrote.
-pub(super) fn decode_vote_answer(mut body: Bytes) -> io::Result<VoteResponse<Types>> {
+/// Reads what [`encode_vote_response`] wrote.
+pub(super) fn decode_vote_response(mut body: Bytes) -> io::Result<VoteResponse<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let vote_granted = get_u8(&mut body)? == 1;
     let last_log_id = get_log_id(&mut body)?;
@@ -160,7 +161,7 @@ pub(super) fn decode_vote(mut body: Bytes) -> io::Result<Vote> {
 }
 
 /// Encodes a leader's request that the receiver take over as the leader.
-pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
+pub(super) fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(48);
     put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
@@ -169,14 +170,14 @@ pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
 }
 
 /// Reads what [`encode_transfer`] wrote.
-pub(super) fn decode_transfer(mut body: Bytes) -> io::Result<TransferLeaderRequest<Types>> {
+pub(super) fn decode_transfer(mut body: Bytes) -> io::Result<TransferLeaderRequest<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let to = get_u64(&mut body)?;
     Ok(TransferLeaderRequest::new(vote, to, get_log_id(&mut body)?))
 }
 
 /// The message that precedes the bytes of a snapshot.
-pub(super) struct SnapshotHead {
+pub(super) struct SnapshotHeader {
     /// The leader's vote.
     pub(super) vote: Vote,
     /// The last entry that the snapshot covers, and the membership at that entry.
@@ -186,16 +187,16 @@ pub(super) struct SnapshotHead {
     crc: Option<u32>,
 }
 
-impl SnapshotHead {
+impl SnapshotHeader {
     /// Whether `snapshot` has the length and the checksum that this message announces.
-    pub(super) fn announces(&self, snapshot: &[u8]) -> bool {
+    pub(super) fn matches(&self, snapshot: &[u8]) -> bool {
         self.bytes == snapshot.len() && self.crc.is_none_or(|crc| crc == crc32c::crc32c(snapshot))
     }
 }
 
 /// Encodes the message that precedes a snapshot's bytes. It holds the leader's vote, the last entry that the snapshot
 /// covers, the membership, and the snapshot's length and checksum.
-pub(super) fn encode_snapshot_head(
+pub(super) fn encode_snapshot_header(
     vote: &Vote,
     meta: &SnapshotMeta,
     snapshot: &[u8],
@@ -210,40 +211,44 @@ pub(super) fn encode_snapshot_head(
     Ok(out.freeze())
 }
 
-/// Reads what [`encode_snapshot_head`] wrote. The checksum is optional, because the oldest releases send none.
-pub(super) fn decode_snapshot_head(mut body: Bytes) -> io::Result<SnapshotHead> {
+/// Reads what [`encode_snapshot_header`] wrote. The checksum is optional, because the oldest releases send none.
+pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHeader> {
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
     if !are_in_order(last_log_id.iter(), None, vote.leader_id.term) {
-        return Err(damaged("the last entry of a snapshot has a later term than its leader"));
+        return Err(decode_error("the last entry of a snapshot has a later term than its leader"));
     }
     let bytes = get_u32(&mut body)? as usize;
     let membership = get_bytes(&mut body)?;
     let last_membership = codec::decode_stored_membership(&membership)?;
     let crc = if body.is_empty() { None } else { Some(get_u32(&mut body)?) };
-    Ok(SnapshotHead { vote, meta: SnapshotMeta { last_log_id, last_membership }, bytes, crc })
+    Ok(SnapshotHeader { vote, meta: SnapshotMeta { last_log_id, last_membership }, bytes, crc })
 }
 
 /// Encodes a proposal that is sent to the leader.
 pub(super) fn encode_proposal(proposal: &Proposal) -> io::Result<Bytes> {
-    let mut out = checked(256);
+    let mut out = with_checksum(256);
     out.put_u8(proposal.kind as u8);
-    put_body(&mut out, &proposal.body);
+    put_record_batch(&mut out, &proposal.body);
     Ok(seal(out))
 }
 
 /// Reads what [`encode_proposal`] wrote.
 pub(super) fn decode_proposal(body: Bytes) -> io::Result<Proposal> {
-    let mut body = open(body)?;
-    Ok(Proposal { kind: get_kind(&mut body)?, body: get_body(&mut body)?, base_offset: None })
+    let mut body = verify_checksum(body)?;
+    Ok(Proposal {
+        kind: get_kind(&mut body)?,
+        body: get_record_batch(&mut body)?,
+        base_offset: None,
+    })
 }
 
-/// Encodes entries as the log holds them, with their offsets. They are used to repair a damaged copy.
+/// Encodes entries as the log holds them, with their offsets. They are used to repair a corrupt replica.
 ///
 /// # Errors
 /// Never for entries that were read from a log.
 pub fn encode_entries(batches: &[Batch]) -> io::Result<Bytes> {
-    let mut out = checked(256);
+    let mut out = with_checksum(256);
     out.put_u32_le(count(batches.len())?);
     for batch in batches {
         out.put_u64_le(batch.header.base_offset.0);
@@ -255,9 +260,9 @@ pub fn encode_entries(batches: &[Batch]) -> io::Result<Bytes> {
 /// Reads what [`encode_entries`] wrote.
 ///
 /// # Errors
-/// When the message is damaged, or does not contain entries.
+/// When the message is corrupt, or does not contain entries.
 pub fn decode_entries(body: Bytes) -> io::Result<Vec<Batch>> {
-    let mut body = open(body)?;
+    let mut body = verify_checksum(body)?;
     (0..get_u32(&mut body)?)
         .map(|_| {
             let base_offset = Offset(get_u64(&mut body)?);
@@ -309,30 +314,31 @@ fn get_log_id(body: &mut Bytes) -> io::Result<Option<LogId>> {
 }
 
 fn put_batch(out: &mut BytesMut, batch: &Batch) {
-    out.reserve(ENTRY_HEAD_BYTES + batch.body.len());
+    out.reserve(ENTRY_HEADER_BYTES + batch.body.len());
     out.put_u64_le(batch.header.index.0);
     out.put_u64_le(batch.header.term.0);
     out.put_u8(batch.header.kind as u8);
-    put_body(out, &batch.body());
+    put_record_batch(out, &batch.body());
 }
 
 fn get_batch(body: &mut Bytes, base_offset: Offset) -> io::Result<Batch> {
     let index = RaftIndex(get_number(body)?);
     let term = Term(get_number(body)?);
-    let mut batch = Batch::new(index, term, get_kind(body)?, get_body(body)?);
+    let mut batch = Batch::new(index, term, get_kind(body)?, get_record_batch(body)?);
     batch.header.base_offset = base_offset;
     Ok(batch)
 }
 
 fn get_kind(body: &mut Bytes) -> io::Result<BatchKind> {
-    BatchKind::from_byte(get_u8(body)?).ok_or_else(|| damaged("an entry is of an unknown kind"))
+    BatchKind::from_byte(get_u8(body)?)
+        .ok_or_else(|| decode_error("an entry is of an unknown kind"))
 }
 
 /// Reads a Raft term or a log index.
 fn get_number(body: &mut Bytes) -> io::Result<u64> {
     let number = get_u64(body)?;
     if number > NUMBER_MAX {
-        return Err(damaged("it names an impossible term or entry"));
+        return Err(decode_error("it names an impossible term or entry"));
     }
     Ok(number)
 }
@@ -343,7 +349,7 @@ fn count(number: usize) -> io::Result<u32> {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::record::Body;
+    use aklight_common::record::RecordBatch;
 
     use super::*;
     use crate::replication::types::Payload;
@@ -351,7 +357,7 @@ mod tests {
     fn entry(index: u64, body: &'static [u8]) -> Entry {
         let payload = Payload::Normal(Proposal {
             kind: BatchKind::Records,
-            body: Body {
+            body: RecordBatch {
                 records: 3,
                 first_time_us: 10,
                 last_time_us: 12,
@@ -368,24 +374,24 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_changes_on_its_way_is_told_from_what_was_announced() {
+    fn a_snapshot_corrupted_in_transit_does_not_match_its_header() {
         let meta = SnapshotMeta { last_log_id: Some(log_id(4, 6)), ..SnapshotMeta::default() };
-        let head = encode_snapshot_head(&vote(5), &meta, b"state").expect("encodes");
-        let read = decode_snapshot_head(head.clone()).expect("decodes");
+        let header = encode_snapshot_header(&vote(5), &meta, b"state").expect("encodes");
+        let read = decode_snapshot_header(header.clone()).expect("decodes");
         assert_eq!((read.vote, &read.meta, read.bytes), (vote(5), &meta, 5));
-        let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"].map(|s| read.announces(s)).into();
+        let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"].map(|s| read.matches(s)).into();
         assert_eq!(whole, [true, false, false]);
-        let first = decode_snapshot_head(head.slice(..head.len() - 4)).expect("decodes");
-        assert!(first.announces(b"statf"), "the first release sent no checksum");
-        let ahead = encode_snapshot_head(&vote(3), &meta, b"state").expect("encodes");
+        let first = decode_snapshot_header(header.slice(..header.len() - 4)).expect("decodes");
+        assert!(first.matches(b"statf"), "the first release sent no checksum");
+        let ahead = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
         assert!(
-            decode_snapshot_head(ahead).is_err(),
+            decode_snapshot_header(ahead).is_err(),
             "no entry is of a later term than its leader"
         );
     }
 
     #[test]
-    fn entries_come_back_as_they_were_and_bytes_behind_them_are_ignored() {
+    fn entries_round_trip_and_trailing_bytes_are_ignored() {
         let request = AppendEntriesRequest {
             vote: vote(5),
             prev_log_id: Some(log_id(4, 6)),
@@ -397,11 +403,11 @@ mod tests {
         longer.put_slice(b"a field of a later release");
         let longer = seal(longer);
         for body in [encoded, longer] {
-            let back = decode_append(body).expect("decodes");
-            assert_eq!(back.vote, request.vote);
-            assert_eq!(back.prev_log_id, request.prev_log_id);
-            assert_eq!(back.leader_commit, None);
-            assert_eq!(format!("{:?}", back.entries), format!("{:?}", request.entries));
+            let decoded = decode_append(body).expect("decodes");
+            assert_eq!(decoded.vote, request.vote);
+            assert_eq!(decoded.prev_log_id, request.prev_log_id);
+            assert_eq!(decoded.leader_commit, None);
+            assert_eq!(format!("{:?}", decoded.entries), format!("{:?}", request.entries));
         }
     }
 
@@ -415,27 +421,27 @@ mod tests {
         };
         let encoded = encode_append(request).expect("encodes");
         for bit in 0..encoded.len() * 8 {
-            let mut damaged = encoded.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_append(damaged.into()).is_err(), "bit {bit}");
+            let mut corrupted = encoded.to_vec();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode_append(corrupted.into()).is_err(), "bit {bit}");
         }
     }
 
     #[test]
-    fn answers_come_back_as_they_were() {
-        for answer in [
+    fn responses_round_trip() {
+        for response in [
             Ok(None),
             Ok(Some(log_id(3, 9))),
             Err(StreamAppendError::Conflict(log_id(1, 2))),
             Err(StreamAppendError::HigherVote(vote(8))),
         ] {
-            let body = encode_append_answer(&answer);
-            assert_eq!(decode_append_answer(body).expect("decodes"), answer);
+            let body = encode_append_response(&response);
+            assert_eq!(decode_append_response(body).expect("decodes"), response);
         }
     }
 
     #[test]
-    fn what_is_cut_short_is_refused() {
+    fn a_truncated_message_is_rejected() {
         let request = VoteRequest { vote: vote(2), last_log_id: None, leadership_transfer: true };
         let whole = encode_vote_request(&request);
         for length in 0..whole.len() {

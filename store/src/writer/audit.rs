@@ -1,4 +1,4 @@
-//! Recognizes the records that change alerting: actions on alerts, and the records that forget a machine or a consumer.
+//! Recognizes the records that change alerting: actions on alerts, and the records that forget a host or a consumer.
 //!
 //! Every protocol can write them, so the writer audits them, and not a protocol server. MONITORING.md describes the
 //! topics. Only clients with an account are audited.
@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::error::StoreError;
 
 const ACTIONS: &str = "actions/alerts";
-const MACHINES: &str = "info/docker/";
+const HOSTS: &str = "info/docker/";
 const CONSUMERS: &str = "consumers/";
 
 /// What is written for an audited record.
@@ -26,7 +26,7 @@ pub struct AuditedWrite {
 pub fn is_audited_topic(topic: &str) -> bool {
     let is_below =
         |prefix: &str| topic.strip_prefix(prefix).is_some_and(|name| !name.contains('/'));
-    topic == ACTIONS || is_below(MACHINES) || is_below(CONSUMERS)
+    topic == ACTIONS || is_below(HOSTS) || is_below(CONSUMERS)
 }
 
 /// Returns what to write for a record of `account`, or `None` if the record is not audited.
@@ -44,7 +44,7 @@ pub fn audited_write(
     // The payload is parsed as consumers do, for which the last of two fields with one name counts.
     let is_forgotten = |status: Value| status["state"] == "forgotten";
     let forgets = is_audited_topic(topic)
-        && (topic.starts_with(MACHINES) || serde_json::from_slice(payload).is_ok_and(is_forgotten));
+        && (topic.starts_with(HOSTS) || serde_json::from_slice(payload).is_ok_and(is_forgotten));
     Ok(forgets.then(|| AuditedWrite { action: format!("forget {topic}"), payload: None }))
 }
 

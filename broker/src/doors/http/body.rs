@@ -1,8 +1,8 @@
-//! Reads the body of a request, up to a limit, and parses it as JSON. [`Done`] is the body of a plain reply.
+//! Reads the body of a request, up to a limit, and parses it as JSON. [`DoneResponse`] is the body of a plain response.
 //!
-//! A JSON body must be declared as JSON. A page of another site can send a form or a text to any address, but a
-//! browser sends JSON there only after a preflight request, which the broker does not answer. The routes below
-//! `/messages` are an exception (see `guard`).
+//! A JSON body must be declared as JSON. A cross-site page can send a form or a text to any address, but a
+//! browser sends JSON there only after a preflight request, which the broker does not allow. The routes below
+//! `/messages` are an exception (see `csrf`).
 
 use axum::Json;
 use axum::body::{Body, Bytes, HttpBody};
@@ -37,32 +37,33 @@ pub(super) async fn read_messages(body: &mut Body) -> Result<Bytes, Problem> {
 
 /// Like [`read`], but accepts a body of up to `bytes_max` bytes.
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
-    let refusal =
-        || Problem::nonsense(format!("the body is longer than {bytes_max} bytes or incomplete"));
-    // A body whose declared length is too large is refused without being read. The caller can then still discard it.
+    let rejection =
+        || Problem::bad_request(format!("the body is longer than {bytes_max} bytes or incomplete"));
+    // A body whose declared length is too large is rejected without being read. The calling code can then still discard
+    // it.
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared > bytes_max {
-        return Err(refusal());
+        return Err(rejection());
     }
-    // Each piece is copied and dropped at once. Keeping even a one-byte piece would keep hyper's whole read buffer.
-    let (mut pieces, mut bytes) =
+    // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
+    let (mut chunks, mut bytes) =
         (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared));
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.ok().filter(|piece| bytes.len() + piece.len() <= bytes_max);
-        bytes.extend_from_slice(&piece.ok_or_else(refusal)?);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.ok().filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
+        bytes.extend_from_slice(&chunk.ok_or_else(rejection)?);
     }
     let bytes = Bytes::from(bytes);
     *body = Body::from(bytes.clone());
     Ok(bytes)
 }
 
-/// Reads the body of a refused request without keeping it. The caller must apply a timeout.
+/// Reads and discards the body of a rejected request. Must be called with a timeout.
 pub(super) async fn discard(body: Body) {
-    let (mut pieces, mut bytes) = (body.into_data_stream(), 0);
+    let (mut chunks, mut bytes) = (body.into_data_stream(), 0);
     while bytes <= 2 * MESSAGES_BYTES_MAX
-        && let Some(Ok(piece)) = pieces.next().await
+        && let Some(Ok(chunk)) = chunks.next().await
     {
-        bytes += piece.len();
+        bytes += chunk.len();
     }
 }
 
@@ -71,8 +72,8 @@ pub(super) fn read_json<T: DeserializeOwned>(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<T, Problem> {
-    check_kind(headers)?;
-    serde_json::from_slice(body).map_err(|error| Problem::nonsense(error.to_string()))
+    check_content_type(headers)?;
+    serde_json::from_slice(body).map_err(|error| Problem::bad_request(error.to_string()))
 }
 
 /// Parses a JSON body that may contain a secret. The parser's own errors quote the body, so the error names the
@@ -82,33 +83,35 @@ pub(super) fn read_secret_json<T: DeserializeOwned>(
     body: &[u8],
     fields: &str,
 ) -> Result<T, Problem> {
-    check_kind(headers)?;
+    check_content_type(headers)?;
     serde_json::from_slice(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
-        Problem::nonsense(format!(
+        Problem::bad_request(format!(
             "the body is not valid at line {line}, column {column}: send a JSON object with {fields}"
         ))
     })
 }
 
-fn check_kind(headers: &HeaderMap) -> Result<(), Problem> {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    if kind.eq_ignore_ascii_case("application/json") {
+fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
+    let content_type =
+        headers.get(header::CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
+    let content_type =
+        content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
+    if content_type.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
     let text = "send JSON, with the header Content-Type: application/json";
     Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
 }
 
-/// The reply to a change that was made.
+/// The response to a successful change.
 #[derive(Serialize, ToSchema)]
-pub(crate) struct Done {
-    /// What was done, for people to read.
+pub(crate) struct DoneResponse {
+    /// A human-readable description of the change.
     done: String,
 }
 
-impl Done {
+impl DoneResponse {
     pub(super) fn json(text: impl Into<String>) -> Json<Self> {
         Json(Self { done: text.into() })
     }

@@ -1,6 +1,6 @@
-//! Finds the credential in a request, and writes the cookie of a session. The gate validates the credential.
+//! Finds the credential in a request, and writes the cookie of a session. The authenticator validates the credential.
 //!
-//! | a client sends | which holds |
+//! | a client sends | which contains |
 //! |---|---|
 //! | `Authorization: Bearer …` | a key as `id.secret`, or an access token |
 //! | `Authorization: Basic …` | a key, with its id as the user name |
@@ -8,12 +8,14 @@
 //! | the cookie `aklight_CLUSTER[_PORT]` and `X-AKLight-Session: SECRET[.PORT]` | the token and the secret of a session |
 //!
 //! A browser sends a cookie to all ports of a host, and so to other web applications. The cookie therefore counts only
-//! together with the header, whose value the page keeps in the storage of its origin. The cookie is named after the
-//! cluster and the page's port: otherwise a login to one broker would end the login to another on the same machine.
+//! together with the header, whose value the web UI keeps in the storage of its origin. The cookie is named after the
+//! cluster and the web UI's port: otherwise a login to one broker would end the login to another on the same host.
 
 use std::sync::Arc;
 
-use aklight_auth::{Credential, Denial, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest};
+use aklight_auth::{
+    AuthError, Credential, SESSION_SECONDS, SIGV4_SCHEME, Signature, SignedRequest,
+};
 use aklight_store::Store;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
@@ -35,11 +37,11 @@ pub(super) enum Authorization<'a> {
 
 impl<'a> Authorization<'a> {
     /// Reads the header, if the request has one.
-    pub(super) fn of(headers: &'a HeaderMap) -> Result<Option<Self>, Denial> {
+    pub(super) fn from_headers(headers: &'a HeaderMap) -> Result<Option<Self>, AuthError> {
         let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
         value.to_str().ok().and_then(Self::parse).map(Some).ok_or_else(|| {
             let text = "the header Authorization is malformed: send Bearer and a key or a token";
-            Denial::Unauthorized(text.to_owned())
+            AuthError::Unauthorized(text.to_owned())
         })
     }
 
@@ -59,7 +61,7 @@ impl<'a> Authorization<'a> {
 }
 
 /// Reads the signature of a request. `fields` comes from [`Authorization::Signed`].
-pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signature, Denial> {
+pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signature, AuthError> {
     // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
     // to a signed header without breaking the signature.
     let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
@@ -72,7 +74,7 @@ pub(super) fn signature(fields: &str, head: &Parts, body: &[u8]) -> Result<Signa
 
 /// Returns the session of a request that has both the cookie and the header. A starting broker does not know the
 /// cookie's name yet. If a request has any AKLight cookie, such a broker tells the browser to try again, because status
-/// 401 would make the page ask for a login.
+/// 401 would make the web UI prompt for a login.
 pub(super) fn session<'a>(
     headers: &'a HeaderMap,
     store: Option<&Arc<Store>>,
@@ -80,11 +82,11 @@ pub(super) fn session<'a>(
     // The header is split as bytes, because the cookies of other programs on the same host need not be UTF-8.
     let all = headers.get_all(header::COOKIE).into_iter();
     let all = all.flat_map(|cookies| cookies.as_bytes().split(|byte| *byte == b';'));
-    let mut ours = all.filter_map(|cookie| {
+    let mut own_cookies = all.filter_map(|cookie| {
         std::str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX)?.split_once('=')
     });
     let Some(store) = store else {
-        return ours.next().map_or(Ok(None), |_| Err(Problem::starting()));
+        return own_cookies.next().map_or(Ok(None), |_| Err(Problem::starting()));
     };
     let Some(value) = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok()) else {
         return Ok(None);
@@ -92,7 +94,9 @@ pub(super) fn session<'a>(
     let (secret, port) =
         value.split_once('.').map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
     let name = cookie_name(store, port);
-    Ok(ours.find(|(of, _)| *of == name).map(|(_, token)| Credential::Session { token, secret }))
+    Ok(own_cookies
+        .find(|(cookie, _)| *cookie == name)
+        .map(|(_, token)| Credential::Session { token, secret }))
 }
 
 /// Returns the name of a session's cookie, without [`COOKIE_PREFIX`].
@@ -104,14 +108,14 @@ fn cookie_name(store: &Store, port: Option<u16>) -> String {
     }
 }
 
-/// Returns the port of the page that has sent a POST. `Host` is not used, because a proxy may replace it.
-fn page_port(request: &HeaderMap) -> Option<u16> {
+/// Returns the port in the `Origin` of a POST. `Host` is not used, because a proxy may replace it.
+fn origin_port(request: &HeaderMap) -> Option<u16> {
     request.get(header::ORIGIN)?.to_str().ok()?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns the value for [`SESSION_HEADER`]. `request` holds the headers of the login.
 pub(super) fn session_header(request: &HeaderMap, secret: &str) -> String {
-    page_port(request).map_or_else(|| secret.to_owned(), |port| format!("{secret}.{port}"))
+    origin_port(request).map_or_else(|| secret.to_owned(), |port| format!("{secret}.{port}"))
 }
 
 /// Returns the header that sets the cookie to the token of a session, or that removes the cookie.
@@ -122,7 +126,7 @@ pub(super) fn set_cookie(
     is_https: bool,
 ) -> [(HeaderName, String); 1] {
     let (token, seconds) = token.map_or(("", 0), |token| (token, SESSION_SECONDS));
-    let name = cookie_name(store, page_port(request));
+    let name = cookie_name(store, origin_port(request));
     let secure = if is_https { "; Secure" } else { "" };
     let cookie = format!(
         "{COOKIE_PREFIX}{name}={token}; HttpOnly; SameSite=Strict; Path=/; Max-Age={seconds}{secure}"

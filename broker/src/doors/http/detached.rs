@@ -1,8 +1,9 @@
-//! Sends the last answer of a connection without the HTTP library (hyper).
+//! Sends the last response of a connection without the HTTP library (hyper).
 //!
 //! hyper keeps two buffers of 8 KiB for each connection. An event stream needs neither, and 10,000 streams would keep
-//! 160 MB in them. So a handler can mark its answer as [`Detached`]. `converse` then takes the socket back from hyper,
-//! and [`send`] writes the answer: in chunks (RFC 9112, section 7.1), or for HTTP/1.0 until the connection ends.
+//! 160 MB in them. So a handler can mark its response as [`Detached`]. `serve_connection` then takes the socket back
+//! from hyper, and [`send`] writes the response: in chunks (RFC 9112, section 7.1), or for HTTP/1.0 until the
+//! connection ends.
 
 use std::io;
 
@@ -17,31 +18,31 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 #[derive(Clone, Copy)]
 pub(super) struct Detached;
 
-/// Sends an answer, which must have the HTTP version of the request. Stops when the client closes the connection.
+/// Sends a response, which must have the HTTP version of the request. Stops when the client closes the connection.
 pub(super) async fn send(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
-    answer: Response,
+    response: Response,
 ) -> io::Result<()> {
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     let is_chunked = head.version == Version::HTTP_11;
     socket.write_all_buf(&mut head_bytes(head, is_chunked)).await?;
-    let (mut pieces, mut input) = (body.into_data_stream(), [0]);
+    let (mut chunks, mut input) = (body.into_data_stream(), [0]);
     loop {
         socket.flush().await?;
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
-            piece = pieces.next() => piece,
+            chunk = chunks.next() => chunk,
             // No further request is expected. So any result of a read ends the connection: data, end of file or an
             // error.
             read = socket.read(&mut input) => return read.map(drop),
         };
-        let Some(piece) = piece.transpose().map_err(io::Error::other)? else { break };
-        let (before, after) = if is_chunked && !piece.is_empty() {
-            (Bytes::from(format!("{:x}\r\n", piece.len())), "\r\n")
+        let Some(chunk) = chunk.transpose().map_err(io::Error::other)? else { break };
+        let (before, after) = if is_chunked && !chunk.is_empty() {
+            (Bytes::from(format!("{:x}\r\n", chunk.len())), "\r\n")
         } else {
             (Bytes::new(), "")
         };
-        socket.write_all_buf(&mut Buf::chain(Buf::chain(before, piece), after.as_bytes())).await?;
+        socket.write_all_buf(&mut Buf::chain(Buf::chain(before, chunk), after.as_bytes())).await?;
     }
     if is_chunked {
         socket.write_all(b"0\r\n\r\n").await?;

@@ -12,18 +12,19 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use utoipa_swagger_ui::Config;
 
-use super::page::{Asset, CSS, HTML, SCRIPT, no_file};
+use super::page::{Asset, CSS, HTML, SCRIPT, not_found};
 use super::problem::Problem;
 
-/// The web page's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// The web UI's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Shows this description in a browser.
 #[utoipa::path(get, path = "/docs",
     responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
 pub(super) async fn index(headers: HeaderMap) -> Response {
     let bytes = include_bytes!("docs/index.html");
-    Asset { name: "index.html", kind: HTML, bytes }.answer(POLICY, &headers)
+    Asset { name: "index.html", content_type: HTML, bytes }
+        .response(CONTENT_SECURITY_POLICY, &headers)
 }
 
 /// Returns a file of `/docs`.
@@ -34,19 +35,21 @@ pub(super) async fn asset(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let asset = match name.as_str() {
-        "main.js" => {
-            Some(Asset { name: "main.js", kind: SCRIPT, bytes: include_bytes!("docs/main.js") })
-        }
+        "main.js" => Some(Asset {
+            name: "main.js",
+            content_type: SCRIPT,
+            bytes: include_bytes!("docs/main.js"),
+        }),
         "swagger-ui-bundle.js" => vendored("swagger-ui-bundle.js", SCRIPT),
         "swagger-ui.css" => vendored("swagger-ui.css", CSS),
         _ => None,
     };
-    Ok(asset.ok_or_else(no_file)?.answer(POLICY, &headers))
+    Ok(asset.ok_or_else(not_found)?.response(CONTENT_SECURITY_POLICY, &headers))
 }
 
-fn vendored(name: &'static str, kind: &'static str) -> Option<Asset> {
+fn vendored(name: &'static str, content_type: &'static str) -> Option<Asset> {
     match utoipa_swagger_ui::serve(name, Arc::new(Config::default())).ok()??.bytes {
-        Cow::Borrowed(bytes) => Some(Asset { name, kind, bytes }),
+        Cow::Borrowed(bytes) => Some(Asset { name, content_type, bytes }),
         Cow::Owned(_) => None,
     }
 }

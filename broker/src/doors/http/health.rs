@@ -1,4 +1,4 @@
-//! Replies to health checks, and shows the latest events.
+//! Serves health checks and recent events.
 
 use aklight_store::events::Event;
 use aklight_store::{AlertingCheck, ReadinessFailure};
@@ -10,12 +10,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::Shared;
+use super::SharedState;
 
-/// Something that has happened to this broker.
+/// An operational event of this broker.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Event)]
-pub(super) struct ShownEvent {
+pub(super) struct EventResponse {
     #[schema(format = DateTime)]
     at: String,
     level: &'static str,
@@ -23,7 +23,7 @@ pub(super) struct ShownEvent {
     text: String,
 }
 
-impl From<Event> for ShownEvent {
+impl From<Event> for EventResponse {
     fn from(event: Event) -> Self {
         let Event { at_ms, level, kind, text } = event;
         let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
@@ -36,10 +36,10 @@ impl From<Event> for ShownEvent {
     }
 }
 
-/// Says whether the process answers.
+/// Liveness check: reports whether the process responds.
 #[utoipa::path(get, path = "/livez",
     responses((status = 200, description = "`alive`", body = String)))]
-pub(super) async fn alive() -> &'static str {
+pub(super) async fn livez() -> &'static str {
     "alive\n"
 }
 
@@ -58,40 +58,40 @@ enum Check {
     Alerting,
 }
 
-/// Says whether records can be stored, and a consumer is evaluating rules.
+/// Readiness check: reports whether records can be stored and a consumer is evaluating rules.
 ///
 /// A broker that has never had a consumer is ready without one, unless it was started with `--expect-consumer`.
 #[utoipa::path(get, path = "/readyz", params(ReadyQuery),
     responses((status = 200, body = String,
-            description = "`ready`. A second line says if the broker was started with `--insecure`"),
+            description = "`ready`. A second line warns if the broker was started with `--insecure`"),
         (status = 400, body = String, description = "`exclude` names an unknown check"),
         (status = 503, body = String,
-            description = "The reasons why not, one on each line. A closed broker omits their details")))]
-pub(super) async fn ready(
-    State(shared): State<Shared>,
+            description = "The failed checks, one per line. Details are omitted when authentication is required")))]
+pub(super) async fn readyz(
+    State(state): State<SharedState>,
     query: Result<Query<ReadyQuery>, QueryRejection>,
 ) -> (StatusCode, String) {
     let alerting = match query.map(|Query(query)| query.exclude) {
         Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`\n".to_owned()),
         Ok(Some(Check::Alerting)) => AlertingCheck::Skip,
-        Ok(None) if shared.config.expects_consumer => AlertingCheck::Required,
+        Ok(None) if state.config.expects_consumer => AlertingCheck::Required,
         Ok(None) => AlertingCheck::IfKnown,
     };
-    // A closed broker omits the details. This route needs no credential, and they name files and consumers.
-    let line = |ReadinessFailure { summary, detail }| match shared.gate.is_open() {
+    // Details are omitted when authentication is required. This route is public, and they name files and consumers.
+    let line = |ReadinessFailure { summary, detail }| match state.authenticator.allows_anonymous() {
         true => format!("{summary} ({detail})"),
         false => summary.to_owned(),
     };
-    let mut reasons: Vec<_> = match shared.started.get() {
+    let mut reasons: Vec<_> = match state.store_cell.get() {
         Some(store) => store.readiness_failures(alerting).await.into_iter().map(line).collect(),
-        None => vec!["this broker is starting: /debug/events says what it waits for".to_owned()],
+        None => vec!["this broker is starting: see /debug/events for progress".to_owned()],
     };
     reasons.dedup();
     let (status, mut text) = match reasons.is_empty() {
         true => (StatusCode::OK, "ready".to_owned()),
         false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
     };
-    if shared.config.is_insecure {
+    if state.config.is_insecure {
         text += "\ninsecure: this broker was started with --insecure, so every client may read and change everything";
     }
     (status, text + "\n")
@@ -99,7 +99,7 @@ pub(super) async fn ready(
 
 /// Lists recent events, the oldest first.
 #[utoipa::path(get, path = "/debug/events",
-    responses((status = 200, description = "The events", body = Vec<ShownEvent>)))]
-pub(super) async fn events(State(shared): State<Shared>) -> Json<Vec<ShownEvent>> {
-    Json(shared.events.recent().into_iter().map(ShownEvent::from).collect())
+    responses((status = 200, description = "The events", body = Vec<EventResponse>)))]
+pub(super) async fn events(State(state): State<SharedState>) -> Json<Vec<EventResponse>> {
+    Json(state.events.recent().into_iter().map(EventResponse::from).collect())
 }

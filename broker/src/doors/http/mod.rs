@@ -1,46 +1,45 @@
-//! The HTTP interface of a broker: health, metrics, events, the cluster, and the records, as JSON and as a web page.
+//! The HTTP interface of a broker: health, metrics, events, the cluster, and the records, as JSON and in the web UI.
 //! Only this module uses axum.
 //!
 //! - `/livez`, `/readyz`, `/debug/events`: `health`
 //! - `/metrics`: `metrics`
 //! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`
-//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`:
-//!   `families`
+//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`: `container_metrics`
 //! - `/cluster`, `/fault`: show and change the cluster: `cluster`
 //! - `/api/…`: records, and users' actions on alerts: `api`
 //! - `/messages/…`: topics and queues: `messages`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `POST /`: the API of Amazon SQS: `sqs`
-//! - `/`, `/page/…`: the web page: `page`
+//! - `/`, `/page/…`: the web UI: `page`
 //! - `/openapi.json`: the description of all of these, generated from the code: `routes`
 //! - `/docs`: that description in a browser: `docs`
 //!
-//! The table in `routes` lists every route, and what it needs of a client. `admission` checks that before a handler
+//! The table in `routes` lists every route and its access policy. `auth_layer` enforces the policy before a handler
 //! runs.
 
-mod admission;
 mod api;
 mod auth;
+mod auth_layer;
 mod body;
 mod cluster;
+mod container_metrics;
 mod credential;
+mod csrf;
 mod detached;
 mod docs;
-mod families;
-mod following;
-mod guard;
 mod health;
 mod ingest;
-mod limited;
+mod limits;
 mod messages;
 mod metrics;
 mod page;
-mod plain;
+mod plaintext;
 mod problem;
 mod prometheus;
 mod routes;
 mod schemas;
 mod sqs;
+mod sse_wait;
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -50,10 +49,10 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use aklight_auth::{Attempt, Caller, Denial, Gate};
+use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
 use aklight_common::clock::SharedClock;
-use aklight_store::events::Events;
-use aklight_store::{Access, Store, Telemetry};
+use aklight_store::events::EventLog;
+use aklight_store::{Store, StoreHandle, Telemetry};
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::Method;
@@ -72,136 +71,141 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::HttpConfig;
-use crate::doors::unread::Unread;
-use crate::places::{Place, Places};
+use crate::connection_limit::{ConnectionLimiter, ConnectionPermit};
+use crate::doors::response_budget::ResponseBudget;
 use crate::tls::Acceptor;
-use api::Api;
+use api::ApiLimits;
+use csrf::OriginPolicy;
 use detached::Detached;
-use guard::Guard;
-use ingest::Ingest;
-use limited::connection::{LimitedConnection, accept};
-use limited::{Lease, Turns};
-use messages::stream::Streams;
-use metrics::Metrics;
+use ingest::IngestState;
+use limits::connection::{LimitedConnection, accept};
+use limits::{ConcurrencyLimits, ConnectionContext};
+use messages::stream::SseState;
+use metrics::MetricsState;
 use problem::Problem;
-use sqs::Sqs;
+use sqs::SqsState;
 
-pub use admission::Needs;
-pub use limited::{CONNECTIONS_MAX, MESSAGING_MAX};
+pub use auth_layer::RoutePolicy;
+pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
 pub use routes::{Route, routes};
 
 /// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
 /// before the store.
-pub type Started = Arc<OnceLock<Arc<Store>>>;
+pub type StoreCell = Arc<OnceLock<Arc<Store>>>;
 
 /// The state that all requests share.
-pub(crate) struct Common {
-    started: Started,
-    gate: Arc<Gate>,
+pub(crate) struct AppState {
+    store_cell: StoreCell,
+    authenticator: Arc<Authenticator>,
     config: HttpConfig,
-    guard: Guard,
-    /// The pool of connection slots for authenticated callers.
-    known: Arc<Places>,
-    turns: Turns,
-    events: Arc<Events>,
-    api: Api,
-    streams: Streams,
-    /// Limits the memory of the answers that queue workers have not read yet. REST and SQS share this limit.
-    unread: Arc<Unread>,
-    metrics: Metrics,
-    ingest: Ingest,
-    sqs: Sqs,
+    origin_policy: OriginPolicy,
+    /// The pool of connection permits for authenticated clients.
+    authenticated_pool: Arc<ConnectionLimiter>,
+    limits: ConcurrencyLimits,
+    events: Arc<EventLog>,
+    api: ApiLimits,
+    streams: SseState,
+    /// Limits the memory of responses that queue workers have not read yet. Shared by REST and SQS.
+    response_budget: Arc<ResponseBudget>,
+    metrics: MetricsState,
+    ingest: IngestState,
+    sqs: SqsState,
 }
 
-type Shared = Arc<Common>;
+type SharedState = Arc<AppState>;
 
-impl Common {
+impl AppState {
     fn store(&self) -> Result<&Arc<Store>, Problem> {
-        self.started.get().ok_or_else(Problem::starting)
+        self.store_cell.get().ok_or_else(Problem::starting)
     }
 
-    /// Authenticates a client. While the store is starting, the gate uses the accounts that it knows so far.
-    async fn admit(&self, attempt: &Attempt<'_>) -> Result<Caller, Denial> {
-        match self.started.get() {
-            Some(store) => store.admit(attempt).await,
-            None => self.gate.admit(attempt),
+    /// Authenticates a client. While the store is starting, the authenticator uses the accounts that it knows so far.
+    async fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        match self.store_cell.get() {
+            Some(store) => store.authenticate(request).await,
+            None => self.authenticator.authenticate(request),
         }
     }
 
     /// Whether the client's browser uses TLS, to this broker or to a proxy in front of it.
-    fn is_https(&self, lease: &Lease) -> bool {
-        lease.is_tls || self.config.public_url.as_ref().is_some_and(|url| url.starts_with("https:"))
+    fn is_https(&self, conn: &ConnectionContext) -> bool {
+        conn.is_tls || self.config.public_url.as_ref().is_some_and(|url| url.starts_with("https:"))
     }
 }
 
 /// A handle to the store that acts on behalf of the client of this request.
-pub(crate) struct Visitor(Access);
+pub(crate) struct AuthenticatedStore(StoreHandle);
 
-impl FromRequestParts<Shared> for Visitor {
+impl FromRequestParts<SharedState> for AuthenticatedStore {
     type Rejection = Problem;
 
-    async fn from_request_parts(request: &mut Parts, shared: &Shared) -> Result<Self, Problem> {
-        // Only the middleware `admission` puts a `Caller` into the request. Routes that need no credential skip it, so
-        // they cannot reach the store.
-        let caller = request.extensions.get::<Caller>().cloned();
-        let caller = caller.ok_or_else(|| Problem::forbidden("this route has no caller"))?;
-        Ok(Self(shared.store()?.access(caller)))
+    async fn from_request_parts(request: &mut Parts, state: &SharedState) -> Result<Self, Problem> {
+        // Only the `auth_layer` middleware adds a `Principal` to the request. Public routes skip it, so they cannot
+        // reach the store.
+        let principal = request.extensions.get::<Principal>().cloned();
+        let principal =
+            principal.ok_or_else(|| Problem::forbidden("the request is not authenticated"))?;
+        Ok(Self(state.store()?.handle(principal)))
     }
 }
 
 /// The state that all HTTP connections share.
 #[derive(Clone)]
-pub struct HttpDoor {
+pub struct HttpServer {
     router: Router,
     /// The routes for unencrypted connections if the broker requires TLS. They serve only the health checks.
-    plain: Option<Router>,
-    shared: Shared,
-    stopping: CancellationToken,
+    plaintext_router: Option<Router>,
+    state: SharedState,
+    shutdown: CancellationToken,
 }
 
-impl HttpDoor {
-    /// Creates the routes. When `stopping` is cancelled, connections finish their current request and are closed.
+impl HttpServer {
+    /// Creates the routes. When `shutdown` is cancelled, connections finish their current request and are closed.
     #[must_use]
     pub fn new(
-        store: Started,
+        store: StoreCell,
         telemetry: Telemetry,
         config: HttpConfig,
         clock: SharedClock,
-        stopping: CancellationToken,
-        gate: Arc<Gate>,
+        shutdown: CancellationToken,
+        authenticator: Arc<Authenticator>,
     ) -> Self {
-        let shared = Arc::new(Common {
-            guard: Guard::new(
+        let state = Arc::new(AppState {
+            origin_policy: OriginPolicy::new(
                 store.clone(),
                 &config.hosts,
                 config.public_url.as_deref(),
-                gate.is_open(),
+                authenticator.allows_anonymous(),
             ),
-            known: Places::new(limited::KNOWN_MAX, Duration::ZERO, clock.clone()),
-            turns: Turns::new(&clock),
-            api: Api::new(clock),
-            streams: Streams::default(),
-            unread: Arc::default(),
-            metrics: Metrics::new(&telemetry.stats, config.metric_names),
-            ingest: Ingest::new(&config),
-            sqs: Sqs::default(),
+            authenticated_pool: ConnectionLimiter::new(
+                limits::AUTHENTICATED_MAX,
+                Duration::ZERO,
+                clock.clone(),
+            ),
+            limits: ConcurrencyLimits::new(&clock),
+            api: ApiLimits::new(clock),
+            streams: SseState::default(),
+            response_budget: Arc::default(),
+            metrics: MetricsState::new(&telemetry.stats, config.metric_names),
+            ingest: IngestState::new(&config),
+            sqs: SqsState::default(),
             events: telemetry.events,
-            started: store,
-            gate: gate.clone(),
+            store_cell: store,
+            authenticator: authenticator.clone(),
             config,
         });
-        let plain = shared.config.requires_tls.then(|| {
-            plain::routes(
-                routes::router(&shared, |path| matches!(path, "/livez" | "/readyz")),
-                gate,
+        let plaintext_router = state.config.requires_tls.then(|| {
+            plaintext::routes(
+                routes::router(&state, |path| matches!(path, "/livez" | "/readyz")),
+                authenticator,
             )
         });
-        Self { router: routes::router(&shared, |_| true), plain, shared, stopping }
+        Self { router: routes::router(&state, |_| true), plaintext_router, state, shutdown }
     }
 
     /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
-    pub fn allow_messaging(&self, files: usize) {
-        self.shared.turns.allow_messaging(files);
+    pub fn set_messaging_fd_budget(&self, files: usize) {
+        self.state.limits.set_messaging_fd_budget(files);
     }
 }
 
@@ -209,28 +213,28 @@ impl HttpDoor {
 pub async fn serve(
     mut listener: TcpListener,
     acceptor: Acceptor,
-    door: HttpDoor,
+    server: HttpServer,
     clock: SharedClock,
 ) {
-    let places = Places::for_strangers(limited::STRANGERS_MAX, clock);
+    let limiter = ConnectionLimiter::per_address(limits::UNAUTHENTICATED_MAX, clock);
     let connections = TaskTracker::new();
-    while let Some((socket, place)) =
-        door.stopping.run_until_cancelled(accept(&mut listener, &places)).await
+    while let Some((socket, permit)) =
+        server.shutdown.run_until_cancelled(accept(&mut listener, &limiter)).await
     {
-        let (acceptor, door) = (acceptor.clone(), door.clone());
+        let (acceptor, server) = (acceptor.clone(), server.clone());
         connections.spawn(async move {
-            let served = async {
+            let result = async {
                 // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
                 // served.
-                let wait = limited::HEAD_WAIT;
+                let wait = limits::HEADER_TIMEOUT;
                 let accepted =
-                    Box::pin(acceptor.accept(socket, &place, &door.stopping, wait)).await?;
+                    Box::pin(acceptor.accept(socket, &permit, &server.shutdown, wait)).await?;
                 let is_tls = accepted.is_tls();
-                let (reading, writing) = accepted.split();
-                converse(reading, writing, door, Arc::new(place), is_tls).await
+                let (reader, writer) = accepted.split();
+                serve_connection(reader, writer, server, Arc::new(permit), is_tls).await
             };
-            if let Err(error) = served.await {
-                tracing::debug!(%error, "an HTTP connection broke");
+            if let Err(error) = result.await {
+                tracing::debug!(%error, "HTTP connection failed");
             }
         });
     }
@@ -243,51 +247,51 @@ pub async fn serve(
 ///
 /// # Errors
 /// When the connection breaks or lasts too long, or the client does not speak HTTP/1.
-pub async fn converse(
-    reading: impl AsyncRead + Unpin,
-    writing: impl AsyncWrite + Unpin,
-    door: HttpDoor,
-    place: Arc<Place>,
+pub async fn serve_connection(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    server: HttpServer,
+    permit: Arc<ConnectionPermit>,
     is_tls: bool,
 ) -> io::Result<()> {
-    let router = door.plain.filter(|_| !is_tls).unwrap_or(door.router);
-    let socket = LimitedConnection::new(tokio::io::join(reading, writing), place, is_tls);
-    // The future is boxed, so that hyper's memory is freed before a detached answer is sent.
-    match Box::pin(answer_requests(socket, router, door.stopping)).await? {
-        Some((socket, answer)) => detached::send(socket, answer).await,
+    let router = server.plaintext_router.filter(|_| !is_tls).unwrap_or(server.router);
+    let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
+    // The future is boxed, so that hyper's memory is freed before a detached response is sent.
+    match Box::pin(serve_requests(socket, router, server.shutdown)).await? {
+        Some((socket, response)) => detached::send(socket, response).await,
         None => Ok(()),
     }
 }
 
-/// Answers the requests of a connection until it ends, or until an answer is [`Detached`]. Returns such an answer
+/// Serves the requests of a connection until it ends, or until a response is [`Detached`]. Returns such a response
 /// unsent, with the socket.
-async fn answer_requests<S: AsyncRead + AsyncWrite + Unpin>(
+async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
     socket: LimitedConnection<S>,
     router: Router,
-    stopping: CancellationToken,
+    shutdown: CancellationToken,
 ) -> io::Result<Option<(LimitedConnection<S>, Response)>> {
-    let (lease, routes) = (socket.lease.clone(), TowerToHyperService::new(router));
+    let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
     let unsent = Arc::new(Mutex::new(None::<Response>));
-    let kept = unsent.clone();
+    let detached_slot = unsent.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(ConnectInfo(lease.clone()));
+        request.extensions_mut().insert(ConnectInfo(conn.clone()));
         let (version, is_head) = (request.version(), request.method() == Method::HEAD);
-        let (answer, kept) = (routes.call(request), kept.clone());
+        let (response, detached_slot) = (routes.call(request), detached_slot.clone());
         async move {
-            let mut answer = problem::standardize(answer.await?).await;
-            if is_head || answer.extensions().get::<Detached>().is_none() {
-                return Ok::<_, Infallible>(answer);
+            let mut response = problem::standardize(response.await?).await;
+            if is_head || response.extensions().get::<Detached>().is_none() {
+                return Ok::<_, Infallible>(response);
             }
-            *answer.version_mut() = version;
-            *kept.lock() = Some(answer);
+            *response.version_mut() = version;
+            *detached_slot.lock() = Some(response);
             pending().await
         }
     });
     let mut builder = http1::Builder::new();
-    builder.max_buf_size(limited::HEAD_BYTES_MAX).max_header_size(limited::HEAD_BYTES_MAX);
-    builder.timer(TokioTimer::new()).header_read_timeout(limited::HEAD_WAIT);
+    builder.max_buf_size(limits::HEAD_BYTES_MAX).max_header_size(limits::HEAD_BYTES_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_TIMEOUT);
     let mut connection = builder.serve_connection(TokioIo::new(socket), service);
-    let mut stopped = pin!(stopping.cancelled().fuse());
+    let mut stopped = pin!(shutdown.cancelled().fuse());
     let serving = poll_fn(|context| {
         if stopped.as_mut().poll(context).is_ready() {
             Pin::new(&mut connection).graceful_shutdown();
@@ -299,6 +303,6 @@ async fn answer_requests<S: AsyncRead + AsyncWrite + Unpin>(
         }
     });
     serving.await.map_err(io::Error::other)?;
-    let answer = unsent.lock().take();
-    Ok(answer.map(|answer| (connection.into_parts().io.into_inner(), answer)))
+    let response = unsent.lock().take();
+    Ok(response.map(|response| (connection.into_parts().io.into_inner(), response)))
 }

@@ -1,8 +1,8 @@
-//! Describes for OpenAPI the JSON that has no type of its own in this door.
+//! Describes for OpenAPI the JSON that has no type of its own in this interface.
 //!
 //! Such JSON is written by hand for speed, or comes from a crate that does not know OpenAPI. All other schemas are
 //! derived from the types that handlers read and write. The comments in this file are shown to users. `.ci/openapi`
-//! compares these schemas with the replies of a broker.
+//! compares these schemas with the responses of a broker.
 
 #![expect(dead_code, reason = "these types describe JSON, and no value of them is made")]
 
@@ -28,7 +28,7 @@ struct Record {
 pub(super) struct Records {
     /// The broker's time, in Unix milliseconds.
     now: u64,
-    /// The number of records that did not fit into the answer.
+    /// The number of records that did not fit into the response.
     left_out: u64,
     records: Vec<Record>,
     /// Only from `/api/records`: false if the search ended early, because a request may read only so much.
@@ -97,10 +97,10 @@ pub(super) enum Kind {
     Key,
 }
 
-/// Roles (`admin`, `viewer`, `producer`, `consumer`) and rights, such as `write metrics/shop/#` or `machine web1`.
+/// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `machine web1`.
 #[derive(ToSchema)]
 #[schema(examples("viewer"))]
-pub(super) struct Rights(Vec<String>);
+pub(super) struct Permissions(Vec<String>);
 
 /// The limits of an account at each broker.
 #[derive(Deserialize, ToSchema)]
@@ -163,9 +163,9 @@ pub(super) struct Queue {
 
 #[derive(ToSchema)]
 struct QueueSettings {
-    /// The visibility timeout for workers that name none.
+    /// The visibility timeout for workers that specify none.
     hold_ms: u32,
-    /// The delay of messages that name none.
+    /// The delay of messages that specify none.
     delay_ms: u32,
     /// The time after which a message is deleted, or null for never.
     #[schema(required)]
@@ -186,10 +186,10 @@ struct QueueCounts {
     sent: u64,
     waiting: u64,
     delayed: u64,
-    /// Held by a worker.
+    /// In flight: received by a worker, and not yet acknowledged.
     in_hand: u64,
-    /// On their way to another queue.
+    /// Being moved to another queue.
     moving: u64,
-    /// Finished, moved, expired or purged.
+    /// Acknowledged, moved, expired or purged.
     done: u64,
 }

@@ -6,13 +6,13 @@
 use std::borrow::Cow;
 
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
-use aklight_common::record::{ExtrasBuf, Stored, put_varint};
+use aklight_common::record::{RawRecord, RecordAttributesBuf, put_varint};
 
-use super::code::{
-    CORRUPT_MESSAGE, INVALID_RECORD, MESSAGE_TOO_LARGE, Refusal, UNSUPPORTED_FOR_MESSAGE_FORMAT,
+use super::decompress::{decompress, decompress_cost};
+use super::error::{
+    CORRUPT_MESSAGE, INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_FOR_MESSAGE_FORMAT,
 };
-use super::unpack::{effort, unpack};
-use super::wire::Reader;
+use super::wire::Decoder;
 
 /// The header of a record whose key is empty, but not null.
 pub const EMPTY_KEY: &str = "aklight.empty-key";
@@ -25,9 +25,9 @@ pub const TOPIC_HEADER: &str = "aklight.topic";
 
 /// The size of a batch's header, the position of its magic number, and the position of the first byte that its checksum
 /// covers.
-const HEAD_BYTES: usize = 61;
-const MAGIC_AT: usize = 16;
-const CHECKED_FROM: usize = 21;
+const HEADER_BYTES: usize = 61;
+const MAGIC_POSITION: usize = 16;
+const CRC_START: usize = 21;
 
 /// Bits of a batch's attributes.
 const CODEC: i16 = 0b111;
@@ -36,7 +36,7 @@ const TRANSACTION: i16 = 0b11 << 4;
 
 /// The producer of a batch, if it is idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Producer {
+pub struct BatchProducer {
     /// The id that InitProducerId has returned.
     pub id: i64,
     /// The epoch. A new one starts the sequence numbers again.
@@ -47,75 +47,75 @@ pub struct Producer {
 
 /// A batch that a producer has sent.
 #[derive(Debug)]
-pub struct Batch<'a> {
+pub struct ProducedBatch<'a> {
     /// The producer, if it is idempotent.
-    pub producer: Option<Producer>,
+    pub producer: Option<BatchProducer>,
     /// The number of records, at least 1.
     pub count: u32,
     /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
-    pub(super) effort: usize,
+    pub(super) decompress_cost: usize,
     records: Cow<'a, [u8]>,
 }
 
 /// A record of a batch.
 #[derive(Debug)]
-pub struct Entry<'a> {
+pub struct KafkaRecord<'a> {
     /// The key.
     pub key: &'a [u8],
     /// The value.
     pub payload: &'a [u8],
     /// The headers.
-    pub extras: ExtrasBuf,
+    pub attributes: RecordAttributesBuf,
 }
 
-fn invalid(text: &str) -> Refusal {
-    Refusal::new(INVALID_RECORD, text)
+fn invalid(text: &str) -> KafkaError {
+    KafkaError::new(INVALID_RECORD, text)
 }
 
-fn malformed() -> Refusal {
+fn malformed() -> KafkaError {
     invalid("the records of a partition must be one complete batch")
 }
 
-impl<'a> Batch<'a> {
+impl<'a> ProducedBatch<'a> {
     /// Whether the header of an encoded batch names a compression.
     pub(super) fn is_compressed(bytes: &[u8]) -> bool {
         // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
-        bytes.get(CHECKED_FROM + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
+        bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
     }
 
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
     ///
     /// # Errors
     /// When the bytes are not one valid batch, or it belongs to a transaction.
-    pub fn read(bytes: &'a [u8], bytes_max: usize) -> Result<Self, Refusal> {
-        if bytes.get(MAGIC_AT).is_some_and(|magic| *magic != 2) {
+    pub fn parse(bytes: &'a [u8], bytes_max: usize) -> Result<Self, KafkaError> {
+        if bytes.get(MAGIC_POSITION).is_some_and(|magic| *magic != 2) {
             let text = "these records have the format of Kafka 0.10 or older: set the client's Kafka version to 0.11 or later";
-            return Err(Refusal::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
+            return Err(KafkaError::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
         }
-        let mut r = Reader { rest: bytes, version: 0 };
+        let mut r = Decoder { rest: bytes, version: 0 };
         let mut head = || {
             let (_offset, length, _epoch, _magic, crc) =
                 (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
             let (attributes, _last_offset_and_times) = (r.i16()?, r.take(20)?);
-            let producer = Producer { id: r.i64()?, epoch: r.i16()?, sequence: r.i32()? };
+            let producer = BatchProducer { id: r.i64()?, epoch: r.i16()?, sequence: r.i32()? };
             let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
             (usize::try_from(length) == Ok(bytes.len() - 12))
                 .then_some((crc, attributes, producer, count))
         };
         let (crc, attributes, producer, count) = head().ok_or_else(malformed)?;
-        if crc32c::crc32c(&bytes[CHECKED_FROM..]) != crc.cast_unsigned() {
-            return Err(Refusal::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
+        if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
+            return Err(KafkaError::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
         }
         if attributes & TRANSACTION != 0 {
-            return Err(Refusal::of_transaction());
+            return Err(KafkaError::transactions_unsupported());
         }
         let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
         let codec = attributes & CODEC;
         Ok(Self {
             producer,
             count,
-            effort: effort(codec, r.rest),
-            records: unpack(codec, r.rest, bytes_max)?,
+            decompress_cost: decompress_cost(codec, r.rest),
+            records: decompress(codec, r.rest, bytes_max)?,
         })
     }
 
@@ -131,29 +131,29 @@ impl<'a> Batch<'a> {
     /// When a record is not valid or too large, or `take` fails.
     pub fn for_each(
         &self,
-        mut take: impl FnMut(&Entry<'_>) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
-        let mut r = Reader { rest: &self.records, version: 0 };
+        mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), KafkaError>,
+    ) -> Result<(), KafkaError> {
+        let mut r = Decoder { rest: &self.records, version: 0 };
         for _ in 0..self.count {
             let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
             if rest.len() > LINE_BYTES_MAX {
                 let text = format!("a record has at most {LINE_BYTES_MAX} bytes");
-                return Err(Refusal::new(MESSAGE_TOO_LARGE, text));
+                return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
             }
-            take(&entry(Reader { rest, version: 0 }).ok_or_else(malformed)??)?;
+            visit(&parse_record(Decoder { rest, version: 0 }).ok_or_else(malformed)??)?;
         }
         if r.rest.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 }
 
 #[inline]
-fn entry(mut r: Reader<'_>) -> Option<Result<Entry<'_>, Refusal>> {
+fn parse_record(mut r: Decoder<'_>) -> Option<Result<KafkaRecord<'_>, KafkaError>> {
     let (_attributes, _time, _offset) = (r.i8()?, r.varint()?, r.varint()?);
     let (key, payload, headers) = (r.var_bytes()?, r.var_bytes()?, r.varint()?);
-    let mut extras = ExtrasBuf::default();
+    let mut attributes = RecordAttributesBuf::default();
     let has_empty_key = key.is_some_and(<[u8]>::is_empty);
     if has_empty_key {
-        extras.push(EMPTY_KEY, b"");
+        attributes.push(EMPTY_KEY, b"");
     }
     if headers.saturating_add(has_empty_key.into()) > HEADERS_MAX as i64 {
         return Some(Err(invalid(&format!("a record has at most {HEADERS_MAX} headers"))));
@@ -162,8 +162,8 @@ fn entry(mut r: Reader<'_>) -> Option<Result<Entry<'_>, Refusal>> {
         let (name, value) = (r.var_bytes()??, r.var_bytes()?);
         let name = std::str::from_utf8(name).ok();
         match (name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())), value) {
-            (Some(name), Some(value)) => extras.push(name, value),
-            (Some(name), None) => extras.push(NULL_HEADER, name.as_bytes()),
+            (Some(name), Some(value)) => attributes.push(name, value),
+            (Some(name), None) => attributes.push(NULL_HEADER, name.as_bytes()),
             (None, _) => {
                 let text =
                     format!("the name of a header is text of 1 to {HEADER_NAME_BYTES_MAX} bytes");
@@ -171,23 +171,27 @@ fn entry(mut r: Reader<'_>) -> Option<Result<Entry<'_>, Refusal>> {
             }
         }
     }
-    extras.set_nulls(false, payload.is_none());
-    Some(Ok(Entry { key: key.unwrap_or_default(), payload: payload.unwrap_or_default(), extras }))
+    attributes.set_nulls(false, payload.is_none());
+    Some(Ok(KafkaRecord {
+        key: key.unwrap_or_default(),
+        payload: payload.unwrap_or_default(),
+        attributes,
+    }))
 }
 
 /// Appends records to a buffer as batches. The timestamps are the broker's (`LogAppendTime`), and Kafka has only one of
 /// those for a whole batch. So a new batch begins whenever the millisecond changes.
 #[derive(Debug, Default)]
-pub struct Batches {
+pub struct BatchEncoder {
     /// The idempotent producer to write into each batch's header. Only code that acts as a Kafka client sets it.
-    pub producer: Option<Producer>,
-    open: Option<Open>,
+    pub producer: Option<BatchProducer>,
+    open: Option<OpenBatch>,
     record: Vec<u8>,
 }
 
 #[derive(Debug)]
-struct Open {
-    at: usize,
+struct OpenBatch {
+    position: usize,
     first: u64,
     last: u64,
     time_ms: u64,
@@ -206,39 +210,49 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 
-impl Batches {
-    /// Appends a record. Offsets must rise. If `names_topic` is set, the record gets the header [`TOPIC_HEADER`].
+impl BatchEncoder {
+    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header [`TOPIC_HEADER`].
     #[inline]
     pub fn push(
         &mut self,
         out: &mut Vec<u8>,
         offset: u64,
-        record: &Stored<'_, &[u8]>,
-        names_topic: bool,
+        record: &RawRecord<'_, &[u8]>,
+        add_topic_header: bool,
     ) {
         let time_ms = record.time_us / 1000;
-        let fits = |open: &Open| open.time_ms == time_ms && offset - open.first < i32::MAX as u64;
+        let fits =
+            |open: &OpenBatch| open.time_ms == time_ms && offset - open.first < i32::MAX as u64;
         if !self.open.as_ref().is_some_and(fits) {
             self.close(out);
         }
         let open = self.open.get_or_insert_with(|| {
-            out.resize(out.len() + HEAD_BYTES, 0);
-            Open { at: out.len() - HEAD_BYTES, first: offset, last: offset, time_ms, count: 0 }
+            out.resize(out.len() + HEADER_BYTES, 0);
+            OpenBatch {
+                position: out.len() - HEADER_BYTES,
+                first: offset,
+                last: offset,
+                time_ms,
+                count: 0,
+            }
         });
         (open.last, open.count) = (offset, open.count + 1);
-        let (bytes, extras) = (&mut self.record, record.extras);
+        let (bytes, attributes) = (&mut self.record, record.attributes);
         bytes.clear();
         bytes.extend_from_slice(&[0, 0]);
         put_varint(bytes, 2 * (offset - open.first));
-        let has_key = !record.key.is_empty() || extras.header(EMPTY_KEY).is_some();
+        let has_key = !record.key.is_empty() || attributes.header(EMPTY_KEY).is_some();
         put_nullable(bytes, has_key.then_some(record.key));
-        put_nullable(bytes, (!extras.has_null_payload()).then_some(record.payload));
+        put_nullable(bytes, (!attributes.has_null_payload()).then_some(record.payload));
         // A stored `TOPIC_HEADER` is dropped if a new one is added. A record can have one if a client read it through a
         // pattern and then wrote it to this topic.
-        let is_shown = |name: &str| name != EMPTY_KEY && !(names_topic && name == TOPIC_HEADER);
-        let headers = || extras.headers().filter(|(name, _)| is_shown(name));
-        put_length(bytes, headers().count() + usize::from(names_topic));
-        for (name, value) in headers().chain(names_topic.then_some((TOPIC_HEADER, record.topic))) {
+        let is_shown =
+            |name: &str| name != EMPTY_KEY && !(add_topic_header && name == TOPIC_HEADER);
+        let headers = || attributes.headers().filter(|(name, _)| is_shown(name));
+        put_length(bytes, headers().count() + usize::from(add_topic_header));
+        for (name, value) in
+            headers().chain(add_topic_header.then_some((TOPIC_HEADER, record.topic)))
+        {
             let is_null = name == NULL_HEADER && std::str::from_utf8(value).is_ok();
             put_nullable(bytes, Some(if is_null { value } else { name.as_bytes() }));
             put_nullable(bytes, (!is_null).then_some(value));
@@ -249,9 +263,11 @@ impl Batches {
 
     /// Completes the last batch.
     pub fn close(&mut self, out: &mut [u8]) {
-        let Some(Open { at, first, last, time_ms, count }) = self.open.take() else { return };
-        let batch = &mut out[at..];
-        let producer = self.producer.unwrap_or(Producer { id: -1, epoch: -1, sequence: -1 });
+        let Some(OpenBatch { position, first, last, time_ms, count }) = self.open.take() else {
+            return;
+        };
+        let batch = &mut out[position..];
+        let producer = self.producer.unwrap_or(BatchProducer { id: -1, epoch: -1, sequence: -1 });
         let fields: [&[u8]; 13] = [
             &first.to_be_bytes(),
             &(batch.len() as u32 - 12).to_be_bytes(),
@@ -272,7 +288,7 @@ impl Batches {
             batch[filled..filled + field.len()].copy_from_slice(field);
             filled += field.len();
         }
-        let crc = crc32c::crc32c(&batch[CHECKED_FROM..]);
-        batch[CHECKED_FROM - 4..CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c::crc32c(&batch[CRC_START..]);
+        batch[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::group::Group;
+use super::group::ConsumerGroup;
 use crate::doors::framed::millis;
 
 /// The memory that the members of all groups may take, in bytes. The members of a single account may take at most three
@@ -17,52 +17,55 @@ use crate::doors::framed::millis;
 const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct Coordinator {
-    began: Instant,
+    started: Instant,
     /// The groups, or `None` while another broker is the coordinator.
-    term: Mutex<Option<Term>>,
+    term: Mutex<Option<CoordinatorTerm>>,
     /// Wakes the requests that wait for other members.
     pub(super) changed: Notify,
 }
 
-struct Term {
+struct CoordinatorTerm {
     /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
     number: u64,
     /// When this broker became the coordinator. When a saved group is loaded, this time counts as the last heartbeat of
     /// its members.
     since_ms: u64,
-    groups: HashMap<String, Group>,
+    groups: HashMap<String, ConsumerGroup>,
 }
 
 impl Coordinator {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), term: Mutex::new(None), changed: Notify::new() }
+        Self { started: Instant::now(), term: Mutex::new(None), changed: Notify::new() }
     }
 
-    /// Forgets all groups, because another broker is the coordinator.
+    /// Drops all groups, because another broker is the coordinator.
     pub(super) fn resign(&self) {
         self.term.lock().take();
     }
 
-    /// Calls `act` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
+    /// Calls `action` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
     /// state. `number` is the Raft term of the metadata.
-    pub(super) fn with<T>(
+    pub(super) fn with_group<T>(
         &self,
         (number, id): (u64, &str),
-        load: impl FnOnce() -> Option<Group>,
-        act: impl FnOnce(&mut Group, u64) -> T,
+        load: impl FnOnce() -> Option<ConsumerGroup>,
+        action: impl FnOnce(&mut ConsumerGroup, u64) -> T,
     ) -> T {
-        let (now_ms, mut term) = (millis(self.began.elapsed()), self.term.lock());
+        let (now_ms, mut term) = (millis(self.started.elapsed()), self.term.lock());
         term.take_if(|term| term.number < number);
-        let term =
-            term.get_or_insert_with(|| Term { number, since_ms: now_ms, groups: HashMap::new() });
+        let term = term.get_or_insert_with(|| CoordinatorTerm {
+            number,
+            since_ms: now_ms,
+            groups: HashMap::new(),
+        });
         let (id, mut group) = term.groups.remove_entry(id).unwrap_or_else(|| {
             let mut group = load().unwrap_or_default();
-            group.members.iter_mut().for_each(|member| member.heard_ms = term.since_ms);
+            group.members.iter_mut().for_each(|member| member.last_heartbeat_ms = term.since_ms);
             (id.to_owned(), group)
         });
         let (before, had_members) = ((group.generation, group.phase), !group.members.is_empty());
         group.tick(now_ms);
-        let result = act(&mut group, now_ms);
+        let result = action(&mut group, now_ms);
         group.tick(now_ms);
         if before != (group.generation, group.phase) {
             self.changed.notify_waiters();
@@ -75,9 +78,9 @@ impl Coordinator {
         result
     }
 
-    /// Forgets the groups without members. Returns whether this account may use `bytes` more memory.
-    pub(super) fn make_room(&self, account: &str, bytes: usize) -> bool {
-        let (now_ms, mut used, mut own) = (millis(self.began.elapsed()), bytes, bytes);
+    /// Removes the groups without members. Returns whether this account may use `bytes` more memory.
+    pub(super) fn has_capacity(&self, account: &str, bytes: usize) -> bool {
+        let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), bytes, bytes);
         if let Some(term) = &mut *self.term.lock() {
             term.groups.retain(|_, group| {
                 group.tick(now_ms);
@@ -96,16 +99,17 @@ impl Coordinator {
 mod tests {
     use std::time::Duration;
 
-    use super::super::group::{Member, Opaque};
+    use super::super::group::{GroupMember, OpaqueBytes};
     use super::*;
 
-    fn saved(assignment_bytes: usize) -> Option<Group> {
-        let (mut group, assignment) = (Group::default(), Opaque(vec![0; assignment_bytes]));
-        group.members.push(Member {
+    fn saved(assignment_bytes: usize) -> Option<ConsumerGroup> {
+        let (mut group, assignment) =
+            (ConsumerGroup::default(), OpaqueBytes(vec![0; assignment_bytes]));
+        group.members.push(GroupMember {
             account: "shop".into(),
             session_ms: 10_000,
             assignment,
-            ..Member::default()
+            ..GroupMember::default()
         });
         Some(group)
     }
@@ -113,7 +117,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn members_get_a_new_session_timeout_in_each_term() {
         let coordinator = Coordinator::new();
-        let members = |term| coordinator.with((term, "g"), || saved(0), |it, _| it.members.len());
+        let members =
+            |term| coordinator.with_group((term, "g"), || saved(0), |it, _| it.members.len());
         assert_eq!(members(1), 1);
         tokio::time::advance(Duration::from_secs(11)).await;
         assert_eq!(members(3), 1);
@@ -124,9 +129,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_account_cannot_use_all_memory() {
         let coordinator = Coordinator::new();
-        coordinator.with((1, "g"), || saved(100 << 20), |_, _| ());
-        assert!(!coordinator.make_room("shop", 1));
-        assert!(coordinator.make_room("garden", 1));
-        assert!(!coordinator.make_room("garden", 30 << 20));
+        coordinator.with_group((1, "g"), || saved(100 << 20), |_, _| ());
+        assert!(!coordinator.has_capacity("shop", 1));
+        assert!(coordinator.has_capacity("garden", 1));
+        assert!(!coordinator.has_capacity("garden", 30 << 20));
     }
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_store::{Extent, PartitionView};
+use aklight_store::{OffsetRange, PartitionView};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::batch::Batches;
-use super::code::{self, NONE, OFFSET_OUT_OF_RANGE, Refusal, UNKNOWN_TOPIC_OR_PARTITION};
-use super::door::Client;
-use super::names::pattern_of;
-use super::request::{Fetch, Topics};
-use super::wire::Out;
+use super::batch::BatchEncoder;
+use super::error::{self, KafkaError, NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION};
+use super::names::to_pattern;
+use super::request::{FetchRequest, Topics};
+use super::server::KafkaClient;
+use super::wire::Encoder;
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
 const BYTES_MAX: usize = 4 << 20;
@@ -30,9 +30,9 @@ const BYTES_MIN: usize = 64 << 10;
 /// The maximum number of (pattern, partition) pairs for which a connection remembers how far it has searched.
 const SEARCHED_MAX: usize = 4096;
 
-/// A Fetch that has found too little data pauses before it builds its response again. The pause is `PAUSE_A_PARTITION`
-/// for each requested partition, plus `PAUSE_FOR_MORE` if some records were found.
-const PAUSE_A_PARTITION: Duration = Duration::from_micros(10);
+/// A Fetch that has found too little data pauses before it builds its response again. The pause is
+/// `PAUSE_PER_PARTITION` for each requested partition, plus `PAUSE_FOR_MORE` if some records were found.
+const PAUSE_PER_PARTITION: Duration = Duration::from_micros(10);
 const PAUSE_FOR_MORE: Duration = Duration::from_millis(20);
 
 /// The special timestamps with which ListOffsets asks for the end or the start of a topic.
@@ -41,88 +41,91 @@ const EARLIEST: i64 = -2;
 
 /// The state that a connection keeps between two fetches.
 #[derive(Default)]
-pub(super) struct Fetching {
+pub(super) struct FetchSession {
     /// For each pattern and partition, the range of offsets that is known to have no matching record. The range begins
     /// at the client's position.
     searched: HashMap<(Pattern, PartitionId), (Offset, Offset)>,
 }
 
 /// One response that is being built.
-struct Round<'a> {
-    client: &'a Client,
+struct FetchRound<'a> {
+    client: &'a KafkaClient,
     partitions: Vec<PartitionView>,
     /// The number of bytes of records that may still be added.
-    room: usize,
+    remaining: usize,
     records: u64,
     /// Whether waiting would not improve the response.
     is_complete: bool,
 }
 
-fn find(partitions: &[PartitionView], index: i32) -> Result<PartitionView, Refusal> {
+fn find(partitions: &[PartitionView], index: i32) -> Result<PartitionView, KafkaError> {
     let found = usize::try_from(index).ok().and_then(|index| partitions.get(index)).copied();
-    found.ok_or_else(|| Refusal::new(UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
+    found.ok_or_else(|| KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
 }
 
-impl Fetching {
-    /// Answers a fetch. For a large response, returns a permit for its memory. The caller holds the permit until the
+impl FetchSession {
+    /// Handles a fetch. For a large response, returns a permit for its memory. The caller holds the permit until the
     /// response is written.
     pub(super) async fn fetch(
         &mut self,
-        client: &Client,
-        fetch: Fetch<'_>,
-        out: &mut Out,
+        client: &KafkaClient,
+        fetch: FetchRequest<'_>,
+        out: &mut Encoder,
     ) -> Option<OwnedSemaphorePermit> {
         let number = |value: i32| usize::try_from(value).unwrap_or_default();
         let wait_ms = FETCH_WAIT_MS_MAX.min(number(fetch.wait_ms) as u64);
-        let until = Instant::now() + Duration::from_millis(wait_ms);
-        let patterns: Vec<_> = fetch.topics.clone().map(|(name, _)| pattern_of(name)).collect();
-        let (mut commits, stopping) = (client.access.commits(), client.access.stopping());
+        let deadline = Instant::now() + Duration::from_millis(wait_ms);
+        let patterns: Vec<_> = fetch.topics.clone().map(|(name, _)| to_pattern(name)).collect();
+        let (mut commits, stopping) = (client.handle.commits(), client.handle.stopping());
         out.throttle(1).since(7).i16(NONE).since(7).i32(0).count(patterns.len());
         let (head, items) =
             (out.bytes.len(), fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>());
         loop {
             commits.mark_unchanged();
-            let share = client.door.answers.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
-            let room = number(fetch.bytes_max)
-                .clamp(1, if share.is_some() { BYTES_MAX } else { BYTES_MIN });
-            let partitions = client.access.partitions();
-            let mut round = Round { client, partitions, room, records: 0, is_complete: false };
-            for ((name, wanted), pattern) in fetch.topics.clone().zip(&patterns) {
-                out.string(name).count(wanted.len());
-                for wanted in wanted {
-                    self.partition(&mut round, pattern, wanted, out).await;
+            let permit =
+                client.server.fetch_budget.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
+            let remaining = number(fetch.bytes_max)
+                .clamp(1, if permit.is_some() { BYTES_MAX } else { BYTES_MIN });
+            let partitions = client.handle.partitions();
+            let mut round =
+                FetchRound { client, partitions, remaining, records: 0, is_complete: false };
+            for ((name, requested), pattern) in fetch.topics.clone().zip(&patterns) {
+                out.string(name).count(requested.len());
+                for requested in requested {
+                    self.partition(&mut round, pattern, requested, out).await;
                     consume_budget().await;
                 }
             }
-            let has_enough = round.is_complete || room - round.room >= number(fetch.bytes_min);
-            if has_enough || Instant::now() >= until || stopping.is_cancelled() {
-                client.door.common.store.stats().records_pushed.inc_by(round.records);
-                return share.filter(|_| out.bytes.len() > BYTES_MIN);
+            let has_enough =
+                round.is_complete || remaining - round.remaining >= number(fetch.bytes_min);
+            if has_enough || Instant::now() >= deadline || stopping.is_cancelled() {
+                client.server.shared.store.stats().records_pushed.inc_by(round.records);
+                return permit.filter(|_| out.bytes.len() > BYTES_MIN);
             }
-            drop(share);
+            drop(permit);
             out.bytes.truncate(head);
             out.bytes.shrink_to(BYTES_MIN);
             let pause = if round.records > 0 { PAUSE_FOR_MORE } else { Duration::ZERO };
-            let pause = pause + PAUSE_A_PARTITION * items as u32;
+            let pause = pause + PAUSE_PER_PARTITION * items as u32;
             // A pause of less than a millisecond is skipped, because the timer cannot wait so briefly.
             if pause.as_millis() > 0 {
-                sleep_until(until.min(Instant::now() + pause)).await;
+                sleep_until(deadline.min(Instant::now() + pause)).await;
             }
             // The result is ignored, because the response is built again after a commit, a timeout or a shutdown alike.
-            let _ = stopping.run_until_cancelled(timeout_at(until, commits.changed())).await;
+            let _ = stopping.run_until_cancelled(timeout_at(deadline, commits.changed())).await;
         }
     }
 
     /// Writes the part of the response for one partition.
     async fn partition(
         &mut self,
-        round: &mut Round<'_>,
-        pattern: &Result<Pattern, Refusal>,
+        round: &mut FetchRound<'_>,
+        pattern: &Result<Pattern, KafkaError>,
         (index, offset, bytes_max): (i32, i64, i32),
-        out: &mut Out,
+        out: &mut Encoder,
     ) {
         let at = out.i32(index).bytes.len();
-        let put_head = |out: &mut Out, code, start: i64, end: i64, length: usize| {
+        let put_head = |out: &mut Encoder, code, start: i64, end: i64, length: usize| {
             out.i16(code).i64(end).i64(end).since(5).i64(start).count(0);
             out.since(11).i32(-1).count(length);
         };
@@ -133,10 +136,11 @@ impl Fetching {
         }
         let records_at = out.bytes.len();
         let read = async {
-            let pattern = pattern.as_ref().map_err(Refusal::clone)?;
+            let pattern = pattern.as_ref().map_err(KafkaError::clone)?;
             let partition = find(&round.partitions, index)?;
-            let room = usize::try_from(bytes_max).unwrap_or_default().max(1).min(round.room);
-            self.read(round, (pattern, partition), offset, room, &mut out.bytes).await
+            let remaining =
+                usize::try_from(bytes_max).unwrap_or_default().max(1).min(round.remaining);
+            self.read(round, (pattern, partition), offset, remaining, &mut out.bytes).await
         };
         let read = read.await;
         if read.is_err() {
@@ -144,66 +148,66 @@ impl Fetching {
             round.is_complete = true;
         }
         let length = out.bytes.len() - records_at;
-        round.room = round.room.saturating_sub(length);
+        round.remaining = round.remaining.saturating_sub(length);
         let (start, end) =
             read.as_ref().map_or((-1, -1), |it| (it.0.0.cast_signed(), it.1.0.cast_signed()));
-        let mut head = Out::new(out.version);
-        put_head(&mut head, code::split(&read).0, start, end, length);
+        let mut head = Encoder::new(out.version);
+        put_head(&mut head, error::split(&read).0, start, end, length);
         out.bytes[at..records_at].copy_from_slice(&head.bytes[4..]);
     }
 
-    /// Appends about `room` bytes of records, starting at `offset`. Returns the log start offset and the high watermark
-    /// to report to the client.
+    /// Appends about `remaining` bytes of records, starting at `offset`. Returns the log start offset and the high
+    /// watermark to report to the client.
     async fn read(
         &mut self,
-        round: &mut Round<'_>,
+        round: &mut FetchRound<'_>,
         (pattern, partition): (&Pattern, PartitionView),
         offset: i64,
-        room: usize,
+        remaining: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(Offset, Offset), Refusal> {
-        let (access, id) = (&round.client.access, partition.id);
-        let out_of_range = || Refusal::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
+    ) -> Result<(Offset, Offset), KafkaError> {
+        let (handle, id) = (&round.client.handle, partition.id);
+        let out_of_range = || KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
         if offset > partition.end {
             // This broker catches up with the log before it refuses the offset. The client may have got the offset from
             // a broker whose replica is further ahead.
-            access.before_comparing().await?;
-            if access.ends().get(id.0 as usize).is_none_or(|end| offset > *end) {
+            handle.strict_read_barrier().await?;
+            if handle.ends().get(id.0 as usize).is_none_or(|end| offset > *end) {
                 return Err(out_of_range());
             }
         }
         let is_pattern = pattern.as_literal().is_none();
         let searched = self.searched.get(&(pattern.clone(), id)).filter(|it| it.0 == offset);
         let from = searched.map_or(offset, |it| it.1);
-        // For a pattern, the bounds of the whole partition are used unless retention may have deleted wanted records.
-        // Computing the exact extent would visit every matching topic.
+        // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
+        // records. Computing the exact extent would visit every matching topic.
         let extent = if is_pattern && from >= partition.start {
-            access.check_reading(std::slice::from_ref(pattern))?;
-            Extent { start: partition.start, end: partition.end, lost_before: Offset(0) }
+            handle.authorize_read(std::slice::from_ref(pattern))?;
+            OffsetRange { start: partition.start, end: partition.end, lost_before: Offset(0) }
         } else {
-            access.extent(pattern, id).await?
+            handle.offset_range(pattern, id).await?
         };
         if from < extent.lost_before {
             return Err(out_of_range());
         }
         let (from, start) = (from.max(extent.start), extent.start.min(offset));
-        if room == 0 {
+        if remaining == 0 {
             return Ok((start, extent.end.max(offset)));
         }
-        let (mut end, mut reached, mut is_cut) = (offset, partition.end.max(from), false);
+        let (mut end, mut reached, mut is_truncated) = (offset, partition.end.max(from), false);
         if from < extent.end {
             let (mut batches, full, filter) =
-                (Batches::default(), out.len() + room, access.filter(pattern)?);
+                (BatchEncoder::default(), out.len() + remaining, handle.filter(pattern)?);
             let first_bytes = out.len();
-            let reading = access.read_from((id, from), &filter, |offset, record| {
+            let reading = handle.read_from((id, from), &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client can go on.
-                is_cut = out.len() > first_bytes && out.len() + record.payload.len() >= full;
-                if !is_cut {
+                is_truncated = out.len() > first_bytes && out.len() + record.payload.len() >= full;
+                if !is_truncated {
                     batches.push(out, offset.0, record, is_pattern);
                     (end, round.records) = (offset.next(), round.records + 1);
                 }
-                !is_cut
+                !is_truncated
             });
             reached = reading.await?;
             batches.close(out);
@@ -214,48 +218,52 @@ impl Fetching {
             }
             self.searched.insert((pattern.clone(), id), (end, reached));
         }
-        round.is_complete |= is_cut;
-        Ok((start, if is_cut { extent.end.max(reached.next()) } else { end }))
+        round.is_complete |= is_truncated;
+        Ok((start, if is_truncated { extent.end.max(reached.next()) } else { end }))
     }
 }
 
-/// Answers ListOffsets.
-pub(super) async fn list_offsets(client: &Client, topics: Topics<'_, (i32, i64)>, out: &mut Out) {
+/// Handles ListOffsets.
+pub(super) async fn list_offsets(
+    client: &KafkaClient,
+    topics: Topics<'_, (i32, i64)>,
+    out: &mut Encoder,
+) {
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
-    client.access.before_reading(None).await;
-    let partitions = client.access.partitions();
+    client.handle.read_barrier(None).await;
+    let partitions = client.handle.partitions();
     out.throttle(2).count(topics.len());
-    for (name, wanted) in topics {
-        out.string(name).count(wanted.len());
-        for (index, time_ms) in wanted {
+    for (name, requested) in topics {
+        out.string(name).count(requested.len());
+        for (index, time_ms) in requested {
             let found = async {
-                offset_at(client, &pattern_of(name)?, find(&partitions, index)?.id, time_ms).await
+                offset_at(client, &to_pattern(name)?, find(&partitions, index)?.id, time_ms).await
             };
             let found = found.await;
             consume_budget().await;
             let (time_ms, offset) = *found.as_ref().unwrap_or(&(-1, -1));
-            out.i32(index).i16(code::split(&found).0).i64(time_ms).i64(offset).since(4).i32(-1);
+            out.i32(index).i16(error::split(&found).0).i64(time_ms).i64(offset).since(4).i32(-1);
         }
     }
 }
 
 /// Returns the time and the offset of the first record at or after a time, or -1 twice if there is none.
 async fn offset_at(
-    client: &Client,
+    client: &KafkaClient,
     pattern: &Pattern,
     partition: PartitionId,
     time_ms: i64,
-) -> Result<(i64, i64), Refusal> {
-    let extent = client.access.extent(pattern, partition).await?;
+) -> Result<(i64, i64), KafkaError> {
+    let extent = client.handle.offset_range(pattern, partition).await?;
     match time_ms {
         LATEST => return Ok((-1, extent.end.0.cast_signed())),
         EARLIEST => return Ok((-1, extent.start.0.cast_signed())),
         _ => {}
     }
     let time_us = u64::try_from(time_ms).unwrap_or_default().saturating_mul(1000);
-    let from = client.access.first_since(partition, time_us)?.max(extent.start);
-    let (filter, mut found) = (client.access.filter(pattern)?, (-1, -1));
-    let reading = client.access.read_from((partition, from), &filter, |offset, record| {
+    let from = client.handle.offset_for_time(partition, time_us)?.max(extent.start);
+    let (filter, mut found) = (client.handle.filter(pattern)?, (-1, -1));
+    let reading = client.handle.read_from((partition, from), &filter, |offset, record| {
         let is_earlier = record.time_us < time_us;
         if !is_earlier {
             found = ((record.time_us / 1000).cast_signed(), offset.0.cast_signed());
@@ -266,21 +274,21 @@ async fn offset_at(
     Ok(found)
 }
 
-/// Answers OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
-pub(super) async fn end_of_epoch(client: &Client, topics: Topics<'_, i32>, out: &mut Out) {
-    let caught_up = client.access.before_comparing().await;
-    let partitions = client.access.partitions();
+/// Handles OffsetForLeaderEpoch. Clients see only committed records, so no record that they saw is ever truncated.
+pub(super) async fn end_of_epoch(client: &KafkaClient, topics: Topics<'_, i32>, out: &mut Encoder) {
+    let caught_up = client.handle.strict_read_barrier().await;
+    let partitions = client.handle.partitions();
     out.throttle(2).count(topics.len());
-    for (name, wanted) in topics {
-        out.string(name).count(wanted.len());
-        let allowed = pattern_of(name).and_then(|pattern| {
-            client.access.check_reading(&[pattern])?;
+    for (name, requested) in topics {
+        out.string(name).count(requested.len());
+        let allowed = to_pattern(name).and_then(|pattern| {
+            client.handle.authorize_read(&[pattern])?;
             Ok(caught_up.clone()?)
         });
-        for index in wanted {
+        for index in requested {
             let found = allowed.clone().and_then(|()| find(&partitions, index));
             let end = found.as_ref().map_or(-1, |partition| partition.end.0.cast_signed());
-            out.i16(code::split(&found).0).i32(index).since(1).i32(0).i64(end);
+            out.i16(error::split(&found).0).i32(index).since(1).i32(0).i64(end);
         }
     }
 }

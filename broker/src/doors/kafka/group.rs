@@ -1,4 +1,4 @@
-//! The members of one consumer group, under Kafka's classic protocol. This is a state machine without input or output.
+//! The members of one consumer group, under Kafka's classic protocol. This is a state host without input or output.
 //!
 //! ```text
 //! stable ──a member joins, leaves or is silent──▶ joining ──all have joined, or time is up──▶ syncing
@@ -14,12 +14,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::code::{
-    Code, FENCED_INSTANCE_ID, GROUP_MAX_SIZE_REACHED, ILLEGAL_GENERATION,
+use super::error::{
+    ErrorCode, FENCED_INSTANCE_ID, GROUP_MAX_SIZE_REACHED, ILLEGAL_GENERATION,
     INCONSISTENT_GROUP_PROTOCOL, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID,
 };
-use super::request::Who;
-use super::wire::Reader;
+use super::request::MemberIdentity;
+use super::wire::Decoder;
 
 /// The maximum number of members. Members beyond the number of partitions get no records anyway.
 const MEMBERS_MAX: usize = 1000;
@@ -31,9 +31,9 @@ pub(super) const RESERVED_BYTES: usize = 16 << 10;
 /// Bytes that only the clients interpret. They are saved in base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(super) struct Opaque(pub(super) Vec<u8>);
+pub(super) struct OpaqueBytes(pub(super) Vec<u8>);
 
-impl TryFrom<String> for Opaque {
+impl TryFrom<String> for OpaqueBytes {
     type Error = base64::DecodeError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -41,14 +41,14 @@ impl TryFrom<String> for Opaque {
     }
 }
 
-impl From<Opaque> for String {
-    fn from(bytes: Opaque) -> Self {
+impl From<OpaqueBytes> for String {
+    fn from(bytes: OpaqueBytes) -> Self {
         STANDARD.encode(bytes.0)
     }
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Member {
+pub(super) struct GroupMember {
     pub(super) id: String,
     pub(super) instance: Option<String>,
     pub(super) client_id: String,
@@ -57,16 +57,16 @@ pub(super) struct Member {
     pub(super) account: String,
     pub(super) session_ms: u64,
     pub(super) rebalance_ms: u64,
-    pub(super) protocols: Vec<(String, Opaque)>,
-    pub(super) assignment: Opaque,
+    pub(super) protocols: Vec<(String, OpaqueBytes)>,
+    pub(super) assignment: OpaqueBytes,
     #[serde(skip)]
-    pub(super) heard_ms: u64,
+    pub(super) last_heartbeat_ms: u64,
     /// Whether the member has asked to be in the next generation.
     #[serde(skip)]
     pub(super) has_joined: bool,
 }
 
-impl Member {
+impl GroupMember {
     /// Returns the metadata that the member sent for a protocol, or `None` if it does not support the protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, bytes)| &bytes.0[..])
@@ -74,8 +74,8 @@ impl Member {
 
     /// Returns the topics of a consumer. Its metadata begins with a version number and the list of its topics.
     fn topics(&self, protocol: &str) -> Option<BTreeSet<&str>> {
-        let mut reader = Reader { rest: self.metadata(protocol)?.get(2..)?, version: 0 };
-        Some(reader.list(Reader::string)?.collect())
+        let mut reader = Decoder { rest: self.metadata(protocol)?.get(2..)?, version: 0 };
+        Some(reader.list(Decoder::string)?.collect())
     }
 
     /// Returns how many bytes of the coordinator's memory the member counts for.
@@ -92,42 +92,43 @@ impl Member {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum GroupPhase {
     #[default]
     Stable,
     Joining {
-        until_ms: u64,
+        deadline_ms: u64,
     },
     Syncing {
-        until_ms: u64,
+        deadline_ms: u64,
     },
 }
 
 /// A consumer group. It is saved in the cluster's metadata only while its phase is `Stable`.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Group {
+pub(super) struct ConsumerGroup {
     pub(super) generation: i32,
     /// The last generation for which the group's leader has sent the assignments.
-    assigned: i32,
+    #[serde(rename = "assigned")]
+    assigned_generation: i32,
     pub(super) protocol_type: String,
     pub(super) protocol: String,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<GroupMember>,
     #[serde(skip)]
-    pub(super) phase: Phase,
+    pub(super) phase: GroupPhase,
 }
 
-impl Group {
+impl ConsumerGroup {
     /// Removes the members whose time is up, and begins the next generation if it is due.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        self.remove(now_ms, |member| now_ms > member.heard_ms + member.session_ms);
+        self.remove(now_ms, |member| now_ms > member.last_heartbeat_ms + member.session_ms);
         match self.phase {
-            Phase::Joining { until_ms } => {
-                self.members.retain(|member| member.has_joined || now_ms < until_ms);
+            GroupPhase::Joining { deadline_ms } => {
+                self.members.retain(|member| member.has_joined || now_ms < deadline_ms);
                 if self.members.iter().all(|member| member.has_joined) {
                     self.begin_generation(now_ms);
                 }
             }
-            Phase::Syncing { until_ms } if now_ms >= until_ms => {
+            GroupPhase::Syncing { deadline_ms } if now_ms >= deadline_ms => {
                 let leader = self.leader().to_owned();
                 self.remove(now_ms, |member| member.id == leader);
             }
@@ -142,11 +143,14 @@ impl Group {
             names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
         self.protocol = shared.map(|(name, _)| name.clone()).unwrap_or_default();
         for member in &mut self.members {
-            (member.has_joined, member.assignment) = (false, Opaque::default());
+            (member.has_joined, member.assignment) = (false, OpaqueBytes::default());
         }
-        let until_ms = self.deadline(now_ms);
-        self.phase =
-            if self.members.is_empty() { Phase::Stable } else { Phase::Syncing { until_ms } };
+        let deadline_ms = self.deadline(now_ms);
+        self.phase = if self.members.is_empty() {
+            GroupPhase::Stable
+        } else {
+            GroupPhase::Syncing { deadline_ms }
+        };
     }
 
     fn deadline(&self, now_ms: u64) -> u64 {
@@ -154,13 +158,13 @@ impl Group {
     }
 
     fn rebalance(&mut self, now_ms: u64) {
-        if !matches!(self.phase, Phase::Joining { .. }) {
-            self.phase = Phase::Joining { until_ms: self.deadline(now_ms) };
+        if !matches!(self.phase, GroupPhase::Joining { .. }) {
+            self.phase = GroupPhase::Joining { deadline_ms: self.deadline(now_ms) };
         }
     }
 
     /// Removes members. Returns whether there were any.
-    pub(super) fn remove(&mut self, now_ms: u64, is_gone: impl Fn(&Member) -> bool) -> bool {
+    pub(super) fn remove(&mut self, now_ms: u64, is_gone: impl Fn(&GroupMember) -> bool) -> bool {
         let before = self.members.len();
         self.members.retain(|member| !is_gone(member));
         if self.members.len() < before {
@@ -174,58 +178,69 @@ impl Group {
         self.members.first().map_or("", |leader| &leader.id)
     }
 
-    /// Notes that a member is alive, and returns its position in `members`.
-    pub(super) fn hear(&mut self, who: Who<'_>, now_ms: u64) -> Result<usize, Code> {
-        let Some(nth) = self.members.iter().position(|member| member.id == who.member) else {
-            let is_replaced = who.instance.is_some()
-                && self.members.iter().any(|member| member.instance.as_deref() == who.instance);
+    /// Records that a member is alive, and returns its position in `members`.
+    pub(super) fn touch(
+        &mut self,
+        identity: MemberIdentity<'_>,
+        now_ms: u64,
+    ) -> Result<usize, ErrorCode> {
+        let Some(nth) = self.members.iter().position(|member| member.id == identity.member) else {
+            let is_replaced = identity.instance.is_some()
+                && self
+                    .members
+                    .iter()
+                    .any(|member| member.instance.as_deref() == identity.instance);
             return Err(if is_replaced { FENCED_INSTANCE_ID } else { UNKNOWN_MEMBER_ID });
         };
-        self.members[nth].heard_ms = now_ms;
+        self.members[nth].last_heartbeat_ms = now_ms;
         Ok(nth)
     }
 
-    /// Like [`Self::hear`], for a member that must be of the present generation.
-    fn hear_current(&mut self, who: Who<'_>, now_ms: u64) -> Result<usize, Code> {
-        let nth = self.hear(who, now_ms)?;
-        if who.generation == self.generation { Ok(nth) } else { Err(ILLEGAL_GENERATION) }
+    /// Like [`Self::touch`], for a member that must be of the present generation.
+    fn touch_current(
+        &mut self,
+        identity: MemberIdentity<'_>,
+        now_ms: u64,
+    ) -> Result<usize, ErrorCode> {
+        let nth = self.touch(identity, now_ms)?;
+        if identity.generation == self.generation { Ok(nth) } else { Err(ILLEGAL_GENERATION) }
     }
 
-    /// Adds a member to the next generation. For a new member, `who.member` is empty. A new member replaces an old one
-    /// with the same instance id. If both read the same topics, the new member takes over the assignment, and the group
-    /// does not rebalance.
+    /// Adds a member to the next generation. For a new member, `identity.member` is empty. A new member replaces an old
+    /// one with the same instance id. If both read the same topics, the new member takes over the assignment, and the
+    /// group does not rebalance.
     pub(super) fn join(
         &mut self,
-        who: Who<'_>,
+        identity: MemberIdentity<'_>,
         protocol_type: &str,
-        member: Member,
+        member: GroupMember,
         now_ms: u64,
-    ) -> Result<(), Code> {
-        let known = match who.member {
+    ) -> Result<(), ErrorCode> {
+        let existing = match identity.member {
             "" => self
                 .members
                 .iter()
-                .position(|it| who.instance.is_some() && it.instance == member.instance),
-            _ => Some(self.hear(who, now_ms)?),
+                .position(|it| identity.instance.is_some() && it.instance == member.instance),
+            _ => Some(self.touch(identity, now_ms)?),
         };
-        let others = || self.members.iter().enumerate().filter(|(nth, _)| Some(*nth) != known);
+        let others = || self.members.iter().enumerate().filter(|(nth, _)| Some(*nth) != existing);
         let is_shared = |name: &str| others().all(|(_, other)| other.metadata(name).is_some());
         if !member.protocols.iter().any(|(name, _)| is_shared(name))
             || others().count() > 0 && self.protocol_type != protocol_type
         {
             return Err(INCONSISTENT_GROUP_PROTOCOL);
         }
-        let member = Member { heard_ms: now_ms, has_joined: true, ..member };
-        let is_restart = who.member.is_empty() && self.phase == Phase::Stable;
-        let reads_same = |old: &Member| {
+        let member = GroupMember { last_heartbeat_ms: now_ms, has_joined: true, ..member };
+        let is_restart = identity.member.is_empty() && self.phase == GroupPhase::Stable;
+        let reads_same = |old: &GroupMember| {
             old.topics(&self.protocol).is_some_and(|it| Some(it) == member.topics(&self.protocol))
         };
-        match known {
+        match existing {
             Some(nth)
                 if is_restart && protocol_type == "consumer" && reads_same(&self.members[nth]) =>
             {
                 let assignment = std::mem::take(&mut self.members[nth].assignment);
-                self.members[nth] = Member { assignment, has_joined: false, ..member };
+                self.members[nth] = GroupMember { assignment, has_joined: false, ..member };
                 return Ok(());
             }
             Some(nth) => self.members[nth] = member,
@@ -240,32 +255,36 @@ impl Group {
     /// Stores the assignments if the member is the leader. Returns the member's assignment, or `None` if it must wait.
     pub(super) fn sync<'a>(
         &mut self,
-        who: Who<'_>,
+        identity: MemberIdentity<'_>,
         assignments: impl Iterator<Item = (&'a str, &'a [u8])>,
         now_ms: u64,
-    ) -> Result<Option<Vec<u8>>, Code> {
-        let nth = self.hear_current(who, now_ms)?;
-        if nth == 0 && matches!(self.phase, Phase::Syncing { .. }) {
+    ) -> Result<Option<Vec<u8>>, ErrorCode> {
+        let nth = self.touch_current(identity, now_ms)?;
+        if nth == 0 && matches!(self.phase, GroupPhase::Syncing { .. }) {
             for (id, bytes) in assignments {
                 if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
-                    member.assignment = Opaque(bytes.to_vec());
+                    member.assignment = OpaqueBytes(bytes.to_vec());
                 }
             }
-            (self.phase, self.assigned) = (Phase::Stable, self.generation);
+            (self.phase, self.assigned_generation) = (GroupPhase::Stable, self.generation);
         }
         match self.phase {
-            _ if self.assigned == self.generation => {
+            _ if self.assigned_generation == self.generation => {
                 Ok(Some(self.members[nth].assignment.0.clone()))
             }
-            Phase::Syncing { .. } => Ok(None),
+            GroupPhase::Syncing { .. } => Ok(None),
             _ => Err(REBALANCE_IN_PROGRESS),
         }
     }
 
-    /// Answers a heartbeat.
-    pub(super) fn heartbeat(&mut self, who: Who<'_>, now_ms: u64) -> Result<(), Code> {
-        self.hear_current(who, now_ms)?;
-        if matches!(self.phase, Phase::Joining { .. }) {
+    /// Handles a heartbeat.
+    pub(super) fn heartbeat(
+        &mut self,
+        identity: MemberIdentity<'_>,
+        now_ms: u64,
+    ) -> Result<(), ErrorCode> {
+        self.touch_current(identity, now_ms)?;
+        if matches!(self.phase, GroupPhase::Joining { .. }) {
             Err(REBALANCE_IN_PROGRESS)
         } else {
             Ok(())
@@ -273,12 +292,16 @@ impl Group {
     }
 
     /// Checks that a client may commit offsets. A non-member may do so only if the group has no members.
-    pub(super) fn check_commit(&mut self, who: Who<'_>, now_ms: u64) -> Result<(), Code> {
-        if who.generation < 0 && self.members.is_empty() {
+    pub(super) fn check_commit(
+        &mut self,
+        identity: MemberIdentity<'_>,
+        now_ms: u64,
+    ) -> Result<(), ErrorCode> {
+        if identity.generation < 0 && self.members.is_empty() {
             return Ok(());
         }
-        self.hear_current(who, now_ms)?;
-        if matches!(self.phase, Phase::Syncing { .. }) {
+        self.touch_current(identity, now_ms)?;
+        if matches!(self.phase, GroupPhase::Syncing { .. }) {
             Err(REBALANCE_IN_PROGRESS)
         } else {
             Ok(())
@@ -290,63 +313,68 @@ impl Group {
 mod tests {
     use super::*;
 
-    fn who(member: &str, generation: i32) -> Who<'_> {
-        Who { group: "g", generation, member, instance: None }
+    fn identity(member: &str, generation: i32) -> MemberIdentity<'_> {
+        MemberIdentity { group: "g", generation, member, instance: None }
     }
 
-    fn join(group: &mut Group, id: &str, protocols: &[&str], now_ms: u64) -> Result<(), Code> {
+    fn join(
+        group: &mut ConsumerGroup,
+        id: &str,
+        protocols: &[&str],
+        now_ms: u64,
+    ) -> Result<(), ErrorCode> {
         let is_known = group.members.iter().any(|member| member.id == id);
         let protocols =
-            protocols.iter().map(|name| ((*name).to_owned(), Opaque::default())).collect();
-        let member = Member {
+            protocols.iter().map(|name| ((*name).to_owned(), OpaqueBytes::default())).collect();
+        let member = GroupMember {
             id: id.into(),
             session_ms: 10,
             rebalance_ms: 30,
             protocols,
-            ..Member::default()
+            ..GroupMember::default()
         };
         let joined =
-            group.join(who(if is_known { id } else { "" }, -1), "consumer", member, now_ms);
+            group.join(identity(if is_known { id } else { "" }, -1), "consumer", member, now_ms);
         group.tick(now_ms);
         joined
     }
 
     /// Returns a stable group of the members `a` and `b` in generation 2.
-    fn two() -> Group {
-        let mut group = Group::default();
+    fn two_members() -> ConsumerGroup {
+        let mut group = ConsumerGroup::default();
         join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
         join(&mut group, "b", &["range"], 0).expect("joins");
-        assert_eq!(group.heartbeat(who("a", 1), 0), Err(REBALANCE_IN_PROGRESS));
+        assert_eq!(group.heartbeat(identity("a", 1), 0), Err(REBALANCE_IN_PROGRESS));
         join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
         assert_eq!((group.generation, group.leader(), group.protocol.as_str()), (2, "a", "range"));
         let assignments = [("a", &b"0"[..]), ("b", b"1")].into_iter();
-        assert_eq!(group.sync(who("b", 2), assignments.clone(), 0), Ok(None));
-        assert_eq!(group.check_commit(who("b", 2), 0), Err(REBALANCE_IN_PROGRESS));
-        assert_eq!(group.sync(who("a", 2), assignments.clone(), 0), Ok(Some(b"0".to_vec())));
-        assert_eq!(group.sync(who("b", 2), assignments, 0), Ok(Some(b"1".to_vec())));
+        assert_eq!(group.sync(identity("b", 2), assignments.clone(), 0), Ok(None));
+        assert_eq!(group.check_commit(identity("b", 2), 0), Err(REBALANCE_IN_PROGRESS));
+        assert_eq!(group.sync(identity("a", 2), assignments.clone(), 0), Ok(Some(b"0".to_vec())));
+        assert_eq!(group.sync(identity("b", 2), assignments, 0), Ok(Some(b"1".to_vec())));
         group
     }
 
     #[test]
     fn a_silent_member_is_removed_and_cannot_commit() {
-        let mut group = two();
-        group.heartbeat(who("b", 2), 8).expect("stable");
+        let mut group = two_members();
+        group.heartbeat(identity("b", 2), 8).expect("stable");
         group.tick(11);
-        assert_eq!(group.check_commit(who("a", 2), 11), Err(UNKNOWN_MEMBER_ID));
-        assert_eq!(group.check_commit(who("b", 2), 11), Ok(()));
+        assert_eq!(group.check_commit(identity("a", 2), 11), Err(UNKNOWN_MEMBER_ID));
+        assert_eq!(group.check_commit(identity("b", 2), 11), Ok(()));
         join(&mut group, "b", &["range"], 12).expect("joins");
         assert_eq!((group.generation, group.leader()), (3, "b"));
-        assert_eq!(group.check_commit(who("b", 2), 12), Err(ILLEGAL_GENERATION));
-        assert_eq!(group.check_commit(who("", -1), 12), Err(UNKNOWN_MEMBER_ID));
+        assert_eq!(group.check_commit(identity("b", 2), 12), Err(ILLEGAL_GENERATION));
+        assert_eq!(group.check_commit(identity("", -1), 12), Err(UNKNOWN_MEMBER_ID));
     }
 
     #[test]
-    fn a_member_that_is_alive_but_does_not_join_again_is_left_out() {
-        let mut group = two();
+    fn a_member_that_is_alive_but_does_not_rejoin_is_removed() {
+        let mut group = two_members();
         join(&mut group, "b", &["range"], 0).expect("joins");
         for now_ms in [9, 18, 27, 30] {
             assert_eq!(group.generation, 2);
-            ["a", "b"].iter().for_each(|id| _ = group.hear(who(id, 2), now_ms));
+            ["a", "b"].iter().for_each(|id| _ = group.touch(identity(id, 2), now_ms));
             group.tick(now_ms);
         }
         assert_eq!((group.generation, group.leader(), group.members.len()), (3, "b", 1));
@@ -354,28 +382,29 @@ mod tests {
 
     #[test]
     fn a_static_member_restarts_without_a_rebalance_unless_its_topics_change() {
-        let reading =
-            |topic| vec![("range".to_owned(), Opaque(vec![0, 0, 0, 0, 0, 1, 0, 1, topic]))];
-        let of_host = |id| Who { instance: Some("host"), ..who(id, 2) };
-        let mut group = two();
+        let protocols_for =
+            |topic| vec![("range".to_owned(), OpaqueBytes(vec![0, 0, 0, 0, 0, 1, 0, 1, topic]))];
+        let static_member = |id| MemberIdentity { instance: Some("host"), ..identity(id, 2) };
+        let mut group = two_members();
         (group.members[1].instance, group.members[1].protocols) =
-            (Some("host".into()), reading(b't'));
-        let restart = |group: &mut Group, id: &str, topic| {
-            let (id, protocols, assignment) = (id.into(), reading(topic), Opaque::default());
-            let member = Member { id, protocols, assignment, ..group.members[1].clone() };
-            group.join(of_host(""), "consumer", member, 0).expect("joins");
-            group.heartbeat(who("a", 2), 0)
+            (Some("host".into()), protocols_for(b't'));
+        let restart = |group: &mut ConsumerGroup, id: &str, topic| {
+            let (id, protocols, assignment) =
+                (id.into(), protocols_for(topic), OpaqueBytes::default());
+            let member = GroupMember { id, protocols, assignment, ..group.members[1].clone() };
+            group.join(static_member(""), "consumer", member, 0).expect("joins");
+            group.heartbeat(identity("a", 2), 0)
         };
         assert_eq!(restart(&mut group, "c", b't'), Ok(()));
-        assert_eq!(group.sync(of_host("c"), std::iter::empty(), 0), Ok(Some(b"1".to_vec())));
-        assert_eq!(group.heartbeat(of_host("b"), 0), Err(FENCED_INSTANCE_ID));
+        assert_eq!(group.sync(static_member("c"), std::iter::empty(), 0), Ok(Some(b"1".to_vec())));
+        assert_eq!(group.heartbeat(static_member("b"), 0), Err(FENCED_INSTANCE_ID));
         assert_eq!(restart(&mut group, "d", b'u'), Err(REBALANCE_IN_PROGRESS));
     }
 
     #[test]
     fn a_member_without_a_shared_protocol_does_not_disturb_the_group() {
-        let mut group = two();
+        let mut group = two_members();
         assert_eq!(join(&mut group, "c", &["sticky"], 0), Err(INCONSISTENT_GROUP_PROTOCOL));
-        assert_eq!(group.phase, Phase::Stable);
+        assert_eq!(group.phase, GroupPhase::Stable);
     }
 }

@@ -1,29 +1,29 @@
 //! The requests about the members of groups. For access control, a group's id counts as an AKLight consumer id, so the
-//! client needs the right to use that id.
+//! client needs permission to use that id.
 
 use std::time::Duration;
 
-use aklight_store::{ClientState, Saved, StoreError};
+use aklight_store::{ClientState, ClientStateHandle, StoreError};
 use tokio::time::timeout;
 
-use super::code::{
-    self, COORDINATOR_NOT_AVAILABLE, Code, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
-    INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR, Refusal,
+use super::error::{
+    self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
+    INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, KafkaError, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR,
     UNKNOWN_MEMBER_ID,
 };
-use super::door::Client;
-use super::group::{Group, Member, Opaque, Phase, RESERVED_BYTES};
-use super::request::{Join, Who};
+use super::group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
+use super::request::{JoinGroupRequest, MemberIdentity};
+use super::server::KafkaClient;
 use super::topics::OPERATIONS_OMITTED;
-use super::wire::{List, Out};
+use super::wire::{Encoder, List};
 use crate::doors::framed::millis;
 
 /// The names under which a group's members and its committed offsets are saved in the cluster's metadata.
 const MEMBERS: &str = "kafka-members";
 pub(super) const OFFSETS: &str = "kafka-offsets";
 
-/// How long the saved members of a group are kept after the last sign of life, in milliseconds.
-const MEMBERS_KEEP_MS: u64 = 24 * 3600 * 1000;
+/// How long the saved members of a group are kept after the last heartbeat, in milliseconds.
+const MEMBERS_TTL_MS: u64 = 24 * 3600 * 1000;
 
 /// The session timeouts that are accepted, in milliseconds. Kafka's upper limit is the same.
 const SESSION_MS: std::ops::RangeInclusive<i32> = 1000..=1_800_000;
@@ -38,53 +38,64 @@ const MEMBER_BYTES_MAX: usize = 1 << 20;
 /// How often a request that waits for other members checks their timeouts.
 const TICK: Duration = Duration::from_millis(100);
 
-impl Client {
+impl KafkaClient {
     /// Returns a handle to read and replace a group's saved state. `kind` is `MEMBERS` or `OFFSETS`.
-    pub(super) fn saved(&self, kind: &str, group: &str) -> Result<Saved, Code> {
+    pub(super) fn state_handle(
+        &self,
+        kind: &str,
+        group: &str,
+    ) -> Result<ClientStateHandle, ErrorCode> {
         if !(1..=ID_BYTES_MAX).contains(&group.len()) {
             return Err(INVALID_GROUP_ID);
         }
-        self.access.consumer_state(kind, group).map_err(|error| code::of_group(&error))
+        self.handle.consumer_state(kind, group).map_err(|error| error::group_error_code(&error))
     }
 
-    fn check_coordinator(&self) -> Result<(), Code> {
+    fn check_coordinator(&self) -> Result<(), ErrorCode> {
         match self.coordinator() {
-            Some(node) if node.id == self.me() && !self.access.stopping().is_cancelled() => Ok(()),
+            Some(node)
+                if node.id == self.own_node_id() && !self.handle.stopping().is_cancelled() =>
+            {
+                Ok(())
+            }
             _ => {
-                self.door.coordinator.resign();
+                self.server.coordinator.resign();
                 Err(NOT_COORDINATOR)
             }
         }
     }
 
-    /// Calls `act` with a group and the time, if this broker is the coordinator and the client may see the group.
+    /// Calls `action` with a group and the time, if this broker is the coordinator and the client may see the group.
     pub(super) fn with_group<T>(
         &self,
         id: &str,
-        act: impl FnOnce(&mut Group, u64) -> Result<T, Code>,
-    ) -> Result<T, Code> {
-        let saved = self.access.show_state(MEMBERS, id).map_err(|error| code::of_group(&error))?;
+        action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
+        let stored = self
+            .handle
+            .get_consumer_state(MEMBERS, id)
+            .map_err(|error| error::group_error_code(&error))?;
         self.check_coordinator()?;
-        let load = || serde_json::from_str(&saved?.value).ok();
-        self.door.coordinator.with((self.access.metadata_term(), id), load, act)
+        let load = || serde_json::from_str(&stored?.value).ok();
+        self.server.coordinator.with_group((self.handle.metadata_term(), id), load, action)
     }
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client try again.
-    fn check_room(&self, bytes: usize) -> Result<(), Code> {
-        let has_room =
-            bytes == 0 || self.door.coordinator.make_room(self.access.caller().name(), bytes);
-        if has_room { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
+    fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
+        let has_capacity = bytes == 0
+            || self.server.coordinator.has_capacity(self.handle.principal().name(), bytes);
+        if has_capacity { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
     }
 
-    /// Calls `look` with a group until it returns a value.
+    /// Calls `poll` with a group until it returns a value.
     async fn wait_in_group<T>(
         &self,
         id: &str,
-        mut look: impl FnMut(&mut Group, u64) -> Result<Option<T>, Code>,
-    ) -> Result<T, Code> {
+        mut poll: impl FnMut(&mut ConsumerGroup, u64) -> Result<Option<T>, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
         loop {
-            let changed = self.door.coordinator.changed.notified();
-            if let Some(found) = self.with_group(id, &mut look)? {
+            let changed = self.server.coordinator.changed.notified();
+            if let Some(found) = self.with_group(id, &mut poll)? {
                 return Ok(found);
             }
             // The result is ignored, because the group is checked again after both a change and a timeout.
@@ -94,20 +105,20 @@ impl Client {
 
     /// Saves a group if it is stable, or deletes it if it has no members. If saving fails, the members have to join
     /// again when another broker becomes the coordinator.
-    async fn save_members(&self, id: &str, saved: &Saved) {
-        let _turn = self.door.common.turn(saved.key()).await;
+    async fn save_members(&self, id: &str, stored: &ClientStateHandle) {
+        let _guard = self.server.shared.lock_state(stored.key()).await;
         let value = self.with_group(id, |group, _| {
-            let is_stable = group.phase == Phase::Stable && !group.members.is_empty();
+            let is_stable = group.phase == GroupPhase::Stable && !group.members.is_empty();
             Ok(is_stable.then(|| serde_json::to_string(group).ok()).flatten())
         });
-        let (Ok(value), old) = (value, saved.get()) else { return };
+        let (Ok(value), old) = (value, stored.get()) else { return };
         let new = value.map(|value| ClientState {
             value,
-            keep_ms: MEMBERS_KEEP_MS,
+            keep_ms: MEMBERS_TTL_MS,
             ..ClientState::default()
         });
         if old.as_ref().map(|it| &it.value) != new.as_ref().map(|it| &it.value)
-            && let Err(error) = saved.replace(old.as_deref(), new).await
+            && let Err(error) = stored.replace(old.as_deref(), new).await
         {
             tracing::debug!(%error, "the members of a group are not saved");
         }
@@ -115,32 +126,34 @@ impl Client {
 
     /// Saves a state again once half of its lifetime has passed. Otherwise it could expire while in use, because the
     /// consumers of an idle topic commit no offsets.
-    async fn renew(&self, saved: &Saved) -> Result<(), StoreError> {
+    async fn renew(&self, stored: &ClientStateHandle) -> Result<(), StoreError> {
         let is_old = |state: &ClientState| {
             state.has_expired(self.now_ms().cast_unsigned().saturating_add(state.keep_ms / 2))
         };
-        if saved.get().is_some_and(|state| is_old(&state)) {
-            let _turn = self.door.common.turn(saved.key()).await;
-            let state = saved.get();
-            saved.replace(state.as_deref(), state.as_deref().cloned()).await?;
+        if stored.get().is_some_and(|state| is_old(&state)) {
+            let _guard = self.server.shared.lock_state(stored.key()).await;
+            let state = stored.get();
+            stored.replace(state.as_deref(), state.as_deref().cloned()).await?;
         }
         Ok(())
     }
 
     /// Returns how long committed offsets are kept without a member, in milliseconds.
-    pub(super) fn offsets_keep_ms(&self) -> u64 {
-        millis(self.access.consumer_expiry()).min(u64::MAX / 2)
+    pub(super) fn offsets_ttl_ms(&self) -> u64 {
+        millis(self.handle.consumer_expiry()).min(u64::MAX / 2)
     }
 }
 
-/// Answers FindCoordinator.
-pub(super) fn find_coordinator(client: &Client, is_transactional: bool, out: &mut Out) {
+/// Handles FindCoordinator.
+pub(super) fn find_coordinator(client: &KafkaClient, is_transactional: bool, out: &mut Encoder) {
     let found = match client.coordinator() {
-        _ if is_transactional => Err(Refusal::of_transaction()),
+        _ if is_transactional => Err(KafkaError::transactions_unsupported()),
         Some(node) => Ok(node),
-        None => Err(Refusal::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader")),
+        None => {
+            Err(KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader"))
+        }
     };
-    let (code, text) = code::split(&found);
+    let (code, text) = error::split(&found);
     out.throttle(1).i16(code).since(1).nullable_string(text);
     match &found {
         Ok(node) => out.i32(node.id).string(&node.host).i32(node.port),
@@ -150,33 +163,38 @@ pub(super) fn find_coordinator(client: &Client, is_transactional: bool, out: &mu
 
 /// A guard that removes a new member if its connection ends before it has received its id. Otherwise the member would
 /// be assigned partitions that nobody reads.
-struct Newcomer<'a>(&'a Client, Option<Who<'a>>);
+struct NewMemberGuard<'a>(&'a KafkaClient, Option<MemberIdentity<'a>>);
 
-impl Drop for Newcomer<'_> {
+impl Drop for NewMemberGuard<'_> {
     fn drop(&mut self) {
-        if let Some(who) = self.1 {
-            let _ = self.0.with_group(who.group, |group, now| {
-                Ok(group.remove(now, |it| it.id == who.member))
+        if let Some(identity) = self.1 {
+            let _ = self.0.with_group(identity.group, |group, now| {
+                Ok(group.remove(now, |it| it.id == identity.member))
             });
         }
     }
 }
 
-/// Answers JoinGroup, when the next generation begins.
-pub(super) async fn join(client: &Client, client_id: &str, join: Join<'_>, out: &mut Out) {
-    let is_new = join.who.member.is_empty();
+/// Handles JoinGroup, when the next generation begins.
+pub(super) async fn join(
+    client: &KafkaClient,
+    client_id: &str,
+    join: JoinGroupRequest<'_>,
+    out: &mut Encoder,
+) {
+    let is_new = join.identity.member.is_empty();
     let id = if is_new {
         format!("{client_id:.64}-{:032x}", rand::random::<u128>())
     } else {
-        join.who.member.to_owned()
+        join.identity.member.to_owned()
     };
-    let who = Who { member: &id, ..join.who };
-    let mut newcomer = Newcomer(client, None);
+    let identity = MemberIdentity { member: &id, ..join.identity };
+    let mut guard = NewMemberGuard(client, None);
     let joined = async {
-        enter(client, client_id, &join, &id)?;
-        newcomer.1 = is_new.then_some(who);
-        let answer = |group: &mut Group, now_ms| {
-            let nth = group.hear(who, now_ms)?;
+        add_member(client, client_id, &join, &id)?;
+        guard.1 = is_new.then_some(identity);
+        let respond = |group: &mut ConsumerGroup, now_ms| {
+            let nth = group.touch(identity, now_ms)?;
             if group.members[nth].has_joined {
                 return Ok(None);
             }
@@ -189,10 +207,10 @@ pub(super) async fn join(client: &Client, client_id: &str, join: Join<'_>, out: 
             }
             Ok(Some(()))
         };
-        client.wait_in_group(who.group, answer).await
+        client.wait_in_group(identity.group, respond).await
     };
     match joined.await {
-        Ok(()) => newcomer.1 = None,
+        Ok(()) => guard.1 = None,
         Err(code) => {
             _ = out
                 .throttle(2)
@@ -200,63 +218,69 @@ pub(super) async fn join(client: &Client, client_id: &str, join: Join<'_>, out: 
                 .i32(-1)
                 .string("")
                 .string("")
-                .string(join.who.member)
+                .string(join.identity.member)
                 .count(0)
         }
     }
 }
 
-fn enter(client: &Client, client_id: &str, join: &Join<'_>, id: &str) -> Result<(), Code> {
-    client.saved(MEMBERS, join.who.group)?;
+fn add_member(
+    client: &KafkaClient,
+    client_id: &str,
+    join: &JoinGroupRequest<'_>,
+    id: &str,
+) -> Result<(), ErrorCode> {
+    client.state_handle(MEMBERS, join.identity.group)?;
     if !SESSION_MS.contains(&join.session_ms) {
         return Err(INVALID_SESSION_TIMEOUT);
     }
     let protocols = join.protocols.clone().take(PROTOCOLS_MAX);
-    let member = Member {
+    let member = GroupMember {
         id: id.to_owned(),
-        instance: join.who.instance.map(str::to_owned),
+        instance: join.identity.instance.map(str::to_owned),
         client_id: client_id.to_owned(),
         host: client.host.clone(),
-        account: client.access.caller().name().to_owned(),
+        account: client.handle.principal().name().to_owned(),
         session_ms: join.session_ms.unsigned_abs().into(),
         rebalance_ms: join.rebalance_ms.max(*SESSION_MS.start()).unsigned_abs().into(),
         protocols: protocols
-            .map(|(name, bytes)| (name.to_owned(), Opaque(bytes.to_vec())))
+            .map(|(name, bytes)| (name.to_owned(), OpaqueBytes(bytes.to_vec())))
             .collect(),
-        ..Member::default()
+        ..GroupMember::default()
     };
     if member.bytes() > MEMBER_BYTES_MAX {
         return Err(GROUP_MAX_SIZE_REACHED);
     }
-    if join.who.member.is_empty() || member.subscription_bytes() > RESERVED_BYTES {
-        client.check_room(member.bytes())?;
+    if join.identity.member.is_empty() || member.subscription_bytes() > RESERVED_BYTES {
+        client.check_capacity(member.bytes())?;
     }
-    client.with_group(join.who.group, |group, now| {
-        group.join(join.who, join.protocol_type, member, now)
+    client.with_group(join.identity.group, |group, now| {
+        group.join(join.identity, join.protocol_type, member, now)
     })
 }
 
-/// Answers SyncGroup, when the leader has sent the assignments.
+/// Handles SyncGroup, when the leader has sent the assignments.
 pub(super) async fn sync(
-    client: &Client,
-    who: Who<'_>,
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
     assignments: List<'_, (&str, &[u8])>,
-    out: &mut Out,
+    out: &mut Encoder,
 ) {
     let synced = async {
-        let saved = client.saved(MEMBERS, who.group)?;
+        let stored = client.state_handle(MEMBERS, identity.group)?;
         if assignments.clone().any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX) {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
-        client.check_room(
+        client.check_capacity(
             assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES)).sum(),
         )?;
-        let sync = |group: &mut Group, now_ms| group.sync(who, assignments.clone(), now_ms);
-        let assignment = client.wait_in_group(who.group, sync).await?;
+        let sync =
+            |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
+        let assignment = client.wait_in_group(identity.group, sync).await?;
         // The group is saved when its leader sends the assignments. It is also saved for a static member (one with an
         // instance id), because a restart changes that member's id without a rebalance.
-        if assignments.len() > 0 || who.instance.is_some() {
-            client.save_members(who.group, &saved).await;
+        if assignments.len() > 0 || identity.instance.is_some() {
+            client.save_members(identity.group, &stored).await;
         }
         Ok(assignment)
     };
@@ -266,44 +290,51 @@ pub(super) async fn sync(
     };
 }
 
-/// Answers Heartbeat.
-pub(super) async fn heartbeat(client: &Client, who: Who<'_>, out: &mut Out) {
-    let heard = async {
-        let states = [client.saved(MEMBERS, who.group)?, client.saved(OFFSETS, who.group)?];
-        client.with_group(who.group, |group, now_ms| group.heartbeat(who, now_ms))?;
-        for saved in &states {
+/// Handles Heartbeat.
+pub(super) async fn heartbeat(
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
+    out: &mut Encoder,
+) {
+    let result = async {
+        let states = [
+            client.state_handle(MEMBERS, identity.group)?,
+            client.state_handle(OFFSETS, identity.group)?,
+        ];
+        client.with_group(identity.group, |group, now_ms| group.heartbeat(identity, now_ms))?;
+        for stored in &states {
             // A failure is ignored, because the next heartbeat tries again.
-            let _ = client.renew(saved).await;
+            let _ = client.renew(stored).await;
         }
         Ok(())
     };
-    let code = heard.await.err().unwrap_or(NONE);
+    let code = result.await.err().unwrap_or(NONE);
     out.throttle(1).i16(code);
 }
 
-/// Answers LeaveGroup.
+/// Handles LeaveGroup.
 pub(super) async fn leave(
-    client: &Client,
+    client: &KafkaClient,
     group: &str,
     members: List<'_, (&str, Option<&str>)>,
-    out: &mut Out,
+    out: &mut Encoder,
 ) {
-    let left = async {
-        let saved = client.saved(MEMBERS, group)?;
+    let result = async {
+        let stored = client.state_handle(MEMBERS, group)?;
         let codes = client.with_group(group, |group, now_ms| {
             let leave = |(id, instance): (&str, Option<&str>)| {
-                let is_it = |member: &Member| match id {
+                let is_leaving = |member: &GroupMember| match id {
                     "" => instance.is_some() && member.instance.as_deref() == instance,
                     id => member.id == id,
                 };
-                if group.remove(now_ms, is_it) { NONE } else { UNKNOWN_MEMBER_ID }
+                if group.remove(now_ms, is_leaving) { NONE } else { UNKNOWN_MEMBER_ID }
             };
             Ok(members.clone().map(leave).collect::<Vec<_>>())
         })?;
-        client.save_members(group, &saved).await;
+        client.save_members(group, &stored).await;
         Ok(codes)
     };
-    let (code, codes) = left.await.map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
+    let (code, codes) = result.await.map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
     if out.version < 3 {
         out.throttle(1).i16(codes.first().copied().unwrap_or(code));
         return;
@@ -314,10 +345,10 @@ pub(super) async fn leave(
     }
 }
 
-/// Answers ListGroups. Clients ask every broker, so only the coordinator lists any.
-pub(super) fn list(client: &Client, out: &mut Out) {
+/// Handles ListGroups. Clients query every broker, so only the coordinator lists any.
+pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
     let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| client.check_coordinator().is_ok());
-    let ids = kinds.flat_map(|kind| client.access.consumers_with_state(kind).unwrap_or_default());
+    let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
     let ids: std::collections::BTreeSet<_> = ids.collect();
     out.throttle(1).i16(NONE).count(ids.len());
     for id in ids {
@@ -326,22 +357,23 @@ pub(super) fn list(client: &Client, out: &mut Out) {
     }
 }
 
-fn protocol_type(group: &Group) -> &str {
+fn protocol_type(group: &ConsumerGroup) -> &str {
     if group.members.is_empty() { "consumer" } else { &group.protocol_type }
 }
 
-/// Answers DescribeGroups.
-pub(super) fn describe(client: &Client, ids: List<'_, &str>, out: &mut Out) {
+/// Handles DescribeGroups.
+pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
     out.throttle(1).count(ids.len());
     for id in ids {
-        let has_offsets = client.access.show_state(OFFSETS, id).is_ok_and(|state| state.is_some());
+        let has_offsets =
+            client.handle.get_consumer_state(OFFSETS, id).is_ok_and(|state| state.is_some());
         let described = client.with_group(id, |group, _| {
             let state = match group.phase {
                 _ if group.members.is_empty() && has_offsets => "Empty",
                 _ if group.members.is_empty() => "Dead",
-                Phase::Stable => "Stable",
-                Phase::Joining { .. } => "PreparingRebalance",
-                Phase::Syncing { .. } => "CompletingRebalance",
+                GroupPhase::Stable => "Stable",
+                GroupPhase::Joining { .. } => "PreparingRebalance",
+                GroupPhase::Syncing { .. } => "CompletingRebalance",
             };
             out.i16(NONE).string(id).string(state).string(protocol_type(group));
             out.string(&group.protocol).count(group.members.len());
@@ -360,23 +392,24 @@ pub(super) fn describe(client: &Client, ids: List<'_, &str>, out: &mut Out) {
     }
 }
 
-/// Answers DeleteGroups.
-pub(super) async fn delete(client: &Client, ids: List<'_, &str>, out: &mut Out) {
+/// Handles DeleteGroups.
+pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
     out.throttle(0).count(ids.len());
     for id in ids {
         let deleted = async {
-            let (members, offsets) = (client.saved(MEMBERS, id)?, client.saved(OFFSETS, id)?);
+            let (members, offsets) =
+                (client.state_handle(MEMBERS, id)?, client.state_handle(OFFSETS, id)?);
             if client.with_group(id, |group, _| Ok(!group.members.is_empty()))? {
                 return Err(NON_EMPTY_GROUP);
             }
             let had_members = members.get().is_some();
             client.save_members(id, &members).await;
-            let _turn = client.door.common.turn(offsets.key()).await;
+            let _guard = client.server.shared.lock_state(offsets.key()).await;
             let Some(old) = offsets.get() else {
                 return if had_members { Ok(()) } else { Err(GROUP_ID_NOT_FOUND) };
             };
             let is_deleted = offsets.replace(Some(&old), None).await;
-            if is_deleted.map_err(|error| code::of_group(&error))? {
+            if is_deleted.map_err(|error| error::group_error_code(&error))? {
                 Ok(())
             } else {
                 Err(NOT_COORDINATOR)
@@ -384,7 +417,7 @@ pub(super) async fn delete(client: &Client, ids: List<'_, &str>, out: &mut Out) 
         };
         let code = deleted.await.err().unwrap_or(NONE);
         if code == NONE {
-            client.access.record(&format!("delete the Kafka group {id}"));
+            client.handle.audit(&format!("delete the Kafka group {id}"));
         }
         out.string(id).i16(code);
     }

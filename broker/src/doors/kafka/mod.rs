@@ -1,7 +1,7 @@
 //! The protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged fields.
 //!
 //! ```text
-//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `unpack`, `firsts`)
+//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `decompress`, `first_sequence`)
 //!                                  ├─ fetch      records of a topic or a pattern, and their offsets
 //!                                  ├─ topics     metadata, created and deleted topics
 //!                                  ├─ groups     the coordinator (`coordinator`, `group`)
@@ -12,12 +12,12 @@
 //! cluster. Every broker accepts writes and reads for every partition. `docs/kafka.md` lists what differs from Kafka.
 
 pub mod batch;
-mod code;
 mod connection;
 mod coordinator;
-mod door;
+mod decompress;
+mod error;
 mod fetch;
-mod firsts;
+mod first_sequence;
 mod group;
 mod groups;
 mod login;
@@ -25,19 +25,23 @@ mod names;
 mod offsets;
 mod produce;
 pub mod request;
+mod server;
 mod topics;
-mod unpack;
 pub mod wire;
 
 use std::sync::Arc;
 
-use crate::doors::framed::Port;
+use crate::doors::framed::Listener;
 
-pub use connection::converse;
-pub use door::KafkaDoor;
+pub use connection::serve_connection;
+pub use server::KafkaServer;
 
 /// Accepts Kafka clients until the broker shuts down.
-pub async fn serve(port: Port, door: Arc<KafkaDoor>) {
-    let store = door.common.store.clone();
-    port.serve(store, "kafka", move |link, listener| converse(link, door.clone(), listener)).await;
+pub async fn serve(listener_config: Listener, server: Arc<KafkaServer>) {
+    let store = server.shared.store.clone();
+    listener_config
+        .serve(store, "kafka", move |link, listener| {
+            serve_connection(link, server.clone(), listener)
+        })
+        .await;
 }

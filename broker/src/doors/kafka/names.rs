@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use aklight_common::Pattern;
 
-use super::code::{INVALID_TOPIC, Refusal};
+use super::error::{INVALID_TOPIC, KafkaError};
 
 /// The maximum length of a name that Kafka's clients accept, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 249;
@@ -15,8 +15,9 @@ pub(super) const NAME_BYTES_MAX: usize = 249;
 const WILDCARDS: [(&str, &str); 2] = [("+", "_any_"), ("#", "_all_")];
 
 /// Translates a Kafka topic name into an AKLight topic or pattern.
-pub(super) fn pattern_of(name: &str) -> Result<Pattern, Refusal> {
-    let invalid = |why: &dyn std::fmt::Display| Refusal::new(INVALID_TOPIC, why.to_string());
+pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
+    let invalid =
+        |reason: &dyn std::fmt::Display| KafkaError::new(INVALID_TOPIC, reason.to_string());
     if name.contains(['/', '+', '#']) {
         return Pattern::new(name).map_err(|error| invalid(&error));
     }
@@ -44,7 +45,7 @@ fn escaped(text: &[u8]) -> Option<u8> {
 }
 
 /// Translates an AKLight topic or pattern into a name that has only the characters that Kafka allows.
-pub(super) fn name_of(pattern: &str) -> String {
+pub(super) fn to_kafka_name(pattern: &str) -> String {
     let mut name = String::with_capacity(pattern.len() + 1);
     for level in pattern.split('/') {
         if let Some((_, spelled)) = WILDCARDS.iter().find(|(sign, _)| *sign == level) {
@@ -87,25 +88,25 @@ mod tests {
 
     #[test]
     fn both_spellings_name_the_same_topic() {
-        for (ours, theirs) in [
+        for (native, kafka) in [
             ("metrics/docker/+/cpu", "metrics.docker._any_.cpu"),
             ("metrics/#", "metrics._all_"),
             ("logs/my.app/a_b", "logs.my_x2e_app.a_b"),
             ("a/_all_", "a._x5f_all_"),
         ] {
-            assert_eq!(name_of(ours), theirs);
-            assert_eq!(pattern_of(theirs), pattern_of(ours));
-            assert_eq!(pattern_of(theirs).expect("valid").as_str(), ours);
+            assert_eq!(to_kafka_name(native), kafka);
+            assert_eq!(to_pattern(kafka), to_pattern(native));
+            assert_eq!(to_pattern(kafka).expect("valid").as_str(), native);
         }
-        assert_eq!(pattern_of("a..b").map_err(|refusal| refusal.code), Err(INVALID_TOPIC));
+        assert_eq!(to_pattern("a..b").map_err(|error| error.code), Err(INVALID_TOPIC));
     }
 
     proptest! {
         #[test]
-        fn a_name_leads_back_to_its_topic(topic in "(_x2e|_all_|[_x2e.é$ ]){1,6}(/(_x2e|_any_|[_xa.]){1,4}){0,2}") {
-            let name = name_of(&topic);
+        fn a_topic_round_trips_through_its_kafka_name(topic in "(_x2e|_all_|[_x2e.é$ ]){1,6}(/(_x2e|_any_|[_xa.]){1,4}){0,2}") {
+            let name = to_kafka_name(&topic);
             prop_assert!(name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)));
-            let pattern = pattern_of(&name).expect("valid");
+            let pattern = to_pattern(&name).expect("valid");
             prop_assert_eq!(pattern.as_str(), topic);
         }
     }

@@ -5,14 +5,14 @@
     reason = "the fields have the names and meanings of Kafka's protocol guide"
 )]
 
-use super::wire::{ITEMS_MAX, List, Reader};
+use super::wire::{Decoder, ITEMS_MAX, List};
 
 /// The key of the request ApiVersions.
 const API_VERSIONS: i16 = 18;
 
-/// The requests that are offered: key, lowest version, highest version. Produce is offered from version 0 although
+/// The supported requests: key, lowest version, highest version. Produce is advertised from version 0 although
 /// records are accepted only from version 3. Otherwise librdkafka 2.0.2 silently sends them uncompressed (KAFKA-18659).
-pub const OFFERED: [(i16, i16, i16); 22] = [
+pub const SUPPORTED_APIS: [(i16, i16, i16); 22] = [
     (0, 0, 8),
     (1, 4, 11),
     (2, 1, 5),
@@ -42,16 +42,16 @@ pub type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
 
 /// The beginning of every request.
 #[derive(Debug, Clone, Copy)]
-pub struct Header<'a> {
+pub struct RequestHeader<'a> {
     pub key: i16,
     pub version: i16,
-    pub correlation: i32,
+    pub correlation_id: i32,
     pub client_id: &'a str,
 }
 
 /// The fields with which a member of a group identifies itself in a request.
 #[derive(Debug, Clone, Copy)]
-pub struct Who<'a> {
+pub struct MemberIdentity<'a> {
     pub group: &'a str,
     pub generation: i32,
     pub member: &'a str,
@@ -59,7 +59,7 @@ pub struct Who<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub struct Fetch<'a> {
+pub struct FetchRequest<'a> {
     pub wait_ms: i32,
     pub bytes_min: i32,
     pub bytes_max: i32,
@@ -68,8 +68,8 @@ pub struct Fetch<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub struct Join<'a> {
-    pub who: Who<'a>,
+pub struct JoinGroupRequest<'a> {
+    pub identity: MemberIdentity<'a>,
     pub session_ms: i32,
     pub rebalance_ms: i32,
     pub protocol_type: &'a str,
@@ -80,21 +80,21 @@ pub struct Join<'a> {
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
     Produce { is_transactional: bool, acks: i16, topics: Topics<'a, (i32, &'a [u8])> },
-    Fetch(Fetch<'a>),
+    Fetch(FetchRequest<'a>),
     ListOffsets(Topics<'a, (i32, i64)>),
-    Metadata { names: Option<List<'a, &'a str>>, creates: bool },
-    OffsetCommit(Who<'a>, Topics<'a, (i32, i64, &'a str)>),
+    Metadata { names: Option<List<'a, &'a str>>, auto_create: bool },
+    OffsetCommit(MemberIdentity<'a>, Topics<'a, (i32, i64, &'a str)>),
     OffsetFetch(&'a str, Option<Topics<'a, i32>>),
     FindCoordinator { is_transactional: bool },
-    JoinGroup(Join<'a>),
-    Heartbeat(Who<'a>),
+    JoinGroup(JoinGroupRequest<'a>),
+    Heartbeat(MemberIdentity<'a>),
     LeaveGroup(&'a str, List<'a, (&'a str, Option<&'a str>)>),
-    SyncGroup(Who<'a>, List<'a, (&'a str, &'a [u8])>),
+    SyncGroup(MemberIdentity<'a>, List<'a, (&'a str, &'a [u8])>),
     DescribeGroups(List<'a, &'a str>),
     ListGroups,
     SaslHandshake(&'a str),
     ApiVersions { is_known: bool },
-    CreateTopics { names: List<'a, &'a str>, only_validates: bool },
+    CreateTopics { names: List<'a, &'a str>, validate_only: bool },
     DeleteTopics(List<'a, &'a str>),
     InitProducerId { is_transactional: bool },
     OffsetForLeaderEpoch(Topics<'a, i32>),
@@ -123,46 +123,51 @@ impl Request<'_> {
     }
 }
 
-/// Why a frame is not a request. Kafka's protocol has no answer for this, so the connection is closed.
+/// Why a frame is not a request. Kafka's protocol has no response for this, so the connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     #[error("it sent a frame that is not a valid Kafka request")]
     Malformed,
     #[error(
-        "it sent the request {key} in version {version}, which this broker does not offer: set the client's Kafka version to 0.11 or later, and use no transactions"
+        "it sent the request {key} in version {version}, which this broker does not support: set the client's Kafka version to 0.11 or later, and use no transactions"
     )]
-    NotOffered { key: i16, version: i16 },
+    Unsupported { key: i16, version: i16 },
 }
 
 /// Decodes a frame, which begins with its length.
 ///
 /// # Errors
-/// When it is not a valid request, or the request is not offered.
-pub fn decode(frame: &[u8]) -> Result<(Header<'_>, Request<'_>), RequestError> {
-    let mut r = Reader { rest: frame, version: 0 };
+/// When it is not a valid request, or the request is not supported.
+pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestError> {
+    let mut r = Decoder { rest: frame, version: 0 };
     let header = header(&mut r).ok_or(RequestError::Malformed)?;
-    let Header { key, version, .. } = header;
-    let is_known = OFFERED.iter().any(|it| it.0 == key && (it.1..=it.2).contains(&version));
+    let RequestHeader { key, version, .. } = header;
+    let is_known = SUPPORTED_APIS.iter().any(|it| it.0 == key && (it.1..=it.2).contains(&version));
     match (key, is_known) {
         (API_VERSIONS, _) => Ok((header, Request::ApiVersions { is_known })),
-        (_, false) => Err(RequestError::NotOffered { key, version }),
+        (_, false) => Err(RequestError::Unsupported { key, version }),
         _ => {
             let request =
-                body(key, &mut Reader { version, ..r }).filter(|it| it.items() <= ITEMS_MAX);
+                body(key, &mut Decoder { version, ..r }).filter(|it| it.items() <= ITEMS_MAX);
             Ok((header, request.ok_or(RequestError::Malformed)?))
         }
     }
 }
 
-fn header<'a>(r: &mut Reader<'a>) -> Option<Header<'a>> {
+fn header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
     r.i32()?;
-    Some(Header { key: r.i16()?, version: r.i16()?, correlation: r.i32()?, client_id: r.string()? })
+    Some(RequestHeader {
+        key: r.i16()?,
+        version: r.i16()?,
+        correlation_id: r.i32()?,
+        client_id: r.string()?,
+    })
 }
 
-fn body<'a>(key: i16, r: &mut Reader<'a>) -> Option<Request<'a>> {
+fn body<'a>(key: i16, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
         0 => {
-            let is_transactional = r.since(3, Reader::nullable_string)?.is_some();
+            let is_transactional = r.since(3, Decoder::nullable_string)?.is_some();
             let (acks, _timeout) = (r.i16()?, r.i32()?);
             let topics =
                 r.list(|r| Some((r.string()?, r.list(|r| Some((r.i32()?, r.bytes()?)))?)))?;
@@ -170,119 +175,121 @@ fn body<'a>(key: i16, r: &mut Reader<'a>) -> Option<Request<'a>> {
         }
         1 => Request::Fetch(fetch(r)?),
         2 => {
-            let (_replica, _isolation) = (r.i32()?, r.since(2, Reader::i8)?);
-            Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(wanted_time)?)))?)
+            let (_replica, _isolation) = (r.i32()?, r.since(2, Decoder::i8)?);
+            Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(partition_timestamp)?)))?)
         }
         3 => {
-            let names = r.nullable_list(Reader::string)?;
+            let names = r.nullable_list(Decoder::string)?;
             let names = names.filter(|names| r.version > 0 || names.len() > 0);
-            Request::Metadata { names, creates: r.since(4, Reader::i8)? != 0 }
+            Request::Metadata { names, auto_create: r.since(4, Decoder::i8)? != 0 }
         }
         8 => commit(r)?,
         9 => {
             let group = r.string()?;
             Request::OffsetFetch(
                 group,
-                r.nullable_list(|r| Some((r.string()?, r.list(Reader::i32)?)))?,
+                r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?,
             )
         }
         10 => {
             r.string()?;
-            Request::FindCoordinator { is_transactional: r.since(1, Reader::i8)? != 0 }
+            Request::FindCoordinator { is_transactional: r.since(1, Decoder::i8)? != 0 }
         }
         11 => Request::JoinGroup(join(r)?),
-        12 => Request::Heartbeat(who(r, 3)?),
+        12 => Request::Heartbeat(member_identity(r, 3)?),
         13 if r.version < 3 => {
             Request::LeaveGroup(r.string()?, r.single(|r| Some((r.string()?, None)))?)
         }
         13 => {
             Request::LeaveGroup(r.string()?, r.list(|r| Some((r.string()?, r.nullable_string()?)))?)
         }
-        14 => Request::SyncGroup(who(r, 3)?, r.list(named_bytes)?),
-        15 => Request::DescribeGroups(r.list(Reader::string)?),
+        14 => Request::SyncGroup(member_identity(r, 3)?, r.list(named_bytes)?),
+        15 => Request::DescribeGroups(r.list(Decoder::string)?),
         16 => Request::ListGroups,
         17 => Request::SaslHandshake(r.string()?),
         19 => {
             let (names, _timeout) = (r.list(new_topic)?, r.i32()?);
-            Request::CreateTopics { names, only_validates: r.since(1, Reader::i8)? != 0 }
+            Request::CreateTopics { names, validate_only: r.since(1, Decoder::i8)? != 0 }
         }
-        20 => Request::DeleteTopics(r.list(Reader::string)?),
+        20 => Request::DeleteTopics(r.list(Decoder::string)?),
         22 => Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() },
         23 => {
-            r.since(3, Reader::i32)?;
-            Request::OffsetForLeaderEpoch(r.list(|r| Some((r.string()?, r.list(wanted_epoch)?)))?)
+            r.since(3, Decoder::i32)?;
+            Request::OffsetForLeaderEpoch(
+                r.list(|r| Some((r.string()?, r.list(partition_epoch)?)))?,
+            )
         }
         32 => Request::DescribeConfigs(
-            r.list(|r| Some((r.i8()?, r.string()?, r.nullable_list(Reader::string)?)))?,
+            r.list(|r| Some((r.i8()?, r.string()?, r.nullable_list(Decoder::string)?)))?,
         ),
         36 => Request::SaslAuthenticate(r.bytes()?),
-        42 => Request::DeleteGroups(r.list(Reader::string)?),
+        42 => Request::DeleteGroups(r.list(Decoder::string)?),
         _ => return None,
     })
 }
 
-fn fetch<'a>(r: &mut Reader<'a>) -> Option<Fetch<'a>> {
-    fn partition(r: &mut Reader<'_>) -> Option<(i32, i64, i32)> {
-        let (index, _epoch, offset) = (r.i32()?, r.since(9, Reader::i32)?, r.i64()?);
-        r.since(5, Reader::i64)?;
+fn fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
+    fn partition(r: &mut Decoder<'_>) -> Option<(i32, i64, i32)> {
+        let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
+        r.since(5, Decoder::i64)?;
         Some((index, offset, r.i32()?))
     }
     let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
-    let (_isolation, _session) = (r.i8()?, r.since(7, Reader::i64)?);
+    let (_isolation, _session) = (r.i8()?, r.since(7, Decoder::i64)?);
     let topics = r.list(|r| Some((r.string()?, r.list(partition)?)))?;
-    Some(Fetch { wait_ms, bytes_min, bytes_max, topics })
+    Some(FetchRequest { wait_ms, bytes_min, bytes_max, topics })
 }
 
-fn wanted_time(r: &mut Reader<'_>) -> Option<(i32, i64)> {
-    let (index, _epoch) = (r.i32()?, r.since(4, Reader::i32)?);
+fn partition_timestamp(r: &mut Decoder<'_>) -> Option<(i32, i64)> {
+    let (index, _epoch) = (r.i32()?, r.since(4, Decoder::i32)?);
     Some((index, r.i64()?))
 }
 
-fn wanted_epoch(r: &mut Reader<'_>) -> Option<i32> {
-    let (index, _current, _wanted) = (r.i32()?, r.since(2, Reader::i32)?, r.i32()?);
+fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
+    let (index, _current, _requested) = (r.i32()?, r.since(2, Decoder::i32)?, r.i32()?);
     Some(index)
 }
 
-fn who<'a>(r: &mut Reader<'a>, instance_since: i16) -> Option<Who<'a>> {
+fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<MemberIdentity<'a>> {
     let (group, generation, member) = (r.string()?, r.i32()?, r.string()?);
-    Some(Who {
+    Some(MemberIdentity {
         group,
         generation,
         member,
-        instance: r.since(instance_since, Reader::nullable_string)?,
+        instance: r.since(instance_since, Decoder::nullable_string)?,
     })
 }
 
-fn commit<'a>(r: &mut Reader<'a>) -> Option<Request<'a>> {
-    fn partition<'a>(r: &mut Reader<'a>) -> Option<(i32, i64, &'a str)> {
-        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Reader::i32)?);
+fn commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
+    fn partition<'a>(r: &mut Decoder<'a>) -> Option<(i32, i64, &'a str)> {
+        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Decoder::i32)?);
         let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
         Some((index, offset, r.string()?))
     }
-    let who = match r.version {
-        0 => Who { group: r.string()?, generation: -1, member: "", instance: None },
-        _ => who(r, 7)?,
+    let identity = match r.version {
+        0 => MemberIdentity { group: r.string()?, generation: -1, member: "", instance: None },
+        _ => member_identity(r, 7)?,
     };
     let _retention = r.take(if (2..=4).contains(&r.version) { 8 } else { 0 })?;
-    Some(Request::OffsetCommit(who, r.list(|r| Some((r.string()?, r.list(partition)?)))?))
+    Some(Request::OffsetCommit(identity, r.list(|r| Some((r.string()?, r.list(partition)?)))?))
 }
 
-fn join<'a>(r: &mut Reader<'a>) -> Option<Join<'a>> {
+fn join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {
     let (group, session_ms) = (r.string()?, r.i32()?);
     let rebalance_ms = if r.version >= 1 { r.i32()? } else { session_ms };
-    let (member, instance) = (r.string()?, r.since(5, Reader::nullable_string)?);
-    let who = Who { group, generation: -1, member, instance };
+    let (member, instance) = (r.string()?, r.since(5, Decoder::nullable_string)?);
+    let identity = MemberIdentity { group, generation: -1, member, instance };
     let (protocol_type, protocols) = (r.string()?, r.list(named_bytes)?);
-    Some(Join { who, session_ms, rebalance_ms, protocol_type, protocols })
+    Some(JoinGroupRequest { identity, session_ms, rebalance_ms, protocol_type, protocols })
 }
 
-fn named_bytes<'a>(r: &mut Reader<'a>) -> Option<(&'a str, &'a [u8])> {
+fn named_bytes<'a>(r: &mut Decoder<'a>) -> Option<(&'a str, &'a [u8])> {
     Some((r.string()?, r.bytes()?))
 }
 
-fn new_topic<'a>(r: &mut Reader<'a>) -> Option<&'a str> {
-    let (name, _partitions, _copies) = (r.string()?, r.i32()?, r.i16()?);
-    let _assignments = r.list(|r| Some((r.i32()?, r.list(Reader::i32)?)))?;
+fn new_topic<'a>(r: &mut Decoder<'a>) -> Option<&'a str> {
+    let (name, _partitions, _replicas) = (r.string()?, r.i32()?, r.i16()?);
+    let _assignments = r.list(|r| Some((r.i32()?, r.list(Decoder::i32)?)))?;
     let _configs = r.list(|r| Some((r.string()?, r.nullable_string()?)))?;
     Some(name)
 }

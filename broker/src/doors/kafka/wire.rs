@@ -10,11 +10,11 @@ pub const ITEMS_MAX: usize = 100_000;
 /// many times.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed to tell.
+/// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed.
 ///
 /// # Errors
 /// When the length is so large that the client is evidently speaking another protocol.
-pub fn length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
+pub fn frame_length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
     if bytes.first().is_some_and(|highest| *highest >= 0x10) {
         let text = "its bytes are not a Kafka request";
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, text));
@@ -24,7 +24,7 @@ pub fn length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
 
 /// The bytes of a message that are not read yet. Each method returns `None` if they end too early or are not valid.
 #[derive(Debug, Clone, Copy)]
-pub struct Reader<'a> {
+pub struct Decoder<'a> {
     /// The bytes.
     pub rest: &'a [u8],
     /// The version of the message.
@@ -35,12 +35,12 @@ pub struct Reader<'a> {
 #[derive(Debug)]
 pub struct List<'a, T> {
     count: usize,
-    items: Reader<'a>,
-    read: fn(&mut Reader<'a>) -> Option<T>,
+    items: Decoder<'a>,
+    read: fn(&mut Decoder<'a>) -> Option<T>,
 }
 
 #[expect(missing_docs, reason = "each method reads the type of the protocol that has its name")]
-impl<'a> Reader<'a> {
+impl<'a> Decoder<'a> {
     #[inline]
     pub fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         self.rest.split_off(..bytes)
@@ -161,30 +161,30 @@ impl<T> ExactSizeIterator for List<'_, T> {}
 
 /// Builds a frame.
 #[derive(Debug)]
-pub struct Out {
-    /// The bytes so far, beginning with room for the length of the frame.
+pub struct Encoder {
+    /// The bytes so far, beginning with space for the length of the frame.
     pub bytes: Vec<u8>,
     /// The version of the message.
     pub version: i16,
-    is_muted: bool,
+    skip_next: bool,
 }
 
 #[expect(missing_docs, reason = "each method writes the type of the protocol that has its name")]
-impl Out {
+impl Encoder {
     /// Begins a frame.
     #[must_use]
     pub fn new(version: i16) -> Self {
-        Self { bytes: vec![0; 4], version, is_muted: false }
+        Self { bytes: vec![0; 4], version, skip_next: false }
     }
 
     /// Writes the next field only if the message has at least this version.
     pub fn since(&mut self, version: i16) -> &mut Self {
-        self.is_muted = self.version < version;
+        self.skip_next = self.version < version;
         self
     }
 
     fn put(&mut self, head: &[u8], rest: &[u8]) -> &mut Self {
-        if !std::mem::take(&mut self.is_muted) && !self.is_full() {
+        if !std::mem::take(&mut self.skip_next) && !self.is_full() {
             self.bytes.extend_from_slice(head);
             self.bytes.extend_from_slice(rest);
         }

@@ -1,21 +1,21 @@
-//! The beginning of a connection to a closed broker: the client must send `AUTH` before anything else.
+//! Authentication of a new connection: if it is required, the client must send `AUTH` before anything else.
 //!
 //! Until then, the connection has one small buffer and no task of its own. The client can send a few KiB, for a few
-//! seconds, and try one credential. Other lines are answered with an error, so that a user of `nc` learns what to do.
+//! seconds, and try one credential. Other lines get an error, so that a user of `nc` learns what to do.
 
 use std::io::{self, Cursor};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use aklight_auth::{Attempt, Caller, CountedConnection, Credential, Denial};
+use aklight_auth::{AuthError, AuthRequest, ConnectionGuard, Credential, Principal};
 use aklight_common::wire::{Command, Reply};
 use aklight_store::Store;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::intake::Reading;
-use super::outbox::Writing;
-use super::refusal;
+use super::errors;
+use super::reader::BoxedReader;
+use super::write_buffer::BoxedWriter;
 
 /// The maximum number of bytes that a client may send before it has logged in. An `AUTH` line has less than 1 KiB.
 const BYTES_MAX: usize = 4096;
@@ -24,55 +24,55 @@ const BYTES_MAX: usize = 4096;
 const OTHER_LINES_MAX: usize = 3;
 
 /// How long a client may take to log in. A person needs some time to paste a key.
-pub(super) const LOGIN_WAIT: Duration = Duration::from_secs(30);
+pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that has logged in.
-pub(super) struct Admitted {
-    pub(super) caller: Caller,
-    /// Counts the connection towards the limit of the account. An open broker has no accounts.
-    pub(super) _counted: Option<CountedConnection>,
+pub(super) struct AuthenticatedClient {
+    pub(super) principal: Principal,
+    /// Counts the connection towards the limit of the account. `None` if authentication is off.
+    pub(super) _counted: Option<ConnectionGuard>,
 }
 
-/// Admits the client of a new connection. Returns `None` if the client was refused and told why, or has left.
-/// Afterwards, `reading` begins with the bytes that followed the `AUTH` line.
-pub(super) async fn admit(
+/// Authenticates the client of a new connection. Returns `None` if the client was refused or has disconnected.
+/// Afterwards, `reader` begins with the bytes that followed the `AUTH` line.
+pub(super) async fn authenticate(
     store: &Store,
-    from: IpAddr,
-    reading: &mut Reading,
-    writing: &mut Writing,
-) -> io::Result<Option<Admitted>> {
-    let nothing = Attempt { credential: Credential::None, from, action: "connect" };
-    if let Ok(caller) = store.gate().try_admit(&nothing) {
-        return Ok(Some(Admitted { caller, _counted: None }));
+    peer_ip: IpAddr,
+    reader: &mut BoxedReader,
+    writer: &mut BoxedWriter,
+) -> io::Result<Option<AuthenticatedClient>> {
+    let anonymous = AuthRequest { credential: Credential::None, from: peer_ip, action: "connect" };
+    if let Ok(principal) = store.authenticator().try_authenticate(&anonymous) {
+        return Ok(Some(AuthenticatedClient { principal, _counted: None }));
     }
-    let mut login = Login { store, from, writing, unread: Vec::new(), room: BYTES_MAX };
-    let Ok(admitted) = timeout(LOGIN_WAIT, login.run(reading)).await else { return Ok(None) };
-    if !login.unread.is_empty() {
-        let rest = std::mem::replace(reading, Box::new(tokio::io::empty()));
-        *reading = Box::new(Cursor::new(login.unread).chain(rest));
+    let mut login = Login { store, peer_ip, writer, buffer: Vec::new(), remaining: BYTES_MAX };
+    let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else { return Ok(None) };
+    if !login.buffer.is_empty() {
+        let rest = std::mem::replace(reader, Box::new(tokio::io::empty()));
+        *reader = Box::new(Cursor::new(login.buffer).chain(rest));
     }
-    admitted
+    client
 }
 
 struct Login<'a> {
     store: &'a Store,
-    from: IpAddr,
-    writing: &'a mut Writing,
-    unread: Vec<u8>,
+    peer_ip: IpAddr,
+    writer: &'a mut BoxedWriter,
+    buffer: Vec<u8>,
     /// The number of bytes that may still be read.
-    room: usize,
+    remaining: usize,
 }
 
 impl Login<'_> {
-    async fn run(&mut self, reading: &mut Reading) -> io::Result<Option<Admitted>> {
+    async fn run(&mut self, reader: &mut BoxedReader) -> io::Result<Option<AuthenticatedClient>> {
         for _ in 0..OTHER_LINES_MAX {
-            let Some(line) = self.line(reading).await? else { break };
-            if let Some(error) = refusal::of_http(&line) {
-                return self.say(&Reply::Err(error)).await.map(|()| None);
+            let Some(line) = self.line(reader).await? else { break };
+            if let Some(error) = errors::reject_http(&line) {
+                return self.send(&Reply::Err(error)).await.map(|()| None);
             }
             match Command::decode(&line) {
                 Ok(Command::Auth { token }) => return self.auth(token).await,
-                Ok(Command::Quit) => return self.say(&Reply::Bye).await.map(|()| None),
+                Ok(Command::Quit) => return self.send(&Reply::Bye).await.map(|()| None),
                 // The line is valid, so its first field is the name of a command and cannot be a secret.
                 Ok(_) => {
                     let name = line.split(|byte| *byte == b'|').next().unwrap_or_default();
@@ -86,48 +86,54 @@ impl Login<'_> {
 
     /// Returns the next line that is not empty, without its line break. Returns `None` if the client has left, or has
     /// sent too much.
-    async fn line(&mut self, reading: &mut Reading) -> io::Result<Option<Vec<u8>>> {
+    async fn line(&mut self, reader: &mut BoxedReader) -> io::Result<Option<Vec<u8>>> {
         loop {
-            while let Some(end) = memchr::memchr(b'\n', &self.unread) {
-                let line: Vec<_> = self.unread.drain(..=end).collect();
+            while let Some(end) = memchr::memchr(b'\n', &self.buffer) {
+                let line: Vec<_> = self.buffer.drain(..=end).collect();
                 if !line.trim_ascii().is_empty() {
                     return Ok(Some(line.trim_ascii_end().to_vec()));
                 }
             }
-            if self.room == 0 {
+            if self.remaining == 0 {
                 return self.refuse("a long line").await.map(|()| None);
             }
-            self.unread.reserve_exact(self.room);
-            match (&mut *reading).take(self.room as u64).read_buf(&mut self.unread).await? {
+            self.buffer.reserve_exact(self.remaining);
+            match (&mut *reader).take(self.remaining as u64).read_buf(&mut self.buffer).await? {
                 0 => return Ok(None),
-                read => self.room -= read,
+                read => self.remaining -= read,
             }
         }
     }
 
-    async fn auth(&mut self, token: &[u8]) -> io::Result<Option<Admitted>> {
-        let credential = Credential::of(std::str::from_utf8(token).unwrap_or_default());
-        let caller =
-            self.store.admit(&Attempt { credential, from: self.from, action: "AUTH" }).await;
-        match caller.and_then(|caller| Ok(Admitted { _counted: Some(caller.connect()?), caller })) {
-            Ok(admitted) => self.say(&Reply::Ok).await.map(|()| Some(admitted)),
-            Err(denial) => self.say(&Reply::Err(refusal::of_denial(&denial))).await.map(|()| None),
+    async fn auth(&mut self, token: &[u8]) -> io::Result<Option<AuthenticatedClient>> {
+        let credential = Credential::parse(std::str::from_utf8(token).unwrap_or_default());
+        let principal = self
+            .store
+            .authenticate(&AuthRequest { credential, from: self.peer_ip, action: "AUTH" })
+            .await;
+        match principal.and_then(|principal| {
+            Ok(AuthenticatedClient { _counted: Some(principal.connect()?), principal })
+        }) {
+            Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),
+            Err(auth_error) => {
+                self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await.map(|()| None)
+            }
         }
     }
 
     async fn refuse(&mut self, action: &str) -> io::Result<()> {
-        let denial = Denial::Unauthorized(
+        let auth_error = AuthError::Unauthorized(
             "this broker needs a key: send AUTH|id.secret first, or give the program --key-file; `aklight keys` makes keys"
                 .to_owned(),
         );
-        self.store.gate().refuse(self.from, action, &denial);
-        self.say(&Reply::Err(refusal::of_denial(&denial))).await
+        self.store.authenticator().record_denial(self.peer_ip, action, &auth_error);
+        self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await
     }
 
-    async fn say(&mut self, reply: &Reply<'_>) -> io::Result<()> {
+    async fn send(&mut self, reply: &Reply<'_>) -> io::Result<()> {
         let mut line = Vec::new();
         reply.encode(&mut line);
-        self.writing.write_all(&line).await?;
-        self.writing.flush().await
+        self.writer.write_all(&line).await?;
+        self.writer.flush().await
     }
 }

@@ -1,34 +1,34 @@
 //! The line protocol over TCP.
 //!
 //! ```text
-//! socket ─▶ login ─▶ intake ─▶ queue of `Work` ─▶ answers ─▶ outbox ─▶ socket
+//! socket ─▶ login ─▶ reader ─▶ queue of `Work` ─▶ handler ─▶ write_buffer ─▶ socket
 //! ```
 //!
-//! A connection has two tasks with a queue between them. `intake` decodes the commands, and passes records to their
-//! partitions immediately. It never waits for a reply, so a client can send further commands before it has the replies
-//! to earlier ones. `answers` waits for the result of each command in turn, and sends the new records of subscriptions
-//! in between. So replies keep the order of the commands.
+//! A connection has two tasks with a queue between them. `reader` decodes the commands, and passes records to their
+//! partitions immediately. It never waits for a reply, so a client can pipeline commands. `handler` waits for the
+//! result of each command in order, and sends the new records of subscriptions in between. So replies keep the order of
+//! the commands.
 //!
 //! All memory that a connection uses is limited. The lines that wait for replies have a budget for each connection. The
-//! records that are being stored share the budget of the store. The outbox limits the output. If a client stops
+//! records that are being stored share the budget of the store. The write buffer limits the output. If a client stops
 //! reading, the broker stops reading from it.
 //!
-//! `login` admits the client before the two tasks begin. `listing` answers FETCH, LAST and TOPICS. `doors/shared.rs`
-//! turns records into lines once for all subscribers, and `due` selects those that one connection gets. `worker`
-//! answers the commands of queues, and `held` remembers the messages that a connection has received.
+//! `login` authenticates the client before the two tasks begin. `fetch` handles FETCH, LAST and TOPICS. The fan-out
+//! cache turns records into lines once for all subscribers, and `push` selects those that one connection gets. `worker`
+//! handles the queue commands, and `in_flight` tracks the messages that a connection has received.
 
-mod answers;
-mod due;
-mod held;
-mod intake;
-mod lines;
+mod errors;
+mod fetch;
+mod filtered_records;
+mod handler;
+mod in_flight;
 mod listener;
-mod listing;
 mod login;
-mod outbox;
-mod refusal;
-mod run;
+mod produce;
+mod push;
+mod reader;
 mod worker;
+mod write_buffer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,44 +37,50 @@ use aklight_common::clock::SharedClock;
 use aklight_store::Store;
 
 use crate::config::Limits;
-use crate::doors::shared::SharedLines;
-use crate::doors::unread::Unread;
-use crate::places::Places;
+use crate::connection_limit::ConnectionLimiter;
+use crate::doors::fanout_cache::FanoutCache;
+use crate::doors::response_budget::ResponseBudget;
 
-pub use intake::Reading;
-pub use listener::{converse, serve, turn_away};
-pub use outbox::Writing;
+pub use listener::{reject_while_starting, serve, serve_connection};
+pub use reader::BoxedReader;
+pub use write_buffer::BoxedWriter;
 
 /// The maximum memory, in bytes, that all connections together may use for partly received long lines. Few
 /// clients send long lines, but without a limit many incomplete lines could exhaust the memory.
 const LONG_LINES_BYTES: usize = 128 << 20;
 
 /// The time that a client gets to finish sending a long line. Only a limited number of clients may send one at once, so
-/// after this time the connection may be closed to make room for a waiting client. It may be closed sooner if its IP
+/// after this time the connection may be evicted for a waiting client. It may be closed sooner if its IP
 /// address has more than a fair share of the connections that send long lines.
-const LONG_LINE_MIN: Duration = Duration::from_secs(5);
+const LONG_LINE_GRACE: Duration = Duration::from_secs(5);
 
 /// The state that all connections share.
-pub struct LineDoor {
+pub struct LineServer {
     store: Arc<Store>,
     limits: Limits,
     /// The MESSAGE lines that are made once and sent to many subscribers.
-    lines: Arc<SharedLines>,
+    fanout: Arc<FanoutCache>,
     /// The permits for long lines. A connection needs a permit once it has received 64 KiB of an unfinished line, and
     /// keeps the permit until the line is complete. This limits the memory of all long lines to about
     /// [`LONG_LINES_BYTES`]. There are always at least two permits. This minimum cannot exceed the memory limit,
     /// because `--max-line` is at most half of that limit.
-    long_lines: Arc<Places>,
-    /// Limits the memory of the answers that queue workers have not read yet.
-    unread: Arc<Unread>,
+    long_lines: Arc<ConnectionLimiter>,
+    /// Limits the memory of the responses that queue workers have not read yet.
+    response_budget: Arc<ResponseBudget>,
 }
 
-impl LineDoor {
+impl LineServer {
     /// Creates the state that all client connections share.
     #[must_use]
     pub fn new(store: Arc<Store>, limits: Limits, clock: SharedClock) -> Arc<Self> {
-        let places = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
-        let long_lines = Places::new(places, LONG_LINE_MIN, clock);
-        Arc::new(Self { store, limits, lines: Arc::default(), long_lines, unread: Arc::default() })
+        let permits = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
+        let long_lines = ConnectionLimiter::new(permits, LONG_LINE_GRACE, clock);
+        Arc::new(Self {
+            store,
+            limits,
+            fanout: Arc::default(),
+            long_lines,
+            response_budget: Arc::default(),
+        })
     }
 }

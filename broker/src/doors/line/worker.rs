@@ -1,11 +1,11 @@
-//! Answers the commands of a worker: RECEIVE, DONE, RETURN and HOLD.
+//! Handles the commands of a worker: RECEIVE, DONE, RETURN and HOLD.
 //!
-//! Consecutive DONEs for one queue are gathered while more commands are waiting, and are carried out with one request
+//! Consecutive DONEs for one queue are batched while more commands are waiting, and are executed with one request
 //! to the store. So they share one write to the disk. A RECEIVE that follows them shares it too, which doubles the rate
 //! of a worker that waits for the disk.
 //!
-//! TCP does not say whether a client has left or has only closed its sending side. In both cases it cannot finish a
-//! message on this connection, and a message that is handed to it loses an attempt. A RECEIVE therefore waits only
+//! TCP does not show whether a client has left or has only closed its sending side. In both cases it cannot finish a
+//! message on this connection, and a message that is delivered to it loses an attempt. A RECEIVE therefore waits only
 //! while the client can still send.
 
 use std::io;
@@ -13,82 +13,85 @@ use std::sync::Arc;
 
 use aklight_common::queue::{QueueName, RECEIVE_MAX, Receipt};
 use aklight_common::wire::{Command, ErrorCode, Reply, WireError};
-use aklight_store::{Access, Queue, StoreError, Task, Tasks, Wanted};
+use aklight_store::{
+    DeliveredMessage, DeliveredMessages, QueueHandle, ReceiveRequest, StoreError, StoreHandle,
+};
 use futures_util::future::join;
 use tokio_util::sync::CancellationToken;
 
-use super::held::Held;
-use super::listing::ListingError;
-use super::outbox::Outbox;
-use super::refusal;
-use crate::doors::unread::{Share, Unread};
-use crate::places::Place;
+use super::errors;
+use super::fetch::CommandError;
+use super::in_flight::InFlightReceipts;
+use super::write_buffer::WriteBuffer;
+use crate::connection_limit::ConnectionPermit;
+use crate::doors::response_budget::{BudgetPermit, ResponseBudget};
 
 /// The reason that is recorded when a message is returned to its queue because its worker has disconnected.
-const LEFT: &str = "the worker closed its connection";
+const DISCONNECT_REASON: &str = "the worker closed its connection";
 
 /// The state that a connection needs for the queue commands of a worker.
-pub(super) struct Worker {
-    store: Access,
-    unread: Arc<Unread>,
-    place: Arc<Place>,
-    held: Held,
-    gathered: Option<Gathered>,
+pub(super) struct QueueWorker {
+    store: StoreHandle,
+    response_budget: Arc<ResponseBudget>,
+    permit: Arc<ConnectionPermit>,
+    in_flight: InFlightReceipts,
+    pending_done: Option<PendingDone>,
     /// The result of a RECEIVE that was run early, together with the DONEs before it. It is kept here until that
-    /// RECEIVE is answered.
-    early: Option<Result<(Tasks, Share), WireError>>,
+    /// RECEIVE is handled.
+    prefetched: Option<Result<(DeliveredMessages, BudgetPermit), WireError>>,
     // Cancelled when the connection has broken, or the broker ends it.
-    ended: CancellationToken,
+    closed: CancellationToken,
     // Cancelled when the broker reads no further command from the connection.
-    unheard: CancellationToken,
+    input_closed: CancellationToken,
 }
 
-/// DONEs that are not answered yet.
-struct Gathered {
+/// DONEs that have no reply yet.
+struct PendingDone {
     queue: QueueName,
     receipts: Vec<Receipt>,
     /// For each DONE, in order, how many of the `receipts` belong to it.
     counts: Vec<usize>,
 }
 
-impl Worker {
+impl QueueWorker {
     pub(super) fn new(
-        store: Access,
-        unread: Arc<Unread>,
-        place: Arc<Place>,
-        ended: CancellationToken,
-        unheard: CancellationToken,
+        store: StoreHandle,
+        response_budget: Arc<ResponseBudget>,
+        permit: Arc<ConnectionPermit>,
+        closed: CancellationToken,
+        input_closed: CancellationToken,
     ) -> Self {
         Self {
             store,
-            unread,
-            place,
-            held: Held::default(),
-            gathered: None,
-            early: None,
-            ended,
-            unheard,
+            response_budget,
+            permit,
+            in_flight: InFlightReceipts::default(),
+            pending_done: None,
+            prefetched: None,
+            closed,
+            input_closed,
         }
     }
 
-    /// Whether the client may hold messages that it received on this connection.
-    pub(super) fn holds_messages(&self) -> bool {
-        !self.held.is_empty()
+    /// Whether messages that were received on this connection may be in flight.
+    pub(super) fn has_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
-    /// Answers a RECEIVE, RETURN or HOLD.
-    pub(super) async fn answer(
+    /// Handles a RECEIVE, RETURN or HOLD.
+    pub(super) async fn handle(
         &mut self,
         command: Command<'_>,
-        out: &mut Outbox,
-    ) -> Result<(), ListingError> {
+        out: &mut WriteBuffer,
+    ) -> Result<(), CommandError> {
         let (receipt, effects) = match command {
-            Command::Receive { queue, max, wait_ms, hold_ms } => {
-                let wanted = Wanted { max, wait_ms, hold_ms, whole_groups: false };
+            Command::Receive { queue, max, wait_ms, visibility_timeout_ms } => {
+                let request =
+                    ReceiveRequest { max, wait_ms, visibility_timeout_ms, whole_groups: false };
                 let queue = self.queue(queue)?;
                 let mut count = 0;
-                if let Some((tasks, share)) = self.receive(&queue, wanted, out).await? {
-                    self.hand_out(queue.name(), &tasks, &share, out).await?;
+                if let Some((tasks, budget_permit)) = self.receive(&queue, request, out).await? {
+                    self.write_messages(queue.name(), &tasks, &budget_permit, out).await?;
                     count = tasks.len() as u64;
                 }
                 out.push(&Reply::End { count, next: None });
@@ -96,68 +99,77 @@ impl Worker {
             }
             Command::Return { queue, receipt, delay_ms, reason } => {
                 let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
-                let effects = queue.give_back(&[receipt], delay_ms, &reason).await;
-                let effects = effects.map_err(|error| refused(&error))?;
+                let effects = queue.nack(&[receipt], delay_ms, &reason).await;
+                let effects = effects.map_err(|error| to_wire_error(&error))?;
                 if effects == [true] {
-                    self.held.remove(queue.name(), receipt);
+                    self.in_flight.remove(queue.name(), receipt);
                 }
                 (receipt, effects)
             }
-            Command::Hold { queue, receipt, hold_ms } => {
-                let effects = self.queue(queue)?.hold(&[receipt], hold_ms).await;
-                (receipt, effects.map_err(|error| refused(&error))?)
+            Command::Hold { queue, receipt, visibility_timeout_ms } => {
+                let effects = self
+                    .queue(queue)?
+                    .set_visibility_timeout(&[receipt], visibility_timeout_ms)
+                    .await;
+                (receipt, effects.map_err(|error| to_wire_error(&error))?)
             }
-            _ => return Err(ErrorCode::Internal.with("this is no command of a worker").into()),
+            _ => {
+                return Err(ErrorCode::Internal
+                    .with_message("this is no command of a worker")
+                    .into());
+            }
         };
         if effects != [true] {
             let text = format!(
-                "{receipt} is no longer held: the message is gone, was returned, or was handed out again; stop working on it"
+                "{receipt} is no longer in flight: the message is gone, was returned, or was redelivered; stop working on it"
             );
-            return Err(ErrorCode::StaleReceipt.with(&text).into());
+            return Err(ErrorCode::StaleReceipt.with_message(&text).into());
         }
         out.push(&Reply::Ok);
         Ok(())
     }
 
-    fn queue(&self, name: &str) -> Result<Queue, WireError> {
-        let name = name.parse::<QueueName>().map_err(|error| ErrorCode::BadTopic.with(&error.0))?;
+    fn queue(&self, name: &str) -> Result<QueueHandle, WireError> {
+        let name = name
+            .parse::<QueueName>()
+            .map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?;
         Ok(self.store.queue(name))
     }
 
-    /// Answers a RECEIVE. Returns `None` if the client has left.
+    /// Handles a RECEIVE. Returns `None` if the client has left.
     async fn receive(
         &mut self,
-        queue: &Queue,
-        wanted: Wanted,
-        out: &mut Outbox,
-    ) -> Result<Option<(Tasks, Share)>, ListingError> {
-        if let Some(early) = self.early.take() {
-            return Ok(Some(early?));
+        queue: &QueueHandle,
+        request: ReceiveRequest,
+        out: &mut WriteBuffer,
+    ) -> Result<Option<(DeliveredMessages, BudgetPermit)>, CommandError> {
+        if let Some(prefetched) = self.prefetched.take() {
+            return Ok(Some(prefetched?));
         }
         // The replies to earlier commands must not wait for this one.
         out.flush().await?;
-        if self.ended.is_cancelled() {
+        if self.closed.is_cancelled() {
             return Ok(None);
         }
-        // The store is first asked without waiting, and this request cannot be cancelled. So a client that has closed
+        // The store is first queried without waiting, and this request cannot be cancelled. So a client that has closed
         // its sending side still gets the messages that are available now.
-        let receive = |wanted| self.unread.receive(queue, wanted, &self.place);
-        let first = receive(Wanted { wait_ms: 0, ..wanted.clone() }).await;
-        let (tasks, share) = first.map_err(|error| refused(&error))?;
-        if !tasks.is_empty() || wanted.wait_ms == 0 {
-            return Ok(Some((tasks, share)));
+        let receive = |request| self.response_budget.receive(queue, request, &self.permit);
+        let first = receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await;
+        let (tasks, budget_permit) = first.map_err(|error| to_wire_error(&error))?;
+        if !tasks.is_empty() || request.wait_ms == 0 {
+            return Ok(Some((tasks, budget_permit)));
         }
-        drop(share);
-        let later = self.unheard.run_until_cancelled(receive(wanted)).await;
-        Ok(later.transpose().map_err(|error| refused(&error))?)
+        drop(budget_permit);
+        let later = self.input_closed.run_until_cancelled(receive(request)).await;
+        Ok(later.transpose().map_err(|error| to_wire_error(&error))?)
     }
 
-    async fn hand_out(
+    async fn write_messages(
         &mut self,
         queue: &QueueName,
-        tasks: &Tasks,
-        share: &Share,
-        out: &mut Outbox,
+        tasks: &DeliveredMessages,
+        budget_permit: &BudgetPermit,
+        out: &mut WriteBuffer,
     ) -> io::Result<()> {
         // All receipts are remembered before the first is written, because writing may fail.
         let (mut receipts, mut bytes) = (Vec::new(), 0);
@@ -165,8 +177,8 @@ impl Worker {
             task.receipt.add_to(&mut receipts);
             bytes += size(&task);
         }
-        receipts.into_iter().for_each(|receipt| self.held.add(queue, receipt));
-        share.resize(bytes);
+        receipts.into_iter().for_each(|receipt| self.in_flight.add(queue, receipt));
+        budget_permit.resize(bytes);
         let writing = async {
             for task in tasks.iter() {
                 out.push_task(queue.as_str(), &task);
@@ -174,89 +186,97 @@ impl Worker {
             }
             Ok(())
         };
-        // Writing stops as soon as the connection is evicted, because the budget already counts the answer's memory as
-        // free.
+        // Writing stops as soon as the connection is evicted, because the budget already counts the response's memory
+        // as free.
         tokio::select! {
             biased;
             written = writing => written,
-            () = self.place.lost().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+            () = self.permit.evicted().cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
 
-    /// Whether DONEs were gathered. [`Self::finish`] must be called before any other reply is written.
-    pub(super) const fn has_gathered(&self) -> bool {
-        self.gathered.is_some()
+    /// Whether DONEs are pending. [`Self::flush_done`] must be called before any other reply is written.
+    pub(super) const fn has_pending_done(&self) -> bool {
+        self.pending_done.is_some()
     }
 
-    /// Whether a DONE can be carried out together with those that were gathered.
-    pub(super) fn can_gather(&self, queue: &QueueName, receipts: &[Receipt]) -> bool {
-        self.gathered.as_ref().is_none_or(|gathered| {
-            gathered.queue == *queue
-                && gathered.receipts.len() + receipts.len() <= RECEIVE_MAX as usize
+    /// Whether a DONE can be batched with the pending ones.
+    pub(super) fn can_batch_done(&self, queue: &QueueName, receipts: &[Receipt]) -> bool {
+        self.pending_done.as_ref().is_none_or(|pending_done| {
+            pending_done.queue == *queue
+                && pending_done.receipts.len() + receipts.len() <= RECEIVE_MAX as usize
         })
     }
 
-    /// Gathers a DONE for which [`Self::can_gather`] is true.
-    pub(super) fn gather(&mut self, queue: QueueName, receipts: &[Receipt]) {
-        let new = || Gathered { queue, receipts: Vec::new(), counts: Vec::new() };
-        let gathered = self.gathered.get_or_insert_with(new);
-        gathered.receipts.extend_from_slice(receipts);
-        gathered.counts.push(receipts.len());
+    /// Batches a DONE for which [`Self::can_batch_done`] is true.
+    pub(super) fn batch_done(&mut self, queue: QueueName, receipts: &[Receipt]) {
+        let new = || PendingDone { queue, receipts: Vec::new(), counts: Vec::new() };
+        let pending_done = self.pending_done.get_or_insert_with(new);
+        pending_done.receipts.extend_from_slice(receipts);
+        pending_done.counts.push(receipts.len());
     }
 
     /// Receives without waiting, if the line is a RECEIVE. Returns `None` if there is no message. The RECEIVE then runs
     /// again after the DONEs, which may release the next message of a group.
-    async fn receive_early(&self, line: &[u8]) -> Option<Result<(Tasks, Share), WireError>> {
-        let command = Command::decode(line).ok().filter(|_| !self.ended.is_cancelled())?;
-        let Command::Receive { queue, max, hold_ms, .. } = command else { return None };
-        let wanted = Wanted { max, wait_ms: 0, hold_ms, whole_groups: false };
-        match self.unread.receive(&self.queue(queue).ok()?, wanted, &self.place).await {
+    async fn prefetch(
+        &self,
+        line: &[u8],
+    ) -> Option<Result<(DeliveredMessages, BudgetPermit), WireError>> {
+        let command = Command::decode(line).ok().filter(|_| !self.closed.is_cancelled())?;
+        let Command::Receive { queue, max, visibility_timeout_ms, .. } = command else {
+            return None;
+        };
+        let request =
+            ReceiveRequest { max, wait_ms: 0, visibility_timeout_ms, whole_groups: false };
+        match self.response_budget.receive(&self.queue(queue).ok()?, request, &self.permit).await {
             Ok((tasks, _)) if tasks.is_empty() => None,
-            received => Some(received.map_err(|error| refused(&error))),
+            received => Some(received.map_err(|error| to_wire_error(&error))),
         }
     }
 
-    /// Carries out the DONEs that were gathered, and answers each. Returns how many were refused. `next` is the line of
-    /// the command that the caller answers next, or empty.
-    pub(super) async fn finish(&mut self, next: &[u8], out: &mut Outbox) -> u64 {
-        let Some(Gathered { queue, receipts, counts }) = self.gathered.take() else { return 0 };
-        let of_done = self.store.queue(queue.clone());
-        let (effects, early) = join(of_done.done(&receipts), self.receive_early(next)).await;
-        self.early = early;
+    /// Executes the pending DONEs, and replies to each. Returns how many were refused. `next` is the line of the
+    /// command that the caller handles next, or empty.
+    pub(super) async fn flush_done(&mut self, next: &[u8], out: &mut WriteBuffer) -> u64 {
+        let Some(PendingDone { queue, receipts, counts }) = self.pending_done.take() else {
+            return 0;
+        };
+        let done_queue = self.store.queue(queue.clone());
+        let (effects, prefetched) = join(done_queue.ack(&receipts), self.prefetch(next)).await;
+        self.prefetched = prefetched;
         let effects = match effects {
             Ok(effects) => effects,
             Err(error) => {
-                let refusal = Reply::Err(refused(&error));
-                counts.iter().for_each(|_| out.push(&refusal));
+                let reply = Reply::Err(to_wire_error(&error));
+                counts.iter().for_each(|_| out.push(&reply));
                 return counts.len() as u64;
             }
         };
-        let (mut results, mut refusals) = (receipts.into_iter().zip(effects), 0);
+        let (mut results, mut error_count) = (receipts.into_iter().zip(effects), 0);
         for count in counts {
             let mut stale = None;
             for (receipt, had_effect) in results.by_ref().take(count) {
                 if had_effect {
-                    self.held.remove(&queue, receipt);
+                    self.in_flight.remove(&queue, receipt);
                 } else {
                     stale.get_or_insert(receipt);
                 }
             }
-            refusals += u64::from(stale.is_some());
+            error_count += u64::from(stale.is_some());
             out.push(&stale.map_or(Reply::Ok, |receipt| {
-                Reply::Err(ErrorCode::StaleReceipt.with(&format!(
-                    "{receipt} cannot be finished: there is no such queue, the message is moving to another one, or it was not handed out with this receipt"
+                Reply::Err(ErrorCode::StaleReceipt.with_message(&format!(
+                    "{receipt} cannot be finished: there is no such queue, the message is moving to another one, or it was not delivered with this receipt"
                 )))
             }));
         }
-        refusals
+        error_count
     }
 
-    /// Gives the messages that the client still holds back to their queues.
-    pub(super) async fn leave(&mut self) {
-        for (queue, receipts) in std::mem::take(&mut self.held).into_queues() {
+    /// Returns the messages that are still in flight to their queues.
+    pub(super) async fn nack_in_flight(&mut self) {
+        for (queue, receipts) in std::mem::take(&mut self.in_flight).into_queues() {
             let queue = self.store.queue(queue);
             for receipts in receipts.chunks(RECEIVE_MAX as usize) {
-                if let Err(error) = queue.give_back(receipts, 0, LEFT).await {
+                if let Err(error) = queue.nack(receipts, 0, DISCONNECT_REASON).await {
                     // The first failure ends the loop, because further requests could take seconds each. The remaining
                     // messages come back after their visibility timeout.
                     tracing::debug!(%error, "the messages of a worker that has left are not returned");
@@ -268,16 +288,18 @@ impl Worker {
 }
 
 /// Returns the approximate memory that a message takes, in bytes.
-fn size(task: &Task<'_>) -> usize {
-    let headers = task.extras.headers().map(|(name, value)| name.len() + value.len());
+fn size(task: &DeliveredMessage<'_>) -> usize {
+    let headers = task.attributes.headers().map(|(name, value)| name.len() + value.len());
     task.group.len() + task.payload.len() + headers.sum::<usize>()
 }
 
-/// Translates an error of the store for a worker. If the outcome is unknown, the worker is told to repeat the command.
+/// Translates an error of the store for a worker. If the outcome is unknown, the worker should repeat the command.
 /// That is safe for a worker's commands, unlike for a PRODUCE.
-fn refused(error: &StoreError) -> WireError {
+fn to_wire_error(error: &StoreError) -> WireError {
     match error {
-        StoreError::Unknown(_) => ErrorCode::Unavailable.with(&format!("{error}; repeat it")),
-        _ => refusal::of_store(error),
+        StoreError::Unknown(_) => {
+            ErrorCode::Unavailable.with_message(&format!("{error}; repeat it"))
+        }
+        _ => errors::from_store_error(error),
     }
 }

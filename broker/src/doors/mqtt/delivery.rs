@@ -10,16 +10,19 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use aklight_common::{Offset, PartitionId};
-use aklight_store::{Access, RETAIN, StoreError};
+use aklight_store::{RETAIN_HEADER, StoreError, StoreHandle};
 
 use super::headers;
-use super::names::{Kind, LAST, filter_of, name_of};
+use super::names::{FilterKind, LAST, parse_filter, to_mqtt_name};
 use super::packet::{PUBREC, PUBREL};
-use super::properties::{SUBSCRIPTION_ID, Value, put_property, text_of};
+use super::properties::{PropertyValue, SUBSCRIPTION_ID, as_valid_str, put_property};
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
-use super::reply::{Outgoing, Peer};
-use super::session::{Delivery, Owed, Position, Retain, Sent, Session, Source, in_log};
-use super::subscriptions::{AHEAD_BYTES, Loaded, Subscriptions};
+use super::reply::{ClientEncoder, OutgoingPublish};
+use super::session::{
+    Delivery, DeliverySource, InFlightMessage, PendingRetained, Position, RetainMode, Session,
+    to_log_position,
+};
+use super::subscriptions::{LoadedRecord, READ_AHEAD_BYTES, Subscriptions};
 
 /// No message is added to a client's output once it has this many bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
@@ -33,12 +36,12 @@ const LISTED_MAX: usize = 8192;
 
 /// The reason for sending a record that has to be looked up by its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum SendReason {
     /// The record was in flight on the last connection, with this packet identifier.
-    Again(u16),
+    Resend(u16),
     /// It is a retained or newest record for the subscription in `Deliverer::listing`. The offset is where the record
     /// was first stored, and does not change when retention moves the record.
-    Owed(Offset),
+    Retained(Offset),
     New,
 }
 
@@ -46,16 +49,16 @@ enum Turn {
 pub(super) struct Deliverer {
     pub(super) subscriptions: Subscriptions,
     /// The filters of the subscriptions that must still get their retained or newest records.
-    owed: BTreeSet<String>,
+    pending_retained: BTreeSet<String>,
     /// The filter whose records are in `listed`, and the start offset of each partition when `listed` was filled. A
     /// changed start offset shows that retention may have moved these records.
     listing: Option<(String, Vec<Offset>)>,
-    listed: VecDeque<(Turn, Delivery)>,
+    listed: VecDeque<(SendReason, Delivery)>,
     /// `listed` was full before all records that match the filter in `listing` were added. Listing continues at this
     /// record.
     unlisted: Option<Position>,
-    assigned: VecDeque<(Turn, Delivery)>,
-    loaded: VecDeque<(Turn, Loaded)>,
+    assigned: VecDeque<(SendReason, Delivery)>,
+    loaded: VecDeque<(SendReason, LoadedRecord)>,
     /// The messages of shared subscriptions that the client is done with, each with its filter.
     pub(super) finished: Vec<(String, Position)>,
     last_id: u16,
@@ -66,61 +69,66 @@ pub(super) struct Deliverer {
 impl Deliverer {
     /// Continues a session. Sends PUBREL again for the messages that the client has received.
     pub(super) fn resume(
-        access: &Access,
+        handle: &StoreHandle,
         session: &mut Session,
-        peer: &Peer,
+        peer: &ClientEncoder,
         out: &mut Vec<u8>,
     ) -> Self {
         let mut this = Self::default();
         // The in-flight messages of shared subscriptions are not sent again, because their group reassigns them.
         session.sent.retain(|sent| {
-            !matches!(sent.delivery, Some(Delivery { source: Source::Shared(_), .. }))
+            !matches!(sent.delivery, Some(Delivery { source: DeliverySource::Shared(_), .. }))
         });
         for sent in &mut session.sent {
             this.last_id = sent.id;
             sent.is_current = sent.delivery.is_none();
             match &sent.delivery {
-                Some(delivery) => this.listed.push_back((Turn::Again(sent.id), delivery.clone())),
+                Some(delivery) => {
+                    this.listed.push_back((SendReason::Resend(sent.id), delivery.clone()))
+                }
                 None => peer.ack(out, PUBREL, sent.id, None),
             }
         }
         for (filter, subscription) in &session.subscriptions {
-            if let Ok((kind @ (Kind::Plain | Kind::Last), pattern)) = filter_of(filter) {
-                this.subscriptions.add(access, (kind, &pattern), subscription, &session.next);
-                this.owed.extend(subscription.owed.as_ref().map(|_| filter.clone()));
+            if let Ok((kind @ (FilterKind::Plain | FilterKind::Last), pattern)) =
+                parse_filter(filter)
+            {
+                this.subscriptions.add(handle, (kind, &pattern), subscription, &session.next);
+                this.pending_retained
+                    .extend(subscription.pending_retained.as_ref().map(|_| filter.clone()));
             }
         }
         this
     }
 
-    /// Notes that a subscription must still get its retained or newest records.
-    pub(super) fn owe(&mut self, filter: &str) {
+    /// Records that a subscription must still get its retained or newest records.
+    pub(super) fn queue_retained(&mut self, filter: &str) {
         self.stop_listing(filter);
-        self.owed.insert(filter.to_owned());
+        self.pending_retained.insert(filter.to_owned());
     }
 
     fn stop_listing(&mut self, filter: &str) {
         if self.listing.take_if(|(listed, _)| listed == filter).is_some() {
-            self.listed.retain(|(turn, _)| !matches!(turn, Turn::Owed(_)));
-            self.loaded.retain(|(turn, _)| !matches!(turn, Turn::Owed(_)));
+            self.listed.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
+            self.loaded.retain(|(reason, _)| !matches!(reason, SendReason::Retained(_)));
         }
     }
 
     /// Whether new records must wait, because resent, retained or `$last/` records have to be sent first.
     fn is_behind(&self) -> bool {
-        !self.listed.is_empty() || !self.owed.is_empty() || self.listing.is_some()
+        !self.listed.is_empty() || !self.pending_retained.is_empty() || self.listing.is_some()
     }
 
     /// Adds a message of a shared subscription.
     pub(super) fn assign(&mut self, delivery: Delivery) {
-        self.assigned.push_back((Turn::New, delivery));
+        self.assigned.push_back((SendReason::New, delivery));
     }
 
     /// Drops the pending messages of a subscription that has ended.
-    pub(super) fn forget(&mut self, filter: &str) {
+    pub(super) fn remove_subscription(&mut self, filter: &str) {
         self.stop_listing(filter);
-        self.owed.remove(filter);
-        let source = Source::Shared(filter.to_owned());
+        self.pending_retained.remove(filter);
+        let source = DeliverySource::Shared(filter.to_owned());
         self.assigned.retain(|(_, delivery)| delivery.source != source);
         self.loaded.retain(|(_, loaded)| loaded.delivery.source != source);
     }
@@ -128,14 +136,14 @@ impl Deliverer {
     /// Whether the next call of [`Self::deliver`] may search for a filter with a wildcard, which can visit every topic.
     pub(super) fn may_search(&self) -> bool {
         let unfinished = self.listing.iter().filter(|_| self.unlisted.is_some());
-        let mut filters = self.owed.iter().chain(unfinished.map(|(filter, _)| filter));
+        let mut filters = self.pending_retained.iter().chain(unfinished.map(|(filter, _)| filter));
         self.loaded.is_empty()
             && self.listed.is_empty()
             && filters.any(|filter| filter.contains(['+', '#']))
     }
 
     /// Whether [`Self::deliver`] may have something to do.
-    pub(super) fn can_deliver(&self, session: &Session, peer: &Peer, out: &[u8]) -> bool {
+    pub(super) fn can_deliver(&self, session: &Session, peer: &ClientEncoder, out: &[u8]) -> bool {
         let is_idle = !self.is_behind() && self.assigned.is_empty() && self.loaded.is_empty();
         (!is_idle || self.subscriptions.has_more())
             && out.len() < OUTPUT_BYTES
@@ -146,32 +154,33 @@ impl Deliverer {
     /// from the log first if necessary. Returns the number of messages.
     pub(super) fn deliver(
         &mut self,
-        access: &Access,
+        handle: &StoreHandle,
         session: &mut Session,
-        peer: &mut Peer,
+        peer: &mut ClientEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, StoreError> {
         if self.loaded.is_empty() {
-            self.list(access, session);
+            self.list(handle, session);
             let mut listed = std::mem::take(&mut self.listed);
-            self.load(access, session, &mut listed)?;
+            self.load(handle, session, &mut listed)?;
             let mut assigned = std::mem::take(&mut self.assigned);
-            self.load(access, session, &mut assigned)?;
+            self.load(handle, session, &mut assigned)?;
             (self.listed, self.assigned) = (listed, assigned);
         }
-        let is_behind =
-            self.is_behind() || self.loaded.front().is_some_and(|(turn, _)| *turn != Turn::New);
+        let is_behind = self.is_behind()
+            || self.loaded.front().is_some_and(|(reason, _)| *reason != SendReason::New);
         if !is_behind {
-            self.subscriptions.read(access, session)?;
+            self.subscriptions.read(handle, session)?;
         }
-        let (mut flying, mut count, now_us) = (in_flight(session), 0, access.now_us());
-        while out.len() < OUTPUT_BYTES && flying < peer.window {
+        let (mut in_flight_count, mut count, now_us) = (in_flight(session), 0, handle.now_us());
+        while out.len() < OUTPUT_BYTES && in_flight_count < peer.window {
             self.prefers_new = !self.prefers_new;
             let takes_new = !is_behind && (self.prefers_new || self.loaded.is_empty());
             let new = takes_new.then(|| self.subscriptions.pop()).flatten();
-            let next = new.map(|loaded| (Turn::New, loaded)).or_else(|| self.loaded.pop_front());
-            let Some((turn, loaded)) = next else { break };
-            flying += usize::from(self.send(session, (peer, out), turn, loaded, now_us));
+            let next =
+                new.map(|loaded| (SendReason::New, loaded)).or_else(|| self.loaded.pop_front());
+            let Some((reason, loaded)) = next else { break };
+            in_flight_count += usize::from(self.send(session, (peer, out), reason, loaded, now_us));
             (count, session.has_changed) = (count + 1, true);
         }
         if self.loaded.is_empty() {
@@ -181,46 +190,50 @@ impl Deliverer {
     }
 
     /// Once `listed` is empty, fills it with the retained or newest records of the next subscription in `owed`.
-    fn list(&mut self, access: &Access, session: &mut Session) {
+    fn list(&mut self, handle: &StoreHandle, session: &mut Session) {
         if !self.listed.is_empty() {
             return;
         }
-        if let Some((done, _)) = self.listing.take().filter(|(done, _)| !self.owed.contains(done)) {
-            self.owed.extend(self.unlisted.map(|_| done.clone()));
+        if let Some((done, _)) =
+            self.listing.take().filter(|(done, _)| !self.pending_retained.contains(done))
+        {
+            self.pending_retained.extend(self.unlisted.map(|_| done.clone()));
             session.subscriptions.entry(done).and_modify(|done| {
-                done.owed =
-                    done.owed.take().zip(self.unlisted).map(|(owed, from)| Owed { from, ..owed });
+                done.pending_retained =
+                    done.pending_retained.take().zip(self.unlisted).map(
+                        |(pending_retained, from)| PendingRetained { from, ..pending_retained },
+                    );
             });
             self.listed = VecDeque::new();
         }
         // Each call handles only one filter, because a search may visit every topic.
-        let Some(filter) = self.owed.pop_first() else { return };
+        let Some(filter) = self.pending_retained.pop_first() else { return };
         let subscription = session.subscriptions.get(&filter);
-        let owed = subscription.and_then(|it| it.owed.as_ref());
-        let (Some(owed), Some(subscription), Ok((kind, pattern))) =
-            (owed, subscription, filter_of(&filter))
+        let pending_retained = subscription.and_then(|it| it.pending_retained.as_ref());
+        let (Some(pending_retained), Some(subscription), Ok((kind, pattern))) =
+            (pending_retained, subscription, parse_filter(&filter))
         else {
             return;
         };
-        self.listing = Some((filter, starts(access)));
-        let ends: Vec<_> = owed.ends.iter().copied().map(Offset).collect();
-        let (mut positions, source) = if kind == Kind::Last {
-            let newest = access.newest(&[pattern]).unwrap_or_default().into_iter();
-            let earlier = newest.filter(|newest| newest.offset < ends[newest.partition.0 as usize]);
+        self.listing = Some((filter, starts(handle)));
+        let ends: Vec<_> = pending_retained.ends.iter().copied().map(Offset).collect();
+        let (mut positions, source) = if kind == FilterKind::Last {
+            let latest = handle.latest(&[pattern]).unwrap_or_default().into_iter();
+            let earlier = latest.filter(|latest| latest.offset < ends[latest.partition.0 as usize]);
             (
-                earlier.map(|newest| (newest.partition, newest.offset, newest.offset)).collect(),
-                Source::Last,
+                earlier.map(|latest| (latest.partition, latest.offset, latest.offset)).collect(),
+                DeliverySource::Last,
             )
         } else {
-            (access.retained(&pattern, &ends), Source::Plain)
+            (handle.retained(&pattern, &ends), DeliverySource::Plain)
         };
-        // A record is left out if the subscription will still get it as a new record (its backlog). Sending it now
+        // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic.
         let is_in_backlog = |nth: usize, offset: u64| {
             offset >= subscription.start[nth].max(self.subscriptions.unsent(nth))
         };
         positions.retain(|&(partition, first, now)| {
-            (partition, first) >= in_log(owed.from)
+            (partition, first) >= to_log_position(pending_retained.from)
                 && !(first == now && is_in_backlog(partition.0 as usize, first.0))
         });
         positions.sort_unstable();
@@ -228,9 +241,9 @@ impl Deliverer {
             positions.get(LISTED_MAX).map(|(partition, first, _)| (partition.0, first.0));
         positions.truncate(LISTED_MAX);
         let delivery = |(partition, first, offset): (PartitionId, Offset, Offset)| {
-            let delivery =
-                Delivery::new((partition.0, offset.0), source.clone()).serve(subscription);
-            (Turn::Owed(first), Delivery { retain: Retain::Always, ..delivery })
+            let delivery = Delivery::new((partition.0, offset.0), source.clone())
+                .with_subscription(subscription);
+            (SendReason::Retained(first), Delivery { retain: RetainMode::Always, ..delivery })
         };
         self.listed = positions.into_iter().map(delivery).collect();
     }
@@ -238,37 +251,42 @@ impl Deliverer {
     /// Reads the first records of a list into `loaded`. A record that no longer exists counts as delivered.
     fn load(
         &mut self,
-        access: &Access,
+        handle: &StoreHandle,
         session: &mut Session,
-        list: &mut VecDeque<(Turn, Delivery)>,
+        list: &mut VecDeque<(SendReason, Delivery)>,
     ) -> Result<(), StoreError> {
         let positions: Vec<_> =
-            list.iter().take(READ_RECORDS).map(|(_, it)| in_log(it.at)).collect();
+            list.iter().take(READ_RECORDS).map(|(_, it)| to_log_position(it.at)).collect();
         let Some(first) = positions.first() else { return Ok(()) };
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
         let (mut found, mut bytes) = (HashMap::new(), 0);
-        access.read_at(&positions, &mut |partition, offset, record| {
-            let has_room = bytes < AHEAD_BYTES || (partition, offset) == *first;
-            let read = has_room.then(|| Loaded::new(Delivery::new((0, 0), Source::Plain), record));
+        handle.read_at(&positions, &mut |partition, offset, record| {
+            let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
+            let read = fits
+                .then(|| LoadedRecord::new(Delivery::new((0, 0), DeliverySource::Plain), record));
             found.insert((partition, offset), read);
-            bytes += Loaded::bytes(record);
+            bytes += LoadedRecord::bytes(record);
         })?;
         for position in &positions {
             let read = found.get_mut(position).map(Option::take);
-            let Some((turn, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None))) else {
+            let Some((reason, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None)))
+            else {
                 break;
             };
             match read.flatten() {
-                Some(loaded) => self.loaded.push_back((turn, Loaded { delivery, ..loaded })),
+                Some(loaded) => {
+                    self.loaded.push_back((reason, LoadedRecord { delivery, ..loaded }))
+                }
                 // Retention has moved retained records since they were listed, so they are listed again.
-                None if matches!(turn, Turn::Owed(_))
-                    && self.listing.as_ref().is_some_and(|it| it.1 != starts(access)) =>
+                None if matches!(reason, SendReason::Retained(_))
+                    && self.listing.as_ref().is_some_and(|it| it.1 != starts(handle)) =>
                 {
                     list.clear();
-                    self.owed.extend(self.listing.as_ref().map(|(filter, _)| filter.clone()));
+                    self.pending_retained
+                        .extend(self.listing.as_ref().map(|(filter, _)| filter.clone()));
                     break;
                 }
-                None => self.drop_message(session, turn, delivery),
+                None => self.drop_message(session, reason, delivery),
             }
         }
         Ok(())
@@ -278,16 +296,16 @@ impl Deliverer {
     fn send(
         &mut self,
         session: &mut Session,
-        (peer, out): (&mut Peer, &mut Vec<u8>),
-        turn: Turn,
-        loaded: Loaded,
+        (peer, out): (&mut ClientEncoder, &mut Vec<u8>),
+        reason: SendReason,
+        loaded: LoadedRecord,
         now_us: u64,
     ) -> bool {
-        let Loaded { delivery, time_us, topic, payload, extras } = loaded;
-        let (extras, age_us) = (extras.get(), now_us.saturating_sub(time_us));
-        let qos = delivery.qos.min(headers::qos(extras));
-        let again = match turn {
-            Turn::Again(id) => {
+        let LoadedRecord { delivery, time_us, topic, payload, attributes } = loaded;
+        let (attributes, age_us) = (attributes.get(), now_us.saturating_sub(time_us));
+        let qos = delivery.qos.min(headers::qos(attributes));
+        let resent = match reason {
+            SendReason::Resend(id) => {
                 match session.sent.iter().position(|sent| sent.id == id && !sent.is_current) {
                     None => return false,
                     found => found,
@@ -295,39 +313,44 @@ impl Deliverer {
             }
             _ => None,
         };
-        if let Turn::Owed(first) = turn
-            && let Some(owed) = self
-                .listing
-                .as_ref()
-                .and_then(|(filter, _)| session.subscriptions.get_mut(filter)?.owed.as_mut())
+        if let SendReason::Retained(first) = reason
+            && let Some(pending_retained) = self.listing.as_ref().and_then(|(filter, _)| {
+                session.subscriptions.get_mut(filter)?.pending_retained.as_mut()
+            })
         {
-            owed.from = (delivery.at.0, first.0 + 1);
+            pending_retained.from = (delivery.at.0, first.0 + 1);
         }
-        let id = again
+        let id = resent
             .map(|nth| session.sent[nth].id)
             .or_else(|| (qos > 0).then(|| self.new_id(session)));
-        let retain = delivery.retain == Retain::Always
-            || delivery.retain == Retain::AsPublished && extras.header(RETAIN).is_some();
-        let mut name = name_of(&topic);
-        if delivery.source == Source::Last {
+        let retain = delivery.retain == RetainMode::Always
+            || delivery.retain == RetainMode::AsPublished
+                && attributes.header(RETAIN_HEADER).is_some();
+        let mut name = to_mqtt_name(&topic);
+        if delivery.source == DeliverySource::Last {
             name = format!("{LAST}{name}").into();
         }
         let mut properties =
-            if peer.is_v5 { headers::properties(extras, age_us) } else { Vec::new() };
-        delivery
-            .ids
-            .iter()
-            .for_each(|id| put_property(&mut properties, SUBSCRIPTION_ID, Value::Number(*id)));
-        let flags = u8::from(again.is_some()) << 3 | qos << 1 | u8::from(retain);
-        let is_sent = (again.is_some() || !headers::has_expired(extras, age_us))
-            && text_of(name.as_bytes()).is_some_and(|name| !name.is_empty())
-            && peer
-                .publish(out, Outgoing { flags, id, topic: &name, properties, payload: &payload });
-        match (id.filter(|_| is_sent), again) {
-            (None, _) => self.drop_message(session, turn, delivery),
+            if peer.is_v5 { headers::properties(attributes, age_us) } else { Vec::new() };
+        delivery.ids.iter().for_each(|id| {
+            put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
+        });
+        let flags = u8::from(resent.is_some()) << 3 | qos << 1 | u8::from(retain);
+        let is_sent = (resent.is_some() || !headers::has_expired(attributes, age_us))
+            && as_valid_str(name.as_bytes()).is_some_and(|name| !name.is_empty())
+            && peer.publish(
+                out,
+                OutgoingPublish { flags, id, topic: &name, properties, payload: &payload },
+            );
+        match (id.filter(|_| is_sent), resent) {
+            (None, _) => self.drop_message(session, reason, delivery),
             (Some(_), Some(nth)) => session.sent[nth].is_current = true,
             (Some(id), None) => {
-                session.sent.push_back(Sent { id, delivery: Some(delivery), is_current: true });
+                session.sent.push_back(InFlightMessage {
+                    id,
+                    delivery: Some(delivery),
+                    is_current: true,
+                });
                 session.must_save |= qos == 2;
             }
         }
@@ -335,13 +358,13 @@ impl Deliverer {
     }
 
     /// Forgets a message that needs no acknowledgement, or cannot be sent.
-    fn drop_message(&mut self, session: &mut Session, turn: Turn, delivery: Delivery) {
-        session.sent.retain(|sent| turn != Turn::Again(sent.id) || sent.is_current);
+    fn drop_message(&mut self, session: &mut Session, reason: SendReason, delivery: Delivery) {
+        session.sent.retain(|sent| reason != SendReason::Resend(sent.id) || sent.is_current);
         self.finish(delivery);
     }
 
     fn finish(&mut self, delivery: Delivery) {
-        if let Source::Shared(filter) = delivery.source {
+        if let DeliverySource::Shared(filter) = delivery.source {
             self.finished.push((filter, delivery.at));
         }
     }
@@ -359,7 +382,7 @@ impl Deliverer {
     pub(super) fn acknowledge(
         &mut self,
         session: &mut Session,
-        (peer, out): (&Peer, &mut Vec<u8>),
+        (peer, out): (&ClientEncoder, &mut Vec<u8>),
         (kind, id, reason): (u8, u16, u8),
     ) {
         let nth = session.sent.iter().position(|sent| sent.id == id);
@@ -381,8 +404,8 @@ impl Deliverer {
     }
 }
 
-fn starts(access: &Access) -> Vec<Offset> {
-    access.partitions().iter().map(|partition| partition.start).collect()
+fn starts(handle: &StoreHandle) -> Vec<Offset> {
+    handle.partitions().iter().map(|partition| partition.start).collect()
 }
 
 fn in_flight(session: &Session) -> usize {

@@ -4,13 +4,13 @@
 //! other protocols reach a subscriber at least once.
 
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX};
-use aklight_common::record::{Extras, ExtrasBuf};
-use aklight_store::RETAIN;
+use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
+use aklight_store::RETAIN_HEADER;
 
 use super::packet::Message;
 use super::properties::{
-    CONTENT_TYPE, CORRELATION_DATA, MESSAGE_EXPIRY, PAYLOAD_FORMAT, RESPONSE_TOPIC, USER_PROPERTY,
-    Value, is_topic_name, put_property, text_of,
+    CONTENT_TYPE, CORRELATION_DATA, MESSAGE_EXPIRY, PAYLOAD_FORMAT, PropertyValue, RESPONSE_TOPIC,
+    USER_PROPERTY, as_valid_str, is_topic_name, put_property,
 };
 use super::reason::{IMPLEMENTATION_SPECIFIC_ERROR, Reason};
 
@@ -30,52 +30,56 @@ const PROPERTIES: [(u8, &str); 5] = [
 ];
 
 fn is_reserved(name: &str) -> bool {
-    [QOS, SENDER, RETAIN].contains(&name) || PROPERTIES.iter().any(|(_, header)| *header == name)
+    [QOS, SENDER, RETAIN_HEADER].contains(&name)
+        || PROPERTIES.iter().any(|(_, header)| *header == name)
 }
 
 /// Returns the headers for a message.
-pub(super) fn of(message: &Message<'_>, sender: Option<&str>) -> Result<ExtrasBuf, Reason> {
+pub(super) fn from_message(
+    message: &Message<'_>,
+    sender: Option<&str>,
+) -> Result<RecordAttributesBuf, Reason> {
     let refuse = |text: String| Err(Reason::new(IMPLEMENTATION_SPECIFIC_ERROR, text));
-    let mut extras = ExtrasBuf::default();
+    let mut attributes = RecordAttributesBuf::default();
     if message.qos != 1 {
-        extras.push(QOS, &[b'0' + message.qos]);
+        attributes.push(QOS, &[b'0' + message.qos]);
     }
     if message.retain {
         let seconds = message.properties.number(MESSAGE_EXPIRY).map(|it| it.to_string());
-        extras.push(RETAIN, seconds.unwrap_or_default().as_bytes());
+        attributes.push(RETAIN_HEADER, seconds.unwrap_or_default().as_bytes());
     }
     if let Some(sender) = sender {
-        extras.push(SENDER, sender.as_bytes());
+        attributes.push(SENDER, sender.as_bytes());
     }
     for (id, value) in message.properties.iter() {
-        let header = PROPERTIES.iter().find(|(known, _)| *known == id);
+        let header = PROPERTIES.iter().find(|(property, _)| *property == id);
         match (value, header) {
-            (Value::Number(number), Some((_, name))) => {
-                extras.push(name, number.to_string().as_bytes())
+            (PropertyValue::Number(number), Some((_, name))) => {
+                attributes.push(name, number.to_string().as_bytes())
             }
-            (Value::Bytes(bytes), Some((_, name))) => extras.push(name, bytes),
-            (Value::Pair(name, _), _)
+            (PropertyValue::Bytes(bytes), Some((_, name))) => attributes.push(name, bytes),
+            (PropertyValue::Pair(name, _), _)
                 if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len()) || is_reserved(name) =>
             {
                 return refuse(format!(
                     "the name of a user property has 1 to {HEADER_NAME_BYTES_MAX} bytes, and is not one that AKLight uses, such as {QOS}"
                 ));
             }
-            (Value::Pair(name, value), _) => extras.push(name, value.as_bytes()),
+            (PropertyValue::Pair(name, value), _) => attributes.push(name, value.as_bytes()),
             _ => {}
         }
     }
-    if extras.get().headers().count() > HEADERS_MAX {
+    if attributes.get().headers().count() > HEADERS_MAX {
         return refuse(format!(
             "a message has at most {HEADERS_MAX} properties, with its QoS and retain flag"
         ));
     }
-    Ok(extras)
+    Ok(attributes)
 }
 
 /// Returns the QoS with which a record was published.
-pub(super) fn qos(extras: Extras<'_>) -> u8 {
-    match extras.header(QOS) {
+pub(super) fn qos(attributes: RecordAttributes<'_>) -> u8 {
+    match attributes.header(QOS) {
         Some(b"0") => 0,
         Some(b"2") => 2,
         _ => 1,
@@ -87,33 +91,37 @@ fn number(bytes: &[u8]) -> Option<u32> {
 }
 
 /// Whether the message has expired, if it was stored `age_us` microseconds ago.
-pub(super) fn has_expired(extras: Extras<'_>, age_us: u64) -> bool {
-    let seconds = extras.header(PROPERTIES[1].1).and_then(number);
+pub(super) fn has_expired(attributes: RecordAttributes<'_>, age_us: u64) -> bool {
+    let seconds = attributes.header(PROPERTIES[1].1).and_then(number);
     // An expiry interval of 0 counts as one second, so that the message still reaches the connected subscribers.
     seconds.is_some_and(|seconds| age_us >= u64::from(seconds.max(1)) * 1_000_000)
 }
 
-/// Returns the encoded properties of a record. Headers that MQTT cannot carry are left out, because other protocols
+/// Returns the encoded properties of a record. Headers that MQTT cannot carry are omitted, because other protocols
 /// allow any bytes.
-pub(super) fn properties(extras: Extras<'_>, age_us: u64) -> Vec<u8> {
+pub(super) fn properties(attributes: RecordAttributes<'_>, age_us: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for (id, name) in PROPERTIES {
-        let Some(bytes) = extras.header(name) else { continue };
+        let Some(bytes) = attributes.header(name) else { continue };
         let value = match id {
-            PAYLOAD_FORMAT => number(bytes).filter(|format| *format <= 1).map(Value::Number),
+            PAYLOAD_FORMAT => {
+                number(bytes).filter(|format| *format <= 1).map(PropertyValue::Number)
+            }
             MESSAGE_EXPIRY => {
                 let age = u32::try_from(age_us / 1_000_000).unwrap_or(u32::MAX);
-                number(bytes).map(|seconds| Value::Number(seconds.saturating_sub(age)))
+                number(bytes).map(|seconds| PropertyValue::Number(seconds.saturating_sub(age)))
             }
-            CORRELATION_DATA => u16::try_from(bytes.len()).ok().map(|_| Value::Bytes(bytes)),
+            CORRELATION_DATA => {
+                u16::try_from(bytes.len()).ok().map(|_| PropertyValue::Bytes(bytes))
+            }
             RESPONSE_TOPIC if !is_topic_name(bytes) => None,
-            _ => text_of(bytes).map(|_| Value::Bytes(bytes)),
+            _ => as_valid_str(bytes).map(|_| PropertyValue::Bytes(bytes)),
         };
         value.into_iter().for_each(|value| put_property(&mut out, id, value));
     }
-    for (name, value) in extras.headers().filter(|(name, _)| !is_reserved(name)) {
-        if let Some((name, value)) = text_of(name.as_bytes()).zip(text_of(value)) {
-            put_property(&mut out, USER_PROPERTY, Value::Pair(name, value));
+    for (name, value) in attributes.headers().filter(|(name, _)| !is_reserved(name)) {
+        if let Some((name, value)) = as_valid_str(name.as_bytes()).zip(as_valid_str(value)) {
+            put_property(&mut out, USER_PROPERTY, PropertyValue::Pair(name, value));
         }
     }
     out

@@ -18,20 +18,20 @@ const SHARE: &str = "$share/";
 
 /// The kind of a subscription, which the prefix of its filter selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FilterKind {
     Plain,
     Last,
     Shared,
 }
 
-/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level` says that the sign is the
+/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level` is set if the sign is the
 /// first character of a topic level.
 fn is_escape(after: &str, is_level: bool) -> bool {
     let rest = after.trim_start_matches("25");
     rest.starts_with("7C") || is_level && rest.is_empty()
 }
 
-fn ours(name: &str) -> Cow<'_, str> {
+fn escape(name: &str) -> Cow<'_, str> {
     if !name.contains(['%', '|']) && !name.split('/').any(str::is_empty) {
         return Cow::Borrowed(name);
     }
@@ -50,7 +50,7 @@ fn ours(name: &str) -> Cow<'_, str> {
 }
 
 /// Returns MQTT's name for one of our topics.
-pub(super) fn name_of(topic: &str) -> Cow<'_, str> {
+pub(super) fn to_mqtt_name(topic: &str) -> Cow<'_, str> {
     if !topic.contains('%') {
         return Cow::Borrowed(topic);
     }
@@ -73,33 +73,33 @@ pub(super) fn name_of(topic: &str) -> Cow<'_, str> {
 }
 
 /// Returns our topic for the name in a PUBLISH packet.
-pub(super) fn topic_of(name: &str) -> Result<Cow<'_, str>, Reason> {
+pub(super) fn to_topic(name: &str) -> Result<Cow<'_, str>, Reason> {
     let invalid = |text: String| Reason::new(TOPIC_NAME_INVALID, text);
     if name.is_empty() || name.starts_with(LAST) || name.starts_with(SHARE) {
         return Err(invalid(format!("a topic must not be empty, or begin with {LAST} or {SHARE}")));
     }
-    let topic = ours(name);
+    let topic = escape(name);
     check_topic(topic.as_bytes()).map_err(|error| invalid(error.to_string()))?;
     Ok(topic)
 }
 
 /// Returns the kind and the pattern of a topic filter.
-pub(super) fn filter_of(filter: &str) -> Result<(Kind, Pattern), Reason> {
+pub(super) fn parse_filter(filter: &str) -> Result<(FilterKind, Pattern), Reason> {
     let invalid = |text: &str| Reason::new(TOPIC_FILTER_INVALID, text);
     let (kind, pattern) = match (filter.strip_prefix(LAST), filter.strip_prefix(SHARE)) {
-        (Some(pattern), _) => (Kind::Last, pattern),
+        (Some(pattern), _) => (FilterKind::Last, pattern),
         (_, Some(rest)) => {
             let is_name =
                 |group: &str| (1..=255).contains(&group.len()) && !group.contains(['+', '#']);
             let parts = rest.split_once('/').filter(|(group, _)| is_name(group));
-            (Kind::Shared, parts.ok_or_else(|| invalid("write $share/GROUP/FILTER"))?.1)
+            (FilterKind::Shared, parts.ok_or_else(|| invalid("write $share/GROUP/FILTER"))?.1)
         }
-        _ => (Kind::Plain, filter),
+        _ => (FilterKind::Plain, filter),
     };
     if pattern.is_empty() {
         return Err(invalid("a topic filter must not be empty"));
     }
-    Ok((kind, Pattern::new(&ours(pattern)).map_err(|error| invalid(&error.to_string()))?))
+    Ok((kind, Pattern::new(&escape(pattern)).map_err(|error| invalid(&error.to_string()))?))
 }
 
 #[cfg(test)]
@@ -110,21 +110,21 @@ mod tests {
 
     #[test]
     fn only_what_our_topics_cannot_hold_is_escaped() {
-        for (theirs, stored) in
+        for (mqtt, stored) in
             [("/a//b|c", "%/a/%/b%7Cc"), ("disk/%2Fdata/100%", "disk/%2Fdata/100%"), ("%", "%25")]
         {
-            assert_eq!(topic_of(theirs).as_deref(), Ok(stored));
+            assert_eq!(to_topic(mqtt).as_deref(), Ok(stored));
         }
     }
 
     proptest! {
         #[test]
-        fn a_name_leads_back_to_its_topic_in_both_directions(name in "(%|25|7C|[|/aé]){1,8}") {
-            let topic = topic_of(&name).expect("valid");
-            prop_assert_eq!(name_of(&topic), name.as_str());
+        fn names_and_topics_round_trip(name in "(%|25|7C|[|/aé]){1,8}") {
+            let topic = to_topic(&name).expect("valid");
+            prop_assert_eq!(to_mqtt_name(&topic), name.as_str());
             if check_topic(name.as_bytes()).is_ok() {
-                let shown = name_of(&name);
-                prop_assert_eq!(ours(&shown), name.as_str());
+                let shown = to_mqtt_name(&name);
+                prop_assert_eq!(escape(&shown), name.as_str());
             }
         }
     }

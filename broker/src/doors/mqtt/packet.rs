@@ -5,9 +5,9 @@
 use std::io;
 
 use super::properties::{
-    AUTHENTICATION_DATA, AUTHENTICATION_METHOD, CONTENT_TYPE, CORRELATION_DATA,
+    AUTHENTICATION_DATA, AUTHENTICATION_METHOD, CONTENT_TYPE, CORRELATION_DATA, Decoder,
     MAXIMUM_PACKET_SIZE, MESSAGE_EXPIRY, PAYLOAD_FORMAT, Properties, REASON_STRING,
-    RECEIVE_MAXIMUM, REQUEST_PROBLEM, REQUEST_RESPONSE, RESPONSE_TOPIC, Reader, SERVER_REFERENCE,
+    RECEIVE_MAXIMUM, REQUEST_PROBLEM, REQUEST_RESPONSE, RESPONSE_TOPIC, SERVER_REFERENCE,
     SESSION_EXPIRY, SUBSCRIPTION_ID, TOPIC_ALIAS, TOPIC_ALIAS_MAXIMUM, WILL_DELAY,
 };
 use super::reason::{Reason, SUCCESS, UNSUPPORTED_PROTOCOL_VERSION};
@@ -28,9 +28,9 @@ pub const PINGREQ: u8 = 0xc0;
 pub const PINGRESP: u8 = 0xd0;
 pub const DISCONNECT: u8 = 0xe0;
 
-const OF_MESSAGE: [u8; 5] =
+const MESSAGE_PROPERTIES: [u8; 5] =
     [PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION_DATA];
-const OF_CONNECT: [u8; 8] = [
+const CONNECT_PROPERTIES: [u8; 8] = [
     SESSION_EXPIRY,
     RECEIVE_MAXIMUM,
     MAXIMUM_PACKET_SIZE,
@@ -67,7 +67,7 @@ pub struct Connect<'a> {
 /// The topic filters of a packet, each with its subscription options. These are 0 in UNSUBSCRIBE.
 #[derive(Debug, Clone)]
 pub struct Filters<'a> {
-    rest: Reader<'a>,
+    rest: Decoder<'a>,
     has_options: bool,
 }
 
@@ -78,7 +78,7 @@ pub enum Packet<'a> {
         id: u16,
         message: Message<'a>,
     },
-    /// PUBACK, PUBREC, PUBREL or PUBCOMP, as `kind` says.
+    /// PUBACK, PUBREC, PUBREL or PUBCOMP, depending on `kind`.
     Ack {
         kind: u8,
         id: u16,
@@ -108,12 +108,12 @@ impl<'a> Iterator for Filters<'a> {
     }
 }
 
-/// Returns the length of the packet that begins with these bytes, or `None` if more bytes are needed to tell.
+/// Returns the length of the packet that begins with these bytes, or `None` if more bytes are needed.
 ///
 /// # Errors
 /// When the length is not valid.
-pub fn length(bytes: &[u8]) -> io::Result<Option<usize>> {
-    let mut r = Reader(bytes.get(1..).unwrap_or_default());
+pub fn frame_length(bytes: &[u8]) -> io::Result<Option<usize>> {
+    let mut r = Decoder(bytes.get(1..).unwrap_or_default());
     let is_complete = r.0.len() >= 4 || r.0.iter().any(|byte| *byte < 0x80);
     match r.varint() {
         Some(rest) => Ok(Some(bytes.len() - r.0.len() + rest as usize)),
@@ -129,19 +129,19 @@ fn malformed() -> Reason {
 }
 
 /// The rest of a packet, and the version in which it is read.
-struct Body<'a> {
-    r: Reader<'a>,
+struct PacketBody<'a> {
+    r: Decoder<'a>,
     is_v5: bool,
 }
 
-impl<'a> Body<'a> {
-    fn of(frame: &'a [u8], is_v5: bool) -> Result<(u8, Self), Reason> {
-        let mut r = Reader(frame);
+impl<'a> PacketBody<'a> {
+    fn from_frame(frame: &'a [u8], is_v5: bool) -> Result<(u8, Self), Reason> {
+        let mut r = Decoder(frame);
         let (first, _length) = r.byte().zip(r.varint()).ok_or_else(malformed)?;
         Ok((first, Self { r, is_v5 }))
     }
 
-    fn read<T>(&mut self, read: impl FnOnce(&mut Reader<'a>) -> Option<T>) -> Result<T, Reason> {
+    fn read<T>(&mut self, read: impl FnOnce(&mut Decoder<'a>) -> Option<T>) -> Result<T, Reason> {
         read(&mut self.r).ok_or_else(malformed)
     }
 
@@ -153,7 +153,7 @@ impl<'a> Body<'a> {
         if self.is_v5 { self.r.properties(allowed) } else { Ok(Properties::default()) }
     }
 
-    /// Reads a reason code and properties, both of which may be left out.
+    /// Reads a reason code and properties, both of which may be omitted.
     fn reason(&mut self, allowed: &[u8]) -> Result<(u8, Properties<'a>), Reason> {
         let reason = if self.is_v5 { self.r.byte() } else { None };
         let properties =
@@ -182,10 +182,10 @@ impl<'a> Body<'a> {
 }
 
 /// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is not an
-/// MQTT CONNECT, in which case no answer is possible.
+/// MQTT CONNECT, in which case no response is possible.
 #[must_use]
 pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>)> {
-    let (CONNECT, mut body) = Body::of(frame, false).ok()? else { return None };
+    let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else { return None };
     let (name, level) = (body.r.string()?, body.r.byte()?);
     // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
     let (is_bridge, level) = (level & 0x80 != 0, level & 0x7f);
@@ -200,23 +200,24 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<Connect<'_>, Reason>
     Some((body.is_v5, connect))
 }
 
-fn connect<'a>(body: &mut Body<'a>, is_bridge: bool) -> Result<Connect<'a>, Reason> {
-    let (flags, keep_alive) = (body.read(Reader::byte)?, body.read(Reader::u16)?);
+fn connect<'a>(body: &mut PacketBody<'a>, is_bridge: bool) -> Result<Connect<'a>, Reason> {
+    let (flags, keep_alive) = (body.read(Decoder::byte)?, body.read(Decoder::u16)?);
     let has = |bit: u8| flags & 1 << bit != 0;
     let (qos, retain) = (flags >> 3 & 3, has(5));
     if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
         return Err(Reason::malformed("the flags of CONNECT are not valid"));
     }
-    let (properties, client_id) = (body.properties(&OF_CONNECT)?, body.read(Reader::string)?);
+    let (properties, client_id) =
+        (body.properties(&CONNECT_PROPERTIES)?, body.read(Decoder::string)?);
     let mut will = None;
     if has(2) {
-        let [a, b, c, d, e] = OF_MESSAGE;
+        let [a, b, c, d, e] = MESSAGE_PROPERTIES;
         let properties = body.properties(&[a, b, c, d, e, WILL_DELAY])?;
-        let (topic, payload) = (body.read(Reader::string)?, body.read(Reader::binary)?);
+        let (topic, payload) = (body.read(Decoder::string)?, body.read(Decoder::binary)?);
         will = Some(Message { topic, qos, retain, properties, payload });
     }
-    let user = has(7).then(|| body.read(Reader::string)).transpose()?;
-    let password = has(6).then(|| body.read(Reader::binary)).transpose()?;
+    let user = has(7).then(|| body.read(Decoder::string)).transpose()?;
+    let password = has(6).then(|| body.read(Decoder::binary)).transpose()?;
     body.end(Connect {
         is_bridge,
         clean_start: has(1),
@@ -234,16 +235,16 @@ fn connect<'a>(body: &mut Body<'a>, is_bridge: bool) -> Result<Connect<'a>, Reas
 /// # Errors
 /// When the packet is not valid, or a client may not send it.
 pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
-    let (first, mut body) = Body::of(frame, is_v5)?;
+    let (first, mut body) = PacketBody::from_frame(frame, is_v5)?;
     let packet = match first {
         _ if first & 0xf0 == PUBLISH => {
             let (is_duplicate, qos, retain) = (first & 8 != 0, first >> 1 & 3, first & 1 != 0);
             if qos == 3 || qos == 0 && is_duplicate {
                 return Err(malformed());
             }
-            let topic = body.read(Reader::string)?;
+            let topic = body.read(Decoder::string)?;
             let id = if qos > 0 { body.id()? } else { 0 };
-            let [a, b, c, d, e] = OF_MESSAGE;
+            let [a, b, c, d, e] = MESSAGE_PROPERTIES;
             let properties = body.properties(&[a, b, c, d, e, TOPIC_ALIAS])?;
             let payload = std::mem::take(&mut body.r.0);
             Packet::Publish { id, message: Message { topic, qos, retain, properties, payload } }

@@ -26,7 +26,7 @@ pub(super) const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
 /// The value of a property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Value<'a> {
+pub(super) enum PropertyValue<'a> {
     Number(u32),
     Bytes(&'a [u8]),
     Pair(&'a str, &'a str),
@@ -44,7 +44,7 @@ const fn width(id: u8) -> Option<usize> {
 
 /// Returns the bytes as text if every client accepts them as a string. A receiver may close the connection for a
 /// control character or a non-character (section 1.5.4), and Mosquitto's library does.
-pub(super) fn text_of(bytes: &[u8]) -> Option<&str> {
+pub(super) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
     let is_refused = |c: char| {
         c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
     };
@@ -54,9 +54,9 @@ pub(super) fn text_of(bytes: &[u8]) -> Option<&str> {
 
 /// The bytes of a packet that are not read yet. Each method returns `None` if they end too early or are not valid.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct Decoder<'a>(pub(super) &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> Decoder<'a> {
     pub(super) fn byte(&mut self) -> Option<u8> {
         self.0.split_off_first().copied()
     }
@@ -84,20 +84,22 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn string(&mut self) -> Option<&'a str> {
-        text_of(self.binary()?)
+        as_valid_str(self.binary()?)
     }
 
-    fn property(&mut self) -> Option<(u8, Value<'a>)> {
+    fn property(&mut self) -> Option<(u8, PropertyValue<'a>)> {
         let id = self.byte()?;
         let value = match (id, width(id)) {
             (_, Some(width)) => {
                 let bytes = self.0.split_off(..width)?;
-                Value::Number(bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)))
+                PropertyValue::Number(
+                    bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)),
+                )
             }
-            (SUBSCRIPTION_ID, _) => Value::Number(self.varint()?),
-            (CORRELATION_DATA | AUTHENTICATION_DATA, _) => Value::Bytes(self.binary()?),
-            (USER_PROPERTY, _) => Value::Pair(self.string()?, self.string()?),
-            _ => Value::Bytes(self.string()?.as_bytes()),
+            (SUBSCRIPTION_ID, _) => PropertyValue::Number(self.varint()?),
+            (CORRELATION_DATA | AUTHENTICATION_DATA, _) => PropertyValue::Bytes(self.binary()?),
+            (USER_PROPERTY, _) => PropertyValue::Pair(self.string()?, self.string()?),
+            _ => PropertyValue::Bytes(self.string()?.as_bytes()),
         };
         Some((id, value))
     }
@@ -106,7 +108,7 @@ impl<'a> Reader<'a> {
     pub(super) fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
         let malformed = || Reason::malformed("the properties of a packet are not valid");
         let length = self.varint().ok_or_else(malformed)? as usize;
-        let all = Reader(self.0.split_off(..length).ok_or_else(malformed)?);
+        let all = Decoder(self.0.split_off(..length).ok_or_else(malformed)?);
         let (mut rest, mut seen) = (all, 0_u64);
         while !rest.0.is_empty() {
             let (id, value) = rest.property().ok_or_else(malformed)?;
@@ -114,11 +116,12 @@ impl<'a> Reader<'a> {
                 continue;
             }
             let is_valid = match (id, value) {
-                (RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID, Value::Number(n)) => {
-                    n > 0
-                }
-                (_, Value::Number(number)) if width(id) == Some(1) => number <= 1,
-                (RESPONSE_TOPIC, Value::Bytes(topic)) => is_topic_name(topic),
+                (
+                    RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID,
+                    PropertyValue::Number(n),
+                ) => n > 0,
+                (_, PropertyValue::Number(number)) if width(id) == Some(1) => number <= 1,
+                (RESPONSE_TOPIC, PropertyValue::Bytes(topic)) => is_topic_name(topic),
                 _ => true,
             };
             if !allowed.contains(&id) || seen & 1 << id != 0 || !is_valid {
@@ -140,21 +143,21 @@ pub(super) fn is_topic_name(text: &[u8]) -> bool {
 
 /// A checked list of properties.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Properties<'a>(Reader<'a>);
+pub struct Properties<'a>(Decoder<'a>);
 
 impl<'a> Properties<'a> {
-    pub(super) fn iter(self) -> impl Iterator<Item = (u8, Value<'a>)> {
+    pub(super) fn iter(self) -> impl Iterator<Item = (u8, PropertyValue<'a>)> {
         let mut rest = self.0;
         std::iter::from_fn(move || rest.property())
     }
 
     pub(super) fn has(self, id: u8) -> bool {
-        self.iter().any(|(known, _)| known == id)
+        self.iter().any(|(other, _)| other == id)
     }
 
     pub(super) fn number(self, id: u8) -> Option<u32> {
         self.iter().find_map(|property| match property {
-            (known, Value::Number(number)) if known == id => Some(number),
+            (other, PropertyValue::Number(number)) if other == id => Some(number),
             _ => None,
         })
     }
@@ -170,15 +173,15 @@ pub(super) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-pub(super) fn put_property(out: &mut Vec<u8>, id: u8, value: Value<'_>) {
+pub(super) fn put_property(out: &mut Vec<u8>, id: u8, value: PropertyValue<'_>) {
     out.push(id);
     match (value, width(id)) {
-        (Value::Number(number), Some(width)) => {
+        (PropertyValue::Number(number), Some(width)) => {
             out.extend_from_slice(&number.to_be_bytes()[4 - width..])
         }
-        (Value::Number(number), None) => put_varint(out, number as usize),
-        (Value::Bytes(bytes), _) => put_binary(out, bytes),
-        (Value::Pair(name, value), _) => {
+        (PropertyValue::Number(number), None) => put_varint(out, number as usize),
+        (PropertyValue::Bytes(bytes), _) => put_binary(out, bytes),
+        (PropertyValue::Pair(name, value), _) => {
             put_binary(out, name.as_bytes());
             put_binary(out, value.as_bytes());
         }

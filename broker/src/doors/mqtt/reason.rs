@@ -1,6 +1,6 @@
 //! The reason codes of MQTT 5 (section 2.4), and the translation of the store's errors into them.
 
-use aklight_auth::Denial;
+use aklight_auth::AuthError;
 use aklight_store::StoreError;
 
 pub(super) const SUCCESS: u8 = 0;
@@ -62,8 +62,10 @@ impl Reason {
 impl From<StoreError> for Reason {
     fn from(error: StoreError) -> Self {
         let code = match &error {
-            StoreError::Denied(Denial::Unavailable(_)) => SERVER_BUSY,
-            StoreError::Denied(Denial::TooMany { .. }) | StoreError::Refused(_) => QUOTA_EXCEEDED,
+            StoreError::Denied(AuthError::Unavailable(_)) => SERVER_BUSY,
+            StoreError::Denied(AuthError::RateLimited { .. }) | StoreError::Refused(_) => {
+                QUOTA_EXCEEDED
+            }
             StoreError::Denied(_) | StoreError::Forbidden(_) => NOT_AUTHORIZED,
             StoreError::Invalid(_) | StoreError::NoQueue(_) => IMPLEMENTATION_SPECIFIC_ERROR,
             _ => SERVER_BUSY,

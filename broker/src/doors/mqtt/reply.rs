@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use super::packet::{CONNACK, Connect, DISCONNECT, PUBLISH, SUBACK};
 use super::properties::{
-    MAXIMUM_PACKET_SIZE, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM, TOPIC_ALIAS,
-    TOPIC_ALIAS_MAXIMUM, Value, put_binary, put_property, put_varint, text_of,
+    MAXIMUM_PACKET_SIZE, PropertyValue, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM,
+    TOPIC_ALIAS, TOPIC_ALIAS_MAXIMUM, as_valid_str, put_binary, put_property, put_varint,
 };
 use super::reason::{
     BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID, MALFORMED_PACKET, NOT_AUTHORIZED,
@@ -19,7 +19,7 @@ const WINDOW_MAX: usize = 256;
 pub(super) const ALIASES_MAX: u32 = 64;
 
 /// The protocol version and the limits that a client has declared in CONNECT.
-pub(super) struct Peer {
+pub(super) struct ClientEncoder {
     pub(super) is_v5: bool,
     pub(super) is_bridge: bool,
     /// The number of messages that may be in flight to the client.
@@ -31,7 +31,7 @@ pub(super) struct Peer {
 }
 
 /// A PUBLISH packet for a client.
-pub(super) struct Outgoing<'a> {
+pub(super) struct OutgoingPublish<'a> {
     /// The bits DUP, QoS and RETAIN.
     pub(super) flags: u8,
     pub(super) id: Option<u16>,
@@ -40,19 +40,22 @@ pub(super) struct Outgoing<'a> {
     pub(super) payload: &'a [u8],
 }
 
-impl Peer {
+impl ClientEncoder {
     /// Reads the properties of CONNECT.
     pub(super) fn new(is_v5: bool, connect: Option<&Connect<'_>>) -> Self {
-        let said = connect.map(|it| it.properties).unwrap_or_default();
+        let properties = connect.map(|it| it.properties).unwrap_or_default();
         Self {
             is_v5,
             is_bridge: connect.is_some_and(|it| it.is_bridge),
-            window: said
+            window: properties
                 .number(RECEIVE_MAXIMUM)
                 .map_or(WINDOW_MAX, |max| WINDOW_MAX.min(max as usize)),
-            packet_bytes_max: said.number(MAXIMUM_PACKET_SIZE).unwrap_or(u32::MAX) as usize,
-            wants_reasons: said.number(REQUEST_PROBLEM) != Some(0),
-            aliases_max: said.number(TOPIC_ALIAS_MAXIMUM).unwrap_or_default().min(ALIASES_MAX),
+            packet_bytes_max: properties.number(MAXIMUM_PACKET_SIZE).unwrap_or(u32::MAX) as usize,
+            wants_reasons: properties.number(REQUEST_PROBLEM) != Some(0),
+            aliases_max: properties
+                .number(TOPIC_ALIAS_MAXIMUM)
+                .unwrap_or_default()
+                .min(ALIASES_MAX),
             aliases: HashMap::new(),
         }
     }
@@ -85,7 +88,7 @@ impl Peer {
     }
 
     /// Appends a packet with a reason string, or without one if that makes it too large.
-    fn put_explained(
+    fn put_with_reason(
         &self,
         out: &mut Vec<u8>,
         first: u8,
@@ -94,8 +97,8 @@ impl Peer {
         tail: &[u8],
     ) {
         let mut properties = Vec::new();
-        if let Some(text) = text.and_then(|text| text_of(text.as_bytes())) {
-            put_property(&mut properties, REASON_STRING, Value::Bytes(text.as_bytes()));
+        if let Some(text) = text.and_then(|text| as_valid_str(text.as_bytes())) {
+            put_property(&mut properties, REASON_STRING, PropertyValue::Bytes(text.as_bytes()));
         }
         if !self.put(out, first, head, &properties, tail) {
             self.put(out, first, head, &[], tail);
@@ -118,17 +121,17 @@ impl Peer {
             NOT_AUTHORIZED => 5,
             _ => 3,
         };
-        self.put_explained(out, CONNACK, &[0, code], Some(&reason.text), &[]);
+        self.put_with_reason(out, CONNACK, &[0, code], Some(&reason.text), &[]);
     }
 
     /// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
-    pub(super) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, refusal: Option<&Reason>) {
+    pub(super) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, error: Option<&Reason>) {
         let [high, low] = id.to_be_bytes();
-        match refusal.filter(|_| self.is_v5) {
+        match error.filter(|_| self.is_v5) {
             None => out.extend_from_slice(&[kind, 2, high, low]),
             Some(Reason { code, text }) => {
                 let text = Some(text.as_str()).filter(|_| self.wants_reasons);
-                self.put_explained(out, kind, &[high, low, *code], text, &[]);
+                self.put_with_reason(out, kind, &[high, low, *code], text, &[]);
             }
         }
     }
@@ -148,30 +151,30 @@ impl Peer {
         };
         let codes: Vec<_> =
             results.iter().filter(|_| self.is_v5 || kind == SUBACK).map(code).collect();
-        let refusal = results.iter().find_map(|result| result.as_ref().err());
-        let text = refusal.filter(|_| self.wants_reasons).map(|reason| reason.text.as_str());
-        self.put_explained(out, kind, &id.to_be_bytes(), text, &codes);
+        let error = results.iter().find_map(|result| result.as_ref().err());
+        let text = error.filter(|_| self.wants_reasons).map(|reason| reason.text.as_str());
+        self.put_with_reason(out, kind, &id.to_be_bytes(), text, &codes);
     }
 
     /// Appends DISCONNECT, which a server may send only in MQTT 5.
     pub(super) fn disconnect(&self, out: &mut Vec<u8>, reason: &Reason) {
         if self.is_v5 {
-            self.put_explained(out, DISCONNECT, &[reason.code], Some(&reason.text), &[]);
+            self.put_with_reason(out, DISCONNECT, &[reason.code], Some(&reason.text), &[]);
         }
     }
 
     /// Appends PUBLISH. Returns false if it is too large for the client. Each new topic gets an alias until the
     /// client's limit of aliases is reached.
-    pub(super) fn publish(&mut self, out: &mut Vec<u8>, packet: Outgoing<'_>) -> bool {
-        let Outgoing { flags, id, topic, mut properties, payload } = packet;
-        let known = self.aliases.get(topic).copied();
+    pub(super) fn publish(&mut self, out: &mut Vec<u8>, packet: OutgoingPublish<'_>) -> bool {
+        let OutgoingPublish { flags, id, topic, mut properties, payload } = packet;
+        let existing = self.aliases.get(topic).copied();
         let new = Some(self.aliases.len() as u32 + 1)
-            .filter(|next| known.is_none() && *next <= self.aliases_max);
-        if let Some(alias) = known.or(new) {
-            put_property(&mut properties, TOPIC_ALIAS, Value::Number(alias));
+            .filter(|next| existing.is_none() && *next <= self.aliases_max);
+        if let Some(alias) = existing.or(new) {
+            put_property(&mut properties, TOPIC_ALIAS, PropertyValue::Number(alias));
         }
         let mut head = Vec::with_capacity(topic.len() + 4);
-        put_binary(&mut head, if known.is_some() { b"" } else { topic.as_bytes() });
+        put_binary(&mut head, if existing.is_some() { b"" } else { topic.as_bytes() });
         head.extend(id.into_iter().flat_map(u16::to_be_bytes));
         let fits = self.put(out, PUBLISH | flags, &head, &properties, payload);
         self.aliases.extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));

@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 /// A partition and an offset.
 pub(super) type Position = (u32, u64);
 
-pub(super) fn in_log((partition, offset): Position) -> (PartitionId, Offset) {
+pub(super) fn to_log_position((partition, offset): Position) -> (PartitionId, Offset) {
     (PartitionId(partition), Offset(offset))
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Session {
-    /// The subscriptions, by their topic filters. They are boxed, because a `BTreeMap` node always allocates room for
+    /// The subscriptions, by their topic filters. They are boxed, because a `BTreeMap` node always allocates space for
     /// eleven values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) subscriptions: BTreeMap<String, Box<Subscription>>,
@@ -31,7 +31,7 @@ pub(super) struct Session {
     pub(super) half_sent: Vec<Position>,
     /// The messages that are in flight to the client, oldest first.
     #[serde(skip_serializing_if = "VecDeque::is_empty")]
-    pub(super) sent: VecDeque<Sent>,
+    pub(super) sent: VecDeque<InFlightMessage>,
     /// The QoS 2 messages for which the client has not sent PUBREL yet. Maps each packet identifier to the message's
     /// sequence number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -58,12 +58,13 @@ pub(super) struct Subscription {
     pub(super) start: Vec<u64>,
     /// The retained or newest records that must still be sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) owed: Option<Owed>,
+    #[serde(rename = "owed")]
+    pub(super) pending_retained: Option<PendingRetained>,
 }
 
 /// The range of the log whose retained or newest records must still be sent to a subscription.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Owed {
+pub(super) struct PendingRetained {
     /// The first position. Positions are ordered by partition, and then by offset.
     pub(super) from: Position,
     /// The end of each partition. Later records are delivered as new ones.
@@ -72,7 +73,7 @@ pub(super) struct Owed {
 
 impl Subscription {
     /// The options of a bridge: No Local and Retain As Published.
-    pub(super) const OF_BRIDGE: u8 = 4 | 8;
+    pub(super) const BRIDGE_OPTIONS: u8 = 4 | 8;
 
     pub(super) const fn qos(&self) -> u8 {
         self.options & 3
@@ -94,7 +95,7 @@ impl Subscription {
 
 /// Why a record is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Source {
+pub(super) enum DeliverySource {
     Plain,
     /// A filter that begins with `$last/`. The topic is sent with the same prefix.
     Last,
@@ -104,7 +105,7 @@ pub(super) enum Source {
 
 /// When a message gets the flag RETAIN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Retain {
+pub(super) enum RetainMode {
     Never,
     AsPublished,
     Always,
@@ -114,10 +115,10 @@ pub(super) enum Retain {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Delivery {
     pub(super) at: Position,
-    pub(super) source: Source,
+    pub(super) source: DeliverySource,
     /// The maximum QoS. A message that was published with a lower QoS is sent with the lower QoS.
     pub(super) qos: u8,
-    pub(super) retain: Retain,
+    pub(super) retain: RetainMode,
     /// The identifiers of the subscriptions that match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) ids: Vec<u32>,
@@ -125,16 +126,16 @@ pub(super) struct Delivery {
 
 impl Delivery {
     /// Returns a delivery that belongs to no subscription yet.
-    pub(super) const fn new(at: Position, source: Source) -> Self {
-        Self { at, source, qos: 0, retain: Retain::Never, ids: Vec::new() }
+    pub(super) const fn new(at: Position, source: DeliverySource) -> Self {
+        Self { at, source, qos: 0, retain: RetainMode::Never, ids: Vec::new() }
     }
 
     /// Adds a matching subscription: applies its QoS, its identifier and its option Retain As Published.
-    pub(super) fn serve(mut self, subscription: &Subscription) -> Self {
+    pub(super) fn with_subscription(mut self, subscription: &Subscription) -> Self {
         self.qos = self.qos.max(subscription.qos());
         self.ids.extend(subscription.id);
         if subscription.keeps_retain_flag() {
-            self.retain = Retain::AsPublished;
+            self.retain = RetainMode::AsPublished;
         }
         self
     }
@@ -142,10 +143,10 @@ impl Delivery {
 
 /// A message that is in flight to the client.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Sent {
+pub(super) struct InFlightMessage {
     /// The packet identifier.
     pub(super) id: u16,
-    /// The message, or `None` once the client has answered PUBREC.
+    /// The message, or `None` once the client has sent PUBREC.
     pub(super) delivery: Option<Delivery>,
     /// Whether it was sent on this connection.
     #[serde(skip)]

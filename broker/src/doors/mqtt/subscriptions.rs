@@ -7,57 +7,63 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use aklight_common::record::{ExtrasBuf, Record};
+use aklight_common::record::{Record, RecordAttributesBuf};
 use aklight_common::tree::PatternTree;
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_store::reading::{Batch, Due, Live, Watch};
-use aklight_store::{Access, StoreError};
+use aklight_store::reading::{Batch, PatternWatch, PendingRecords, SubscriptionSet};
+use aklight_store::{StoreError, StoreHandle};
 use futures_util::future::select_all;
 use tokio::sync::watch;
 
 use super::headers::SENDER;
-use super::names::Kind;
-use super::session::{Delivery, Position, Session, Source, Subscription};
+use super::names::FilterKind;
+use super::session::{Delivery, DeliverySource, Position, Session, Subscription};
 
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
 const WATCHED_MAX: usize = 32;
 
 /// The memory for the records that are read ahead in one partition, in bytes. The last record may exceed the limit.
-pub(super) const AHEAD_BYTES: usize = 256 << 10;
+pub(super) const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// A record that was read for a client.
-pub(super) struct Loaded {
+pub(super) struct LoadedRecord {
     pub(super) delivery: Delivery,
     pub(super) time_us: u64,
     pub(super) topic: String,
     pub(super) payload: Vec<u8>,
-    pub(super) extras: ExtrasBuf,
+    pub(super) attributes: RecordAttributesBuf,
 }
 
-impl Loaded {
+impl LoadedRecord {
     pub(super) fn new(delivery: Delivery, record: &Record<'_>) -> Self {
         let (topic, payload) = (record.topic.to_owned(), record.payload.to_vec());
-        Self { delivery, time_us: record.time_us, topic, payload, extras: record.extras.to_buf() }
+        Self {
+            delivery,
+            time_us: record.time_us,
+            topic,
+            payload,
+            attributes: record.attributes.to_buf(),
+        }
     }
 
     /// Returns the approximate memory that a record takes when it is loaded, in bytes.
     pub(super) fn bytes(record: &Record<'_>) -> usize {
-        size_of::<Self>() + record.topic.len() + record.payload.len() + record.extras.size()
+        size_of::<Self>() + record.topic.len() + record.payload.len() + record.attributes.size()
     }
 }
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    /// The plain subscriptions, and those with `$last/`. They are boxed, because each tree node reserves room for two.
+    /// The plain subscriptions, and those with `$last/`. They are boxed, because each tree node reserves space for two.
     trees: [PatternTree<Box<Subscription>>; 2],
-    live: Live,
+    subscription_set: SubscriptionSet,
     /// The subscribed patterns. `watches` has a watch for each, at the same index. Above `WATCHED_MAX` patterns, both
     /// lists are empty and `commits` is used instead.
     watched: Vec<Pattern>,
-    watches: Vec<Watch>,
+    watches: Vec<PatternWatch>,
     commits: Option<watch::Receiver<u64>>,
     /// The records that were read ahead, by partition. The list is empty if there are none.
-    ahead: Vec<VecDeque<Loaded>>,
+    read_ahead: Vec<VecDeque<LoadedRecord>>,
     /// Whether the log may have more records for the subscriptions.
     has_more: bool,
 }
@@ -66,37 +72,38 @@ impl Subscriptions {
     /// Adds or replaces a subscription. `next` holds the session's positions, and is empty if it has none.
     pub(super) fn add(
         &mut self,
-        access: &Access,
-        (kind, pattern): (Kind, &Pattern),
+        handle: &StoreHandle,
+        (kind, pattern): (FilterKind, &Pattern),
         subscription: &Subscription,
         next: &[u64],
     ) {
         let next = match next {
-            _ if !self.live.is_empty() => (0..)
-                .map(|id| self.live.next(PartitionId(id)))
+            _ if !self.subscription_set.is_empty() => (0..)
+                .map(|id| self.subscription_set.next(PartitionId(id)))
                 .take(subscription.start.len())
                 .collect(),
             [] => subscription.start.iter().copied().map(Offset).collect(),
             next => next.iter().copied().map(Offset).collect(),
         };
-        self.trees[usize::from(kind == Kind::Last)].insert(pattern, Box::new(subscription.clone()));
-        self.live.subscribe(pattern, next);
+        self.trees[usize::from(kind == FilterKind::Last)]
+            .insert(pattern, Box::new(subscription.clone()));
+        self.subscription_set.subscribe(pattern, next);
         if self.commits.is_none() && !self.watched.contains(pattern) {
             self.watched.push(pattern.clone());
-            self.watches.push(access.watch(pattern.clone()));
+            self.watches.push(handle.watch(pattern.clone()));
         }
         if self.watched.len() > WATCHED_MAX {
             (self.watched, self.watches, self.commits) =
-                (Vec::new(), Vec::new(), Some(access.commits()));
+                (Vec::new(), Vec::new(), Some(handle.commits()));
         }
         self.has_more = true;
     }
 
     /// Removes a subscription. Records that were read ahead for it are still delivered, as the standard allows.
-    pub(super) fn remove(&mut self, (kind, pattern): (Kind, &Pattern)) {
-        self.trees[usize::from(kind == Kind::Last)].remove(pattern);
+    pub(super) fn remove(&mut self, (kind, pattern): (FilterKind, &Pattern)) {
+        self.trees[usize::from(kind == FilterKind::Last)].remove(pattern);
         if self.trees.iter().all(|tree| tree.get(pattern).is_none()) {
-            self.live.unsubscribe(pattern);
+            self.subscription_set.unsubscribe(pattern);
             if let Some(nth) = self.watched.iter().position(|watched| watched == pattern) {
                 self.watched.swap_remove(nth);
                 self.watches.swap_remove(nth);
@@ -117,12 +124,15 @@ impl Subscriptions {
     }
 
     /// Writes to the session the position at which delivery continues in each partition.
-    pub(super) fn note_positions(&self, session: &mut Session, partitions: usize) {
-        session.next =
-            (0..partitions).filter(|_| !self.live.is_empty()).map(|nth| self.unsent(nth)).collect();
+    pub(super) fn update_positions(&self, session: &mut Session, partitions: usize) {
+        session.next = (0..partitions)
+            .filter(|_| !self.subscription_set.is_empty())
+            .map(|nth| self.unsent(nth))
+            .collect();
         session.half_sent.retain(|(id, offset)| session.next.get(*id as usize) == Some(offset));
-        for Loaded { delivery, .. } in self.ahead.iter().filter_map(VecDeque::front) {
-            if delivery.source == Source::Last && !session.half_sent.contains(&delivery.at) {
+        for LoadedRecord { delivery, .. } in self.read_ahead.iter().filter_map(VecDeque::front) {
+            if delivery.source == DeliverySource::Last && !session.half_sent.contains(&delivery.at)
+            {
                 session.half_sent.push(delivery.at);
             }
         }
@@ -130,21 +140,21 @@ impl Subscriptions {
 
     /// Returns the first offset of a partition that was neither sent nor skipped.
     pub(super) fn unsent(&self, partition: usize) -> u64 {
-        match self.ahead.get(partition).and_then(VecDeque::front) {
+        match self.read_ahead.get(partition).and_then(VecDeque::front) {
             Some(unsent) => unsent.delivery.at.1,
-            None => self.live.next(PartitionId(partition as u32)).0,
+            None => self.subscription_set.next(PartitionId(partition as u32)).0,
         }
     }
 
     /// Whether there may be a record to deliver.
     pub(super) const fn has_more(&self) -> bool {
-        self.has_more || !self.ahead.is_empty()
+        self.has_more || !self.read_ahead.is_empty()
     }
 
     /// Waits until the log may have new records for the subscriptions. Never returns if `has_more` is already set.
     pub(super) async fn changed(&mut self) {
         match &mut self.commits {
-            _ if self.has_more || self.live.is_empty() => std::future::pending().await,
+            _ if self.has_more || self.subscription_set.is_empty() => std::future::pending().await,
             // The sender lives as long as the store.
             Some(commits) => drop(commits.changed().await),
             None => drop(
@@ -155,87 +165,104 @@ impl Subscriptions {
     }
 
     /// Returns the oldest record that was read ahead.
-    pub(super) fn pop(&mut self) -> Option<Loaded> {
-        let filled = self.ahead.iter_mut().filter(|ahead| !ahead.is_empty());
-        let oldest = filled.min_by_key(|ahead| ahead[0].time_us)?.pop_front();
-        if self.ahead.iter().all(VecDeque::is_empty) {
-            self.ahead = Vec::new();
+    pub(super) fn pop(&mut self) -> Option<LoadedRecord> {
+        let filled = self.read_ahead.iter_mut().filter(|read_ahead| !read_ahead.is_empty());
+        let oldest = filled.min_by_key(|read_ahead| read_ahead[0].time_us)?.pop_front();
+        if self.read_ahead.iter().all(VecDeque::is_empty) {
+            self.read_ahead = Vec::new();
         }
         oldest
     }
 
     /// Reads ahead, unless records from the previous read are still waiting.
-    pub(super) fn read(&mut self, access: &Access, session: &Session) -> Result<(), StoreError> {
-        if !self.ahead.is_empty() || !std::mem::take(&mut self.has_more) || self.live.is_empty() {
+    pub(super) fn read(
+        &mut self,
+        handle: &StoreHandle,
+        session: &Session,
+    ) -> Result<(), StoreError> {
+        if !self.read_ahead.is_empty()
+            || !std::mem::take(&mut self.has_more)
+            || self.subscription_set.is_empty()
+        {
             return Ok(());
         }
-        let mut reading = Reading {
+        let mut reader = ReadAhead {
             trees: &self.trees,
-            ahead: &mut self.ahead,
+            read_ahead: &mut self.read_ahead,
             name: session.name,
             half_sent: &session.half_sent,
             bytes: (PartitionId(0), 0),
         };
-        let take = &mut |due: &Due<'_>, batch: &Batch| reading.take(due, batch);
+        let deliver =
+            &mut |pending: &PendingRecords<'_>, batch: &Batch| reader.read_batch(pending, batch);
         let pushed = match &mut self.commits {
             Some(commits) => {
                 commits.mark_unchanged();
-                access.push_batches(&mut self.live, take)?
+                handle.push_batches(&mut self.subscription_set, deliver)?
             }
-            None => access.push_watched(&mut self.live, &mut self.watches, take)?,
+            None => handle.push_watched(&mut self.subscription_set, &mut self.watches, deliver)?,
         };
         self.has_more = pushed.more;
         Ok(())
     }
 }
 
-struct Reading<'a> {
+struct ReadAhead<'a> {
     trees: &'a [PatternTree<Box<Subscription>>; 2],
-    ahead: &'a mut Vec<VecDeque<Loaded>>,
+    read_ahead: &'a mut Vec<VecDeque<LoadedRecord>>,
     name: u64,
     half_sent: &'a [Position],
     /// The partition that is being read, and the memory that its records take.
     bytes: (PartitionId, usize),
 }
 
-impl Reading<'_> {
-    fn take(&mut self, due: &Due<'_>, batch: &Batch) -> Result<(u64, Offset), StoreError> {
-        if self.bytes.0 != due.partition {
-            self.bytes = (due.partition, 0);
+impl ReadAhead<'_> {
+    fn read_batch(
+        &mut self,
+        pending: &PendingRecords<'_>,
+        batch: &Batch,
+    ) -> Result<(u64, Offset), StoreError> {
+        if self.bytes.0 != pending.partition {
+            self.bytes = (pending.partition, 0);
         }
         let records = (batch.header.base_offset.0..).zip(batch.records());
-        for (offset, record) in records.skip_while(|(offset, _)| *offset < due.from.0) {
-            if offset > due.from.0 && (self.bytes.1 >= AHEAD_BYTES || due.is_out_of_time()) {
+        for (offset, record) in records.skip_while(|(offset, _)| *offset < pending.from.0) {
+            if offset > pending.from.0
+                && (self.bytes.1 >= READ_AHEAD_BYTES || pending.is_over_budget())
+            {
                 return Ok((0, Offset(offset)));
             }
             let record = record?;
-            if due.is_wanted(record.topic) {
-                self.keep(due.partition, offset, &record);
+            if pending.is_subscribed(record.topic) {
+                self.buffer_record(pending.partition, offset, &record);
             }
         }
         Ok((0, batch.header.end_offset()))
     }
 
-    fn keep(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
+    fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
         let nth = partition.0 as usize;
-        let is_own =
-            record.extras.header(SENDER).is_some_and(|it| it == self.name.to_string().as_bytes());
-        for (tree, source) in self.trees.iter().zip([Source::Plain, Source::Last]) {
-            if source == Source::Plain && self.half_sent.contains(&(partition.0, offset)) {
+        let is_own = record
+            .attributes
+            .header(SENDER)
+            .is_some_and(|it| it == self.name.to_string().as_bytes());
+        for (tree, source) in self.trees.iter().zip([DeliverySource::Plain, DeliverySource::Last]) {
+            if source == DeliverySource::Plain && self.half_sent.contains(&(partition.0, offset)) {
                 continue;
             }
             let mut delivery = None;
             tree.matches(record.topic, &mut 0, &mut |subscription| {
                 if subscription.start[nth] <= offset && !(is_own && subscription.is_no_local()) {
                     let new = || Delivery::new((partition.0, offset), source.clone());
-                    delivery = Some(delivery.take().unwrap_or_else(new).serve(subscription));
+                    delivery =
+                        Some(delivery.take().unwrap_or_else(new).with_subscription(subscription));
                 }
                 ControlFlow::Continue(())
             });
             if let Some(delivery) = delivery {
-                self.ahead.resize_with(self.ahead.len().max(nth + 1), VecDeque::new);
-                self.ahead[nth].push_back(Loaded::new(delivery, record));
-                self.bytes.1 += Loaded::bytes(record);
+                self.read_ahead.resize_with(self.read_ahead.len().max(nth + 1), VecDeque::new);
+                self.read_ahead[nth].push_back(LoadedRecord::new(delivery, record));
+                self.bytes.1 += LoadedRecord::bytes(record);
             }
         }
     }

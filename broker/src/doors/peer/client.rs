@@ -12,7 +12,9 @@ use std::future::ready;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use aklight_store::transport::{Answers, Envelope, Kind, Lane, Peer, PeerError, PeerTransport};
+use aklight_store::transport::{
+    Envelope, Lane, Peer, PeerError, PeerTransport, ResponseStream, RpcKind,
+};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -20,14 +22,14 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::links::{Link, Links};
+use super::links::{LinkPool, PeerLink};
 use super::wire::{self, check_length};
 use crate::tls::PeerTls;
 
 /// Carries messages over gRPC. Its futures must be polled within a tokio runtime.
 #[derive(Default)]
 pub struct GrpcTransport {
-    links: Arc<Links>,
+    links: Arc<LinkPool>,
 }
 
 impl GrpcTransport {
@@ -40,8 +42,8 @@ impl GrpcTransport {
     /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret. It has no connections
     /// yet.
     #[must_use]
-    pub fn with(tls: Option<PeerTls>) -> Self {
-        Self { links: Arc::new(Links::with(tls)) }
+    pub fn with_tls(tls: Option<PeerTls>) -> Self {
+        Self { links: Arc::new(LinkPool::with_tls(tls)) }
     }
 }
 
@@ -55,12 +57,12 @@ impl PeerTransport for GrpcTransport {
         let (links, address) = (self.links.clone(), to.address.clone());
         async move {
             check_length(&message)?;
-            let lane = Kind::from_number(message.kind).map_or(Lane::Control, Kind::lane);
+            let lane = RpcKind::from_number(message.kind).map_or(Lane::Control, RpcKind::lane);
             let link = links.get(&address, lane)?;
             let message = wire::Envelope::from(message);
-            let answered = timeout(ttl, link.client().call(message)).await;
-            let reply = outcome(&links, &link, answered, ttl)?;
-            link.note_answer();
+            let result = timeout(ttl, link.client().call(message)).await;
+            let reply = outcome(&links, &link, result, ttl)?;
+            link.record_response();
             reply.into_inner().into()
         }
         .boxed()
@@ -69,56 +71,56 @@ impl PeerTransport for GrpcTransport {
     fn stream(
         &self,
         to: &Peer,
-        kind: Kind,
+        kind: RpcKind,
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
-    ) -> BoxFuture<'static, Result<Answers, PeerError>> {
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
         let (links, address) = (self.links.clone(), to.address.clone());
         async move {
             let link = links.get(&address, kind.lane())?;
             let refused = Arc::new(OnceLock::new());
-            let messages = up_to_a_refused_one(messages, refused.clone());
+            let messages = until_oversized(messages, refused.clone());
             let opened = timeout(ttl, link.client().stream(messages)).await;
             let replies = outcome(&links, &link, opened, ttl)?.into_inner();
-            link.note_answer();
-            let reading = Reading { links, link, replies, refused };
-            Ok(stream::unfold(Some(reading), Reading::next).boxed())
+            link.record_response();
+            let reader = ReplyReader { links, link, replies, refused };
+            Ok(stream::unfold(Some(reader), ReplyReader::next).boxed())
         }
         .boxed()
     }
 }
 
 /// Reads the replies to a stream until they end.
-struct Reading {
-    links: Arc<Links>,
-    link: Arc<Link>,
+struct ReplyReader {
+    links: Arc<LinkPool>,
+    link: Arc<PeerLink>,
     replies: Streaming<wire::Reply>,
     /// The error for a message that could not be sent. The caller receives it after the replies to all earlier
     /// messages.
     refused: Arc<OnceLock<PeerError>>,
 }
 
-impl Reading {
-    async fn next(reading: Option<Self>) -> Option<(Result<Bytes, PeerError>, Option<Self>)> {
-        let mut reading = reading?;
-        match reading.replies.message().await {
+impl ReplyReader {
+    async fn next(reader: Option<Self>) -> Option<(Result<Bytes, PeerError>, Option<Self>)> {
+        let mut reader = reader?;
+        match reader.replies.message().await {
             Ok(Some(reply)) => {
-                reading.link.note_answer();
-                let answer = Result::from(reply);
-                let rest = answer.is_ok().then_some(reading);
-                Some((answer, rest))
+                reader.link.record_response();
+                let response = Result::from(reply);
+                let rest = response.is_ok().then_some(reader);
+                Some((response, rest))
             }
-            Ok(None) => reading.refused.get().map(|error| (Err(error.clone()), None)),
+            Ok(None) => reader.refused.get().map(|error| (Err(error.clone()), None)),
             Err(status) => {
-                reading.links.forget(&reading.link);
-                Some((Err(unreachable(&reading.link, &status)), None))
+                reader.links.remove(&reader.link);
+                Some((Err(unreachable(&reader.link, &status)), None))
             }
         }
     }
 }
 
 /// Passes on the messages of a stream, and ends the stream at the first message that is too long to be sent.
-fn up_to_a_refused_one(
+fn until_oversized(
     messages: BoxStream<'static, Envelope>,
     refused: Arc<OnceLock<PeerError>>,
 ) -> impl Stream<Item = wire::Envelope> + Send {
@@ -132,35 +134,35 @@ fn up_to_a_refused_one(
 /// Returns the reply or the error of a call. The call's connection (`link`) is discarded after several timeouts in a
 /// row, or at once after any other failure.
 fn outcome<T>(
-    links: &Links,
-    link: &Arc<Link>,
+    links: &LinkPool,
+    link: &Arc<PeerLink>,
     sent: Result<Result<T, Status>, tokio::time::error::Elapsed>,
     ttl: Duration,
 ) -> Result<T, PeerError> {
     match sent {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => {
-            links.forget(link);
+            links.remove(link);
             Err(unreachable(link, &status))
         }
         Err(_) => {
-            links.note_timeout(link);
-            let waited = format!("{}: no answer within {} ms", link.address, ttl.as_millis());
-            Err(PeerError::Unreachable(waited))
+            links.record_timeout(link);
+            let message = format!("{}: no response within {} ms", link.address, ttl.as_millis());
+            Err(PeerError::Unreachable(message))
         }
     }
 }
 
 /// Returns an error with the text of the innermost cause, because "transport error" alone does not help.
-fn unreachable(link: &Link, status: &Status) -> PeerError {
-    let mut why = match status.message() {
+fn unreachable(link: &PeerLink, status: &Status) -> PeerError {
+    let mut reason = match status.message() {
         "" => status.code().description().to_owned(),
         text => text.to_owned(),
     };
     let mut cause = status.source();
     while let Some(error) = cause {
-        why = error.to_string();
+        reason = error.to_string();
         cause = error.source();
     }
-    PeerError::Unreachable(format!("{}: {why}", link.address))
+    PeerError::Unreachable(format!("{}: {reason}", link.address))
 }

@@ -4,8 +4,8 @@
 //!
 //! A connection that fails is dropped. The next message makes a new connection at once, without a pause. The
 //! new connection resolves the broker's name again, because the old address may no longer be valid. If the
-//! other machine is down or the network is cut, a connection may accept messages but deliver no replies.
-//! Such a connection is dropped after [`TIMEOUTS_MAX`] unanswered messages.
+//! other host is down or the network is cut, a connection may accept messages but deliver no replies.
+//! Such a connection is dropped after [`TIMEOUTS_MAX`] timeouts.
 //!
 //! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm, because calls in progress
 //! continue and the connection closes only after the last of them.
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tonic::codegen::http::Uri;
 
 use super::WIRE_BYTES_MAX;
-use super::connection::{Caller, Connection};
+use super::connection::{Connection, H2Service};
 use super::wire::peer_client::PeerClient;
 use crate::tls::PeerTls;
 
@@ -33,99 +33,99 @@ const LINKS_MAX: usize = 64;
 const TIMEOUTS_MAX: u32 = 4;
 
 /// A connection to one broker, for one class of messages (lane).
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub(super) address: String,
     lane: Lane,
-    client: PeerClient<Caller>,
+    client: PeerClient<H2Service>,
     connection: Arc<Connection>,
     timeouts: AtomicU32,
 }
 
 /// All connections to other brokers.
 #[derive(Default)]
-pub(super) struct Links {
-    open: Mutex<Open>,
+pub(super) struct LinkPool {
+    state: Mutex<PoolState>,
     tls: Option<PeerTls>,
 }
 
 #[derive(Default)]
-struct Open {
-    links: HashMap<(String, Lane), Used>,
+struct PoolState {
+    links: HashMap<(String, Lane), PoolEntry>,
     /// A logical clock that is incremented whenever a connection (link) is used. Each use stores the current
-    /// value in the link's `last`, so the link with the lowest `last` is the least recently used.
+    /// value in the link's `last_used`, so the link with the lowest `last_used` is the least recently used.
     now: u64,
 }
 
-struct Used {
-    link: Arc<Link>,
-    last: u64,
+struct PoolEntry {
+    link: Arc<PeerLink>,
+    last_used: u64,
 }
 
-impl Links {
-    pub(super) fn with(tls: Option<PeerTls>) -> Self {
-        Self { open: Mutex::default(), tls }
+impl LinkPool {
+    pub(super) fn with_tls(tls: Option<PeerTls>) -> Self {
+        Self { state: Mutex::default(), tls }
     }
 
     /// Returns the connection to this address for this class of messages. If no connection works, creates
     /// a new one, which starts to connect.
-    pub(super) fn get(&self, address: &str, lane: Lane) -> Result<Arc<Link>, PeerError> {
+    pub(super) fn get(&self, address: &str, lane: Lane) -> Result<Arc<PeerLink>, PeerError> {
         let key = (address.to_owned(), lane);
-        let mut open = self.open.lock();
-        open.now += 1;
-        let now = open.now;
-        if let Some(used) = open.links.get_mut(&key)
-            && !used.link.connection.is_broken()
+        let mut state = self.state.lock();
+        state.now += 1;
+        let now = state.now;
+        if let Some(entry) = state.links.get_mut(&key)
+            && !entry.link.connection.is_broken()
         {
-            used.last = now;
-            return Ok(used.link.clone());
+            entry.last_used = now;
+            return Ok(entry.link.clone());
         }
-        let link = Arc::new(Link::new(address, lane, self.tls.clone())?);
-        open.links.insert(key, Used { link: link.clone(), last: now });
-        if open.links.len() > LINKS_MAX {
-            let oldest = open.links.iter().min_by_key(|(_, used)| used.last);
+        let link = Arc::new(PeerLink::new(address, lane, self.tls.clone())?);
+        state.links.insert(key, PoolEntry { link: link.clone(), last_used: now });
+        if state.links.len() > LINKS_MAX {
+            let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
             if let Some(key) = oldest.map(|(key, _)| key.clone()) {
-                open.links.remove(&key);
+                state.links.remove(&key);
             }
         }
         Ok(link)
     }
 
     /// Drops a connection that failed, unless another one has already replaced it.
-    pub(super) fn forget(&self, link: &Arc<Link>) {
+    pub(super) fn remove(&self, link: &Arc<PeerLink>) {
         let key = (link.address.clone(), link.lane);
-        let mut open = self.open.lock();
-        if open.links.get(&key).is_some_and(|used| Arc::ptr_eq(&used.link, link)) {
-            open.links.remove(&key);
+        let mut state = self.state.lock();
+        if state.links.get(&key).is_some_and(|entry| Arc::ptr_eq(&entry.link, link)) {
+            state.links.remove(&key);
         }
     }
 
-    /// Notes that a message got no answer in time.
-    pub(super) fn note_timeout(&self, link: &Arc<Link>) {
+    /// Records that a message timed out.
+    pub(super) fn record_timeout(&self, link: &Arc<PeerLink>) {
         if link.timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= TIMEOUTS_MAX {
-            self.forget(link);
+            self.remove(link);
         }
     }
 }
 
-impl Link {
+impl PeerLink {
     fn new(address: &str, lane: Lane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
         let origin: Uri = format!("http://{address}").parse().map_err(|error| {
             PeerError::Unreachable(format!("{address:?} is not of the form host:port: {error}"))
         })?;
         let connection = Arc::new(Connection::new(address, tls));
-        let client = PeerClient::with_origin(Caller::new(connection.clone()), origin)
+        let client = PeerClient::with_origin(H2Service::new(connection.clone()), origin)
             .max_decoding_message_size(WIRE_BYTES_MAX);
         let (address, timeouts) = (address.to_owned(), AtomicU32::new(0));
         Ok(Self { address, lane, client, connection, timeouts })
     }
 
     /// Returns a client that sends messages over this connection.
-    pub(super) fn client(&self) -> PeerClient<Caller> {
+    pub(super) fn client(&self) -> PeerClient<H2Service> {
         self.client.clone()
     }
 
     /// Resets the count of consecutive timeouts, because the broker has replied. An error reply counts too.
-    pub(super) fn note_answer(&self) {
+    pub(super) fn record_response(&self) {
         self.timeouts.store(0, Ordering::Relaxed);
     }
 }
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    const FOR_EVER: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns a listener and a function. The function maps each number to a different address, and all these
     /// addresses reach the listener.
@@ -150,9 +150,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_is_kept_for_each_address_and_lane() {
+    async fn a_link_is_cached_for_each_address_and_lane() {
         let (_listener, address) = listener().await;
-        let links = Links::default();
+        let links = LinkPool::default();
         let first = links.get(&address(0), Lane::Control).expect("an address");
         assert!(Arc::ptr_eq(&first, &links.get(&address(0), Lane::Control).expect("an address")));
         assert!(!Arc::ptr_eq(&first, &links.get(&address(0), Lane::Bulk).expect("an address")));
@@ -160,52 +160,54 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_longest_unused_link_makes_room() {
+    async fn the_least_recently_used_link_is_evicted() {
         let (_listener, address) = listener().await;
-        let links = Links::default();
+        let links = LinkPool::default();
         let get = |n| links.get(&address(n), Lane::Append).expect("an address");
         let all: Vec<_> = (0..LINKS_MAX).map(get).collect();
         get(0);
         get(LINKS_MAX);
-        assert_eq!(links.open.lock().links.len(), LINKS_MAX);
+        assert_eq!(links.state.lock().links.len(), LINKS_MAX);
         assert!(Arc::ptr_eq(&all[0], &get(0)));
         assert!(!Arc::ptr_eq(&all[1], &get(1)));
     }
 
     #[tokio::test]
-    async fn who_never_answers_in_time_is_forgotten_and_who_is_slow_is_not() {
+    async fn a_link_that_keeps_timing_out_is_dropped_and_a_slow_one_is_not() {
         let (_listener, address) = listener().await;
-        let links = Links::default();
+        let links = LinkPool::default();
         let get = || links.get(&address(0), Lane::Control).expect("an address");
         let link = get();
         for _ in 0..3 {
-            (1..TIMEOUTS_MAX).for_each(|_| links.note_timeout(&link));
-            link.note_answer();
+            (1..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
+            link.record_response();
         }
         assert!(Arc::ptr_eq(&link, &get()));
-        (0..TIMEOUTS_MAX).for_each(|_| links.note_timeout(&link));
+        (0..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
         let new = get();
         assert!(!Arc::ptr_eq(&link, &new));
         // The old connection (`link`) is reported as failed after it was replaced. This must not remove `new`.
-        links.forget(&link);
+        links.remove(&link);
         assert!(Arc::ptr_eq(&new, &get()));
     }
 
     #[tokio::test]
     async fn a_broken_link_is_replaced_before_anything_is_sent_on_it() {
         let (listener, address) = listener().await;
-        let links = Links::default();
+        let links = LinkPool::default();
         let link = links.get(&address(0), Lane::Control).expect("an address");
         drop(listener.accept().await.expect("connected"));
-        timeout(FOR_EVER, link.connection.until_broken()).await.expect("it breaks");
+        timeout(TEST_TIMEOUT, link.connection.until_broken()).await.expect("it breaks");
         let new = links.get(&address(0), Lane::Control).expect("an address");
         assert!(!Arc::ptr_eq(&link, &new));
     }
 
     #[tokio::test]
-    async fn what_is_no_address_is_told() {
-        let error =
-            Links::default().get("not an address", Lane::Control).map(drop).expect_err("an error");
+    async fn an_invalid_address_is_reported() {
+        let error = LinkPool::default()
+            .get("not an address", Lane::Control)
+            .map(drop)
+            .expect_err("an error");
         assert!(error.to_string().contains("host:port"), "{error}");
     }
 }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use aklight_store::transport::MESSAGE_BYTES_MAX;
 
 pub use client::GrpcTransport;
-pub use server::{PeerDoor, converse, serve};
+pub use server::{PeerRpcServer, serve, serve_connection};
 
 /// The maximum length of a message on the wire, in bytes. It allows for the largest body plus the fields of
 /// the envelope. Among these fields, only the cluster's name has a variable length.
@@ -58,11 +58,11 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// How often a connection is checked with a ping, even if it is not used. Otherwise, a broken connection would only be
 /// noticed by the first message after a long pause.
-const PING_EVERY: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long the reply to a ping may take. The same limit applies to the TCP acknowledgement of sent data. That
-/// acknowledgement never arrives if the other machine has lost power or the network is cut.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// acknowledgement never arrives if the other host has lost power or the network is cut.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,8 @@ use std::{io, iter};
 use aklight_common::BrokerId;
 use aklight_common::clock::SystemClock;
 use aklight_store::transport::{
-    Answers, Envelope, Kind, Lane, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport,
+    Envelope, Lane, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream,
+    RpcKind,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -22,91 +23,91 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::links::Links;
+use super::links::LinkPool;
 use super::server::serve_with;
 use super::{GrpcTransport, STREAM_WINDOW, serve, wire};
 
 /// The time limit for each step of these tests. A step that takes longer is assumed to hang.
-const FOR_EVER: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MIB: usize = 1 << 20;
 
 /// A test handler that treats the body of each message as a command. It also counts the messages.
 #[derive(Default)]
-struct Handler {
-    heard: AtomicUsize,
-    answered: AtomicUsize,
-    /// The number of calls and streams that are being answered.
-    at_work: Arc<AtomicUsize>,
+struct TestHandler {
+    received: AtomicUsize,
+    responded: AtomicUsize,
+    /// The number of calls and streams that are in progress.
+    active: Arc<AtomicUsize>,
 }
 
-struct AtWork(Arc<AtomicUsize>);
+struct ActiveGuard(Arc<AtomicUsize>);
 
-impl AtWork {
+impl ActiveGuard {
     fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::SeqCst);
         Self(count.clone())
     }
 }
 
-impl Drop for AtWork {
+impl Drop for ActiveGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Handler {
-    async fn answer(&self, message: Envelope) -> Result<Bytes, PeerError> {
-        self.heard.fetch_add(1, Ordering::SeqCst);
-        let answer = match &message.body[..] {
+impl TestHandler {
+    async fn respond(&self, message: Envelope) -> Result<Bytes, PeerError> {
+        self.received.fetch_add(1, Ordering::SeqCst);
+        let response = match &message.body[..] {
             b"refuse" => Err(PeerError::Refused("I do not lead it".to_owned())),
             b"fail" => Err(PeerError::Unreachable("who leads it is gone".to_owned())),
             b"wait" => std::future::pending().await,
-            b"panic" => panic!("as was asked for"),
+            b"panic" => panic!("as requested"),
             b"a MiB" => Ok(Bytes::from(vec![1; MIB])),
             b"who" => Ok(format!("{message:?}").into()),
             _ => Ok(message.body),
         };
-        self.answered.fetch_add(1, Ordering::SeqCst);
-        answer
+        self.responded.fetch_add(1, Ordering::SeqCst);
+        response
     }
 
-    fn answer_all(self: Arc<Self>, messages: BoxStream<'static, Envelope>) -> Answers {
-        let at_work = AtWork::new(&self.at_work);
+    fn respond_to_all(self: Arc<Self>, messages: BoxStream<'static, Envelope>) -> ResponseStream {
+        let active = ActiveGuard::new(&self.active);
         messages
             .then(move |message| {
-                let _ = &at_work;
+                let _ = &active;
                 let handler = self.clone();
-                async move { handler.answer(message).await }
+                async move { handler.respond(message).await }
             })
             .boxed()
     }
 
     fn count(&self) -> usize {
-        self.at_work.load(Ordering::SeqCst)
+        self.active.load(Ordering::SeqCst)
     }
 }
 
-struct Door(Arc<Handler>);
+struct SharedHandler(Arc<TestHandler>);
 
-impl PeerHandler for Door {
+impl PeerHandler for SharedHandler {
     fn call(&self, message: Envelope) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let (handler, at_work) = (self.0.clone(), AtWork::new(&self.0.at_work));
+        let (handler, active) = (self.0.clone(), ActiveGuard::new(&self.0.active));
         async move {
-            let _at_work = at_work;
-            handler.answer(message).await
+            let _active = active;
+            handler.respond(message).await
         }
         .boxed()
     }
 
-    fn stream(&self, messages: BoxStream<'static, Envelope>) -> Answers {
-        self.0.clone().answer_all(messages)
+    fn stream(&self, messages: BoxStream<'static, Envelope>) -> ResponseStream {
+        self.0.clone().respond_to_all(messages)
     }
 }
 
 /// A test broker that consists only of the server for other brokers.
 struct Broker {
-    handler: Arc<Handler>,
+    handler: Arc<TestHandler>,
     address: SocketAddr,
     stopping: CancellationToken,
     serving: JoinHandle<io::Result<()>>,
@@ -119,11 +120,16 @@ impl Broker {
 
     async fn start_at(address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.expect("a port");
-        let (handler, stopping) = (Arc::new(Handler::default()), CancellationToken::new());
+        let (handler, stopping) = (Arc::new(TestHandler::default()), CancellationToken::new());
         let address = listener.local_addr().expect("bound");
-        let door = Arc::new(Door(handler.clone()));
-        let serving =
-            tokio::spawn(serve(listener, None, door, SystemClock::shared(), stopping.clone()));
+        let peer_handler = Arc::new(SharedHandler(handler.clone()));
+        let serving = tokio::spawn(serve(
+            listener,
+            None,
+            peer_handler,
+            SystemClock::shared(),
+            stopping.clone(),
+        ));
         Self { handler, address, stopping, serving }
     }
 
@@ -139,7 +145,7 @@ impl Broker {
     }
 }
 
-fn envelope(kind: Kind, body: impl Into<Bytes>) -> Envelope {
+fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
     Envelope {
         version: 1,
         cluster: "c".to_owned(),
@@ -151,20 +157,20 @@ fn envelope(kind: Kind, body: impl Into<Bytes>) -> Envelope {
     }
 }
 
-fn say(body: &'static str) -> Envelope {
-    envelope(Kind::Command, body)
+fn command(body: &'static str) -> Envelope {
+    envelope(RpcKind::Command, body)
 }
 
-async fn ask(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
-    from.call(to, message, FOR_EVER).await
+async fn call(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
+    from.call(to, message, TEST_TIMEOUT).await
 }
 
 async fn open(
     from: &GrpcTransport,
     to: &Peer,
     messages: impl futures_util::Stream<Item = Envelope> + Send + 'static,
-) -> Answers {
-    from.stream(to, Kind::Produce, messages.boxed(), FOR_EVER).await.expect("opened")
+) -> ResponseStream {
+    from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT).await.expect("opened")
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
@@ -173,32 +179,34 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(FOR_EVER, waiting).await.unwrap_or_else(|_| panic!("did not happen in time: {what}"));
+    timeout(TEST_TIMEOUT, waiting)
+        .await
+        .unwrap_or_else(|_| panic!("did not happen in time: {what}"));
 }
 
-fn unreachable(answer: Result<Bytes, PeerError>) -> String {
-    match answer {
-        Err(PeerError::Unreachable(why)) => why,
+fn unreachable(response: Result<Bytes, PeerError>) -> String {
+    match response {
+        Err(PeerError::Unreachable(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
 
-fn refused(answer: Result<Bytes, PeerError>) -> String {
-    match answer {
-        Err(PeerError::Refused(why)) => why,
+fn refused(response: Result<Bytes, PeerError>) -> String {
+    match response {
+        Err(PeerError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn brokers_ask_one_another() {
+async fn brokers_call_one_another() {
     let (one, two) = (Broker::start().await, Broker::start().await);
     let (at_one, at_two) = (GrpcTransport::new(), GrpcTransport::new());
-    let message = say("who");
-    let told = Bytes::from(format!("{message:?}"));
-    assert_eq!(ask(&at_one, &two.peer(), message.clone()).await, Ok(told.clone()));
-    assert_eq!(ask(&at_two, &one.peer(), message).await, Ok(told));
-    assert_eq!(ask(&at_two, &one.peer(), say("")).await, Ok(Bytes::new()));
+    let message = command("who");
+    let expected = Bytes::from(format!("{message:?}"));
+    assert_eq!(call(&at_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
+    assert_eq!(call(&at_two, &one.peer(), message).await, Ok(expected));
+    assert_eq!(call(&at_two, &one.peer(), command("")).await, Ok(Bytes::new()));
 }
 
 #[tokio::test]
@@ -206,59 +214,59 @@ async fn a_name_is_an_address_too() {
     let broker = Broker::start().await;
     let address = format!("localhost:{}", broker.address.port());
     let peer = Peer { id: BrokerId(1), address };
-    assert!(ask(&GrpcTransport::new(), &peer, say("hello")).await.is_ok());
+    assert!(call(&GrpcTransport::new(), &peer, command("hello")).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_refusal_and_an_open_outcome_are_told_apart() {
+async fn a_refusal_and_an_unknown_outcome_are_distinguished() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
-    let answer = ask(&transport, &broker.peer(), say("refuse")).await;
-    assert_eq!(refused(answer), "I do not lead it");
-    let answer = ask(&transport, &broker.peer(), say("fail")).await;
-    assert_eq!(unreachable(answer), "who leads it is gone");
+    let response = call(&transport, &broker.peer(), command("refuse")).await;
+    assert_eq!(refused(response), "I do not lead it");
+    let response = call(&transport, &broker.peer(), command("fail")).await;
+    assert_eq!(unreachable(response), "who leads it is gone");
 }
 
 #[tokio::test]
-async fn messages_of_a_stream_are_answered_in_their_order() {
+async fn responses_of_a_stream_keep_the_order_of_its_messages() {
     let broker = Broker::start().await;
     let body = |n: usize| Bytes::from(n.to_string());
-    let messages = stream::iter(0..100).map(move |n| envelope(Kind::Produce, body(n)));
-    let answers = open(&GrpcTransport::new(), &broker.peer(), messages).await;
-    let answers: Vec<_> = answers.collect().await;
-    assert_eq!(answers, (0..100).map(|n| Ok(body(n))).collect::<Vec<_>>());
+    let messages = stream::iter(0..100).map(move |n| envelope(RpcKind::Produce, body(n)));
+    let responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let responses: Vec<_> = responses.collect().await;
+    assert_eq!(responses, (0..100).map(|n| Ok(body(n))).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn an_answer_comes_before_the_next_message_is_sent() {
+async fn a_response_comes_before_the_next_message_is_sent() {
     let broker = Broker::start().await;
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
-    let mut answers = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
     for body in ["one", "two", "three"] {
-        sender.send(say(body)).await.expect("taken");
-        let answer = timeout(FOR_EVER, answers.next()).await.expect("in time");
-        assert_eq!(answer, Some(Ok(Bytes::from(body))));
+        sender.send(command(body)).await.expect("taken");
+        let response = timeout(TEST_TIMEOUT, responses.next()).await.expect("in time");
+        assert_eq!(response, Some(Ok(Bytes::from(body))));
     }
     drop(sender);
-    assert_eq!(answers.next().await, None);
+    assert_eq!(responses.next().await, None);
     until("the handler ends", || broker.handler.count() == 0).await;
 }
 
 #[tokio::test]
-async fn an_error_is_the_last_answer() {
+async fn an_error_is_the_last_response() {
     let broker = Broker::start().await;
-    let messages = stream::iter(["one", "refuse", "never"].map(say)).chain(stream::pending());
-    let mut answers = open(&GrpcTransport::new(), &broker.peer(), messages).await;
-    assert_eq!(answers.next().await, Some(Ok(Bytes::from("one"))));
-    assert_eq!(refused(answers.next().await.expect("an answer")), "I do not lead it");
-    assert_eq!(answers.next().await, None);
+    let messages = stream::iter(["one", "refuse", "never"].map(command)).chain(stream::pending());
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
+    assert_eq!(refused(responses.next().await.expect("a response")), "I do not lead it");
+    assert_eq!(responses.next().await, None);
     until("the handler ends", || broker.handler.count() == 0).await;
-    assert_eq!(broker.handler.heard.load(Ordering::SeqCst), 2);
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
-async fn a_lane_that_stands_still_holds_up_no_other() {
+async fn a_stalled_lane_blocks_no_other() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
     // The test blocks one connection on purpose. It opens enough unread streams to fill the connection's HTTP/2
@@ -266,23 +274,24 @@ async fn a_lane_that_stands_still_holds_up_no_other() {
     let mut stalled = Vec::new();
     for _ in 0..10 {
         let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
-        let messages = stream::iter(parts).map(|body| envelope(Kind::Snapshot, body));
-        let opened = transport.stream(&broker.peer(), Kind::Snapshot, messages.boxed(), FOR_EVER);
+        let messages = stream::iter(parts).map(|body| envelope(RpcKind::Snapshot, body));
+        let opened =
+            transport.stream(&broker.peer(), RpcKind::Snapshot, messages.boxed(), TEST_TIMEOUT);
         stalled.push(opened.await.expect("opened"));
     }
     let body = Bytes::from(vec![0; 1000]);
-    let same = envelope(Kind::Snapshot, body.clone());
-    // The test needs a blocked connection. So it repeats a call until one gets no answer, which shows that the unread
+    let same = envelope(RpcKind::Snapshot, body.clone());
+    // The test needs a blocked connection. So it repeats a call until one gets no response, which shows that the unread
     // streams have filled the connection.
     let ttl = Duration::from_millis(100);
-    let ask = || transport.call(&broker.peer(), same.clone(), ttl);
-    let filled = async { while ask().await.is_ok() {} };
-    timeout(FOR_EVER, filled).await.expect("it fills");
-    // Messages of other kinds use other connections, and are still answered.
-    for kind in [Kind::Heartbeat, Kind::Append, Kind::Produce] {
+    let call = || transport.call(&broker.peer(), same.clone(), ttl);
+    let filled = async { while call().await.is_ok() {} };
+    timeout(TEST_TIMEOUT, filled).await.expect("it fills");
+    // Messages of other kinds use other connections, and still get a response.
+    for kind in [RpcKind::Heartbeat, RpcKind::Append, RpcKind::Produce] {
         let message = envelope(kind, body.clone());
-        let answer = transport.call(&broker.peer(), message, FOR_EVER).await;
-        assert_eq!(answer, Ok(body.clone()), "{kind:?}");
+        let response = transport.call(&broker.peer(), message, TEST_TIMEOUT).await;
+        assert_eq!(response, Ok(body.clone()), "{kind:?}");
     }
 }
 
@@ -295,123 +304,127 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
     let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
     let messages = stream::iter(parts).map(move |body| {
         counting.fetch_add(1, Ordering::SeqCst);
-        envelope(Kind::Produce, body)
+        envelope(RpcKind::Produce, body)
     });
-    let answers = open(&transport, &broker.peer(), messages).await;
+    let responses = open(&transport, &broker.peer(), messages).await;
     let window = STREAM_WINDOW as usize / MIB;
     until("the window fills", || sent.load(Ordering::SeqCst) >= window).await;
     for _ in 0..100 {
-        ask(&transport, &broker.peer(), say("is there room?")).await.expect("answered");
+        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
     }
     let sent = sent.load(Ordering::SeqCst);
     assert!(sent <= 2 * window + 2, "{sent} messages of 1 MiB");
-    drop(answers);
+    drop(responses);
     until("the handler ends", || broker.handler.count() == 0).await;
 }
 
 #[tokio::test]
-async fn answers_that_nobody_reads_make_the_handler_wait() {
+async fn unread_responses_make_the_handler_wait() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
-    let messages = stream::repeat_with(|| say("a MiB"));
-    let answers = open(&transport, &broker.peer(), messages).await;
-    let answered = || broker.handler.answered.load(Ordering::SeqCst);
+    let messages = stream::repeat_with(|| command("a MiB"));
+    let responses = open(&transport, &broker.peer(), messages).await;
+    let responded = || broker.handler.responded.load(Ordering::SeqCst);
     let window = STREAM_WINDOW as usize / MIB;
-    until("the window fills", || answered() >= window).await;
-    let before = answered();
+    until("the window fills", || responded() >= window).await;
+    let before = responded();
     for _ in 0..100 {
-        ask(&transport, &broker.peer(), say("is there room?")).await.expect("answered");
+        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
     }
-    let more = answered() - before - 100;
-    assert!(before + more <= 2 * window + 2, "{before} and {more} answers of 1 MiB");
-    // The handler had to wait because its answers were not read. The answers must all arrive once the test reads them.
-    assert_eq!(answers.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
+    let more = responded() - before - 100;
+    assert!(before + more <= 2 * window + 2, "{before} and {more} responses of 1 MiB");
+    // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
+    assert_eq!(responses.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
 }
 
 #[tokio::test]
-async fn dropped_answers_end_the_messages_and_the_handler() {
+async fn dropped_responses_end_the_messages_and_the_handler() {
     let broker = Broker::start().await;
     let alive = Arc::new(AtomicUsize::new(0));
-    let guard = AtWork::new(&alive);
-    let messages = stream::iter(["one"].map(say)).chain(stream::pending()).map(move |message| {
-        let _ = &guard;
-        message
-    });
-    let mut answers = open(&GrpcTransport::new(), &broker.peer(), messages).await;
-    assert!(answers.next().await.expect("an answer").is_ok());
+    let guard = ActiveGuard::new(&alive);
+    let messages =
+        stream::iter(["one"].map(command)).chain(stream::pending()).map(move |message| {
+            let _ = &guard;
+            message
+        });
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    assert!(responses.next().await.expect("a response").is_ok());
     assert_eq!((alive.load(Ordering::SeqCst), broker.handler.count()), (1, 1));
-    drop(answers);
+    drop(responses);
     until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
     until("the handler ends", || broker.handler.count() == 0).await;
 }
 
 #[tokio::test]
-async fn who_waits_no_longer_ends_the_handler() {
+async fn a_timeout_of_the_sender_ends_the_handler() {
     let broker = Broker::start().await;
     let ttl = Duration::from_millis(50);
-    let answer = GrpcTransport::new().call(&broker.peer(), say("wait"), ttl).await;
-    assert!(unreachable(answer).contains("within 50 ms"));
+    let response = GrpcTransport::new().call(&broker.peer(), command("wait"), ttl).await;
+    assert!(unreachable(response).contains("within 50 ms"));
     until("the handler ends", || broker.handler.count() == 0).await;
 }
 
 #[tokio::test]
-async fn a_dead_broker_is_told_at_once_and_a_new_one_is_found_at_once() {
+async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
     let transport = GrpcTransport::new();
     let mut broker = Broker::start().await;
     let peer = broker.peer();
     for _ in 0..5 {
-        assert!(ask(&transport, &peer, say("hello")).await.is_ok());
+        assert!(call(&transport, &peer, command("hello")).await.is_ok());
         let address = broker.kill().await;
         let gone = async {
             // The first message may still use the old connection to the killed broker, and its error is then not
             // "refused". So the test sends several messages. Each must fail before its time limit expires.
-            let mut why = String::new();
+            let mut reason = String::new();
             for _ in 0..10 {
-                why = unreachable(ask(&transport, &peer, say("hello")).await);
+                reason = unreachable(call(&transport, &peer, command("hello")).await);
             }
-            why
+            reason
         };
-        let why = timeout(FOR_EVER / 2, gone).await.expect("told before the ttl is over");
-        assert!(why.contains("refused") && why.contains(&peer.address), "{why}");
+        let reason =
+            timeout(TEST_TIMEOUT / 2, gone).await.expect("reported before the ttl is over");
+        assert!(reason.contains("refused") && reason.contains(&peer.address), "{reason}");
         broker = Broker::start_at(address).await;
-        let answer = ask(&transport, &peer, say("are you back?")).await;
-        assert!(answer.is_ok(), "{answer:?}");
+        let response = call(&transport, &peer, command("are you back?")).await;
+        assert!(response.is_ok(), "{response:?}");
     }
 }
 
 #[tokio::test]
-async fn a_stream_tells_that_its_broker_died() {
+async fn a_stream_reports_that_its_broker_died() {
     let transport = GrpcTransport::new();
     let broker = Broker::start().await;
     let peer = broker.peer();
-    let messages = || stream::iter(["one"].map(say)).chain(stream::pending());
-    let mut answers = open(&transport, &peer, messages()).await;
-    assert!(answers.next().await.expect("an answer").is_ok());
+    let messages = || stream::iter(["one"].map(command)).chain(stream::pending());
+    let mut responses = open(&transport, &peer, messages()).await;
+    assert!(responses.next().await.expect("a response").is_ok());
     let address = broker.kill().await;
-    unreachable(timeout(FOR_EVER, answers.next()).await.expect("in time").expect("an answer"));
-    assert_eq!(answers.next().await, None);
-    let opened = transport.stream(&peer, Kind::Produce, messages().boxed(), FOR_EVER).await;
+    unreachable(
+        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
+    );
+    assert_eq!(responses.next().await, None);
+    let opened = transport.stream(&peer, RpcKind::Produce, messages().boxed(), TEST_TIMEOUT).await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
     let _broker = Broker::start_at(address).await;
-    assert!(open(&transport, &peer, messages()).await.next().await.expect("an answer").is_ok());
+    assert!(open(&transport, &peer, messages()).await.next().await.expect("a response").is_ok());
 }
 
 #[tokio::test]
-async fn who_takes_all_and_answers_nothing_is_connected_to_anew() {
+async fn a_peer_that_never_responds_is_reconnected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::new());
     let thrice = async {
-        // The listener keeps the accepted `connections` open but never answers. So `transport` can detect the failure
-        // only by the missing answers.
+        // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the failure
+        // only by the missing responses.
         let mut connections = Vec::new();
         while connections.len() < 3 {
             let ttl = Duration::from_millis(20);
-            unreachable(transport.call(&peer, say("hello"), ttl).await);
+            unreachable(transport.call(&peer, command("hello"), ttl).await);
             connections.extend(listener.accept().now_or_never());
         }
     };
-    timeout(FOR_EVER, thrice).await.expect("it connects again");
+    timeout(TEST_TIMEOUT, thrice).await.expect("it connects again");
 }
 
 #[tokio::test]
@@ -420,33 +433,33 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
     let transport = GrpcTransport::new();
     for length in [8 * MIB, MESSAGE_BYTES_MAX] {
         let body = Bytes::from(vec![5; length]);
-        let message = envelope(Kind::Append, body.clone());
-        assert!(ask(&transport, &broker.peer(), message).await == Ok(body), "{length}");
+        let message = envelope(RpcKind::Append, body.clone());
+        assert!(call(&transport, &broker.peer(), message).await == Ok(body), "{length}");
     }
-    let too_long = envelope(Kind::Append, vec![5; MESSAGE_BYTES_MAX + 1]);
-    let why = refused(ask(&transport, &broker.peer(), too_long.clone()).await);
-    assert!(why.contains(&MESSAGE_BYTES_MAX.to_string()), "{why}");
+    let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + 1]);
+    let reason = refused(call(&transport, &broker.peer(), too_long.clone()).await);
+    assert!(reason.contains(&MESSAGE_BYTES_MAX.to_string()), "{reason}");
 
-    let messages = stream::iter([say("one"), too_long.clone(), say("never")]);
-    let mut answers = open(&transport, &broker.peer(), messages).await;
-    assert_eq!(answers.next().await, Some(Ok(Bytes::from("one"))));
-    assert_eq!(refused(answers.next().await.expect("an answer")), why);
-    assert_eq!(answers.next().await, None);
-    assert_eq!(broker.handler.heard.load(Ordering::SeqCst), 3);
+    let messages = stream::iter([command("one"), too_long.clone(), command("never")]);
+    let mut responses = open(&transport, &broker.peer(), messages).await;
+    assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
+    assert_eq!(refused(responses.next().await.expect("a response")), reason);
+    assert_eq!(responses.next().await, None);
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 3);
 
     // The server also refuses messages that are too long, in case the sender does not check them.
-    let link = Links::default().get(&broker.peer().address, Lane::Append).expect("an address");
-    let mut careless = link.client();
-    let too_long = envelope(Kind::Append, vec![5; MESSAGE_BYTES_MAX + MIB]);
+    let link = LinkPool::default().get(&broker.peer().address, Lane::Append).expect("an address");
+    let mut unchecked = link.client();
+    let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + MIB]);
     let message = wire::Envelope::from(too_long);
-    let status = careless.call(message.clone()).await.expect_err("too large");
+    let status = unchecked.call(message.clone()).await.expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
-    let messages = stream::iter([wire::Envelope::from(say("one")), message]);
-    let mut replies = careless.stream(messages).await.expect("opened").into_inner();
-    assert!(replies.message().await.expect("answered").is_some());
+    let messages = stream::iter([wire::Envelope::from(command("one")), message]);
+    let mut replies = unchecked.stream(messages).await.expect("opened").into_inner();
+    assert!(replies.message().await.expect("a response").is_some());
     let status = replies.message().await.expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
-    assert_eq!(broker.handler.heard.load(Ordering::SeqCst), 4);
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test]
@@ -455,78 +468,85 @@ async fn a_handler_that_panics_harms_only_its_own_message() {
     let transport = GrpcTransport::new();
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
-    let mut answers = open(&transport, &broker.peer(), messages).await;
-    unreachable(ask(&transport, &broker.peer(), say("panic")).await);
-    sender.send(say("still there?")).await.expect("taken");
-    assert!(answers.next().await.expect("an answer").is_ok());
-    assert!(ask(&transport, &broker.peer(), say("hello")).await.is_ok());
+    let mut responses = open(&transport, &broker.peer(), messages).await;
+    unreachable(call(&transport, &broker.peer(), command("panic")).await);
+    sender.send(command("still there?")).await.expect("taken");
+    assert!(responses.next().await.expect("a response").is_ok());
+    assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
 }
 
 #[tokio::test]
-async fn rubbish_is_cut_off_and_harms_nobody() {
+async fn garbage_is_cut_off_and_harms_nobody() {
     let broker = Broker::start().await;
     let transport = GrpcTransport::new();
-    assert!(ask(&transport, &broker.peer(), say("before")).await.is_ok());
+    assert!(call(&transport, &broker.peer(), command("before")).await.is_ok());
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    let rubbish: [&[u8]; 4] = [
+    let garbage: [&[u8]; 4] = [
         b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
         b"PRODUCE|a|b|c\nPRODUCE|a|b|c\n",
         &[0xFF; 100],
         &[&preface[..], &[0xEE; 100]].concat(),
     ];
-    for bytes in rubbish {
+    for bytes in garbage {
         let mut socket = TcpStream::connect(broker.address).await.expect("connected");
         socket.write_all(bytes).await.expect("sent");
         let mut rest = Vec::new();
         // A read error is ignored, because the broker may either close or reset the connection.
-        let _ = timeout(FOR_EVER, socket.read_to_end(&mut rest)).await.expect("cut off");
+        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest)).await.expect("cut off");
     }
-    assert!(ask(&transport, &broker.peer(), say("after")).await.is_ok());
+    assert!(call(&transport, &broker.peer(), command("after")).await.is_ok());
 }
 
 #[tokio::test]
-async fn strangers_who_say_nothing_do_not_keep_brokers_out() {
+async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
-    let door = Arc::new(Door(Arc::default()));
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
     let stopping = CancellationToken::new();
-    tokio::spawn(serve_with(listener, None, door, SystemClock::shared(), stopping, FOR_EVER));
+    tokio::spawn(serve_with(
+        listener,
+        None,
+        peer_handler,
+        SystemClock::shared(),
+        stopping,
+        TEST_TIMEOUT,
+    ));
     let peer = Peer { id: BrokerId(1), address: address.to_string() };
     let transport = GrpcTransport::new();
-    assert!(ask(&transport, &peer, say("first")).await.is_ok());
+    assert!(call(&transport, &peer, command("first")).await.is_ok());
     let mut silent = Vec::new();
     for _ in 0..200 {
         silent.push(TcpStream::connect(address).await.expect("connected"));
     }
-    assert!(ask(&transport, &peer, say("still there")).await.is_ok(), "it keeps its place");
-    assert!(ask(&GrpcTransport::new(), &peer, say("a new one")).await.is_ok());
+    assert!(call(&transport, &peer, command("still there")).await.is_ok(), "it is not evicted");
+    assert!(call(&GrpcTransport::new(), &peer, command("a new one")).await.is_ok());
     // Anybody may send a Hello message. A connection that has sent only Hello messages is therefore not trusted, and
     // cannot displace the connection of a real broker.
-    let mut answers =
-        open(&transport, &peer, stream::iter([say("one")]).chain(stream::pending())).await;
-    assert!(answers.next().await.expect("an answer").is_ok());
-    let mut curious = Vec::new();
+    let mut responses =
+        open(&transport, &peer, stream::iter([command("one")]).chain(stream::pending())).await;
+    assert!(responses.next().await.expect("a response").is_ok());
+    let mut outsiders = Vec::new();
     for _ in 0..200 {
-        let stranger = GrpcTransport::new();
-        assert!(ask(&stranger, &peer, envelope(Kind::Hello, "who are you?")).await.is_ok());
-        curious.push(stranger);
+        let outsider = GrpcTransport::new();
+        assert!(call(&outsider, &peer, envelope(RpcKind::Handshake, "who are you?")).await.is_ok());
+        outsiders.push(outsider);
     }
-    assert!(answers.next().now_or_never().is_none(), "the stream goes on");
+    assert!(responses.next().now_or_never().is_none(), "the stream goes on");
 }
 
 #[tokio::test]
-async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
+async fn a_connection_that_sends_nothing_is_cut_off_and_an_idle_one_is_not() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
-    let door = Arc::new(Door(Arc::default()));
-    let patience = Duration::from_millis(300);
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
+    let time_limit = Duration::from_millis(300);
     tokio::spawn(serve_with(
         listener,
         None,
-        door,
+        peer_handler,
         SystemClock::shared(),
         CancellationToken::new(),
-        patience,
+        time_limit,
     ));
 
     let peer = Peer { id: BrokerId(1), address: address.to_string() };
@@ -535,61 +555,64 @@ async fn a_connection_that_says_nothing_is_cut_off_and_a_quiet_one_is_not() {
     let mut quiet = open(&GrpcTransport::new(), &peer, messages).await;
 
     let mut silent = TcpStream::connect(address).await.expect("connected");
-    let _ = timeout(FOR_EVER, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
+    let _ = timeout(TEST_TIMEOUT, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
     // The connection `silent` never sent anything, so it timed out. The connection `quiet` has been idle for longer,
     // but it has opened a stream, so it must still work.
-    sender.send(say("still there?")).await.expect("taken");
-    assert!(quiet.next().await.expect("an answer").is_ok());
+    sender.send(command("still there?")).await.expect("taken");
+    assert!(quiet.next().await.expect("a response").is_ok());
 }
 
 #[tokio::test]
-async fn the_end_waits_for_no_stream_call_or_silent_connection() {
+async fn shutdown_waits_for_no_stream_call_or_silent_connection() {
     let broker = Broker::start().await;
     let (transport, peer) = (GrpcTransport::new(), broker.peer());
-    let messages = stream::iter(["one"].map(say)).chain(stream::pending());
-    let mut answers = open(&transport, &peer, messages).await;
-    assert!(answers.next().await.expect("an answer").is_ok());
+    let messages = stream::iter(["one"].map(command)).chain(stream::pending());
+    let mut responses = open(&transport, &peer, messages).await;
+    assert!(responses.next().await.expect("a response").is_ok());
     let _silent = TcpStream::connect(broker.address).await.expect("connected");
-    let endless = transport.call(&peer, say("wait"), FOR_EVER);
+    let endless = transport.call(&peer, command("wait"), TEST_TIMEOUT);
     let endless = tokio::spawn(endless);
-    until("both are being answered", || broker.handler.count() == 2).await;
+    until("both are in progress", || broker.handler.count() == 2).await;
 
     broker.stopping.cancel();
-    let why =
-        unreachable(timeout(FOR_EVER, answers.next()).await.expect("in time").expect("an answer"));
-    assert!(why.contains("stopping"), "{why}");
-    timeout(FOR_EVER, broker.serving)
+    let reason = unreachable(
+        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
+    );
+    assert!(reason.contains("stopping"), "{reason}");
+    timeout(TEST_TIMEOUT, broker.serving)
         .await
         .expect("it ends")
         .expect("no panic")
         .expect("no failure");
     unreachable(endless.await.expect("no panic"));
-    until("handlers end", || broker.handler.at_work.load(Ordering::SeqCst) == 0).await;
-    let why = unreachable(ask(&transport, &peer, say("hello")).await);
-    assert!(why.contains("refused"), "{why}");
+    until("handlers end", || broker.handler.active.load(Ordering::SeqCst) == 0).await;
+    let reason = unreachable(call(&transport, &peer, command("hello")).await);
+    assert!(reason.contains("refused"), "{reason}");
 }
 
 #[tokio::test]
-async fn what_is_being_answered_at_the_end_is_answered() {
+async fn calls_in_progress_at_shutdown_are_completed() {
     let broker = Broker::start().await;
     let (transport, peer) = (GrpcTransport::new(), broker.peer());
-    let call = tokio::spawn(transport.call(&peer, say("a MiB"), FOR_EVER));
-    until("it is heard", || broker.handler.heard.load(Ordering::SeqCst) == 1).await;
+    let call = tokio::spawn(transport.call(&peer, command("a MiB"), TEST_TIMEOUT));
+    until("it is received", || broker.handler.received.load(Ordering::SeqCst) == 1).await;
     broker.stopping.cancel();
     assert_eq!(call.await.expect("no panic").map(|body| body.len()), Ok(MIB));
     broker.serving.await.expect("no panic").expect("no failure");
 }
 
 #[tokio::test]
-async fn a_listener_that_breaks_is_told() {
+async fn a_broken_listener_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("shut");
     let stopping = CancellationToken::new();
-    let door = Arc::new(Door(Arc::default()));
-    let served =
-        timeout(FOR_EVER, serve(listener, None, door, SystemClock::shared(), stopping.clone()))
-            .await
-            .expect("told");
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
+    let served = timeout(
+        TEST_TIMEOUT,
+        serve(listener, None, peer_handler, SystemClock::shared(), stopping.clone()),
+    )
+    .await
+    .expect("reported");
     assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
     assert!(!stopping.is_cancelled(), "the broker itself is not stopped");
 }

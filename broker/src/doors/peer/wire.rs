@@ -1,4 +1,4 @@
-//! Converts messages and answers to and from their form on the wire.
+//! Converts messages and responses to and from their form on the wire.
 //!
 //! The types are generated from `proto/peer.proto` and kept in `proto/peer.rs`. Bodies are [`Bytes`], so a received
 //! body is a slice of the bytes that were read, not a copy.
@@ -30,16 +30,16 @@ impl From<Envelope> for Message {
 }
 
 impl From<Result<Bytes, PeerError>> for Reply {
-    fn from(answer: Result<Bytes, PeerError>) -> Self {
-        let answer = match answer {
+    fn from(response: Result<Bytes, PeerError>) -> Self {
+        let response = match response {
             Ok(body) if body.len() > MESSAGE_BYTES_MAX => {
-                Answer::Unknown(too_long("the answer", body.len()))
+                Answer::Unknown(too_long("the response", body.len()))
             }
             Ok(body) => Answer::Body(body),
-            Err(PeerError::Refused(why)) => Answer::Refused(why),
-            Err(PeerError::Unreachable(why)) => Answer::Unknown(why),
+            Err(PeerError::Refused(reason)) => Answer::Refused(reason),
+            Err(PeerError::Unreachable(reason)) => Answer::Unknown(reason),
         };
-        Self { answer: Some(answer) }
+        Self { answer: Some(response) }
     }
 }
 
@@ -47,10 +47,10 @@ impl From<Reply> for Result<Bytes, PeerError> {
     fn from(reply: Reply) -> Self {
         match reply.answer {
             Some(Answer::Body(body)) => Ok(body),
-            Some(Answer::Refused(why)) => Err(PeerError::Refused(why)),
-            Some(Answer::Unknown(why)) => Err(PeerError::Unreachable(why)),
+            Some(Answer::Refused(reason)) => Err(PeerError::Refused(reason)),
+            Some(Answer::Unknown(reason)) => Err(PeerError::Unreachable(reason)),
             None => Err(PeerError::Unreachable(
-                "its answer is of a kind that this release does not know".to_owned(),
+                "its response is of a kind that this release does not know".to_owned(),
             )),
         }
     }
@@ -90,11 +90,11 @@ mod tests {
         }
     }
 
-    fn answer() -> impl Strategy<Value = Result<Bytes, PeerError>> {
+    fn response() -> impl Strategy<Value = Result<Bytes, PeerError>> {
         prop_oneof![
             bytes().prop_map(Ok),
-            ".{0,40}".prop_map(|why| Err(PeerError::Refused(why))),
-            ".{0,40}".prop_map(|why| Err(PeerError::Unreachable(why))),
+            ".{0,40}".prop_map(|reason| Err(PeerError::Refused(reason))),
+            ".{0,40}".prop_map(|reason| Err(PeerError::Unreachable(reason))),
         ]
     }
 
@@ -107,10 +107,10 @@ mod tests {
         }
 
         #[test]
-        fn an_answer_is_read_as_it_was_written(answer in answer()) {
-            let written = Reply::from(answer.clone()).encode_to_vec();
+        fn a_response_is_read_as_it_was_written(response in response()) {
+            let written = Reply::from(response.clone()).encode_to_vec();
             let read = Reply::decode(Bytes::from(written)).expect("readable");
-            prop_assert_eq!(Result::from(read), answer);
+            prop_assert_eq!(Result::from(read), response);
         }
     }
 
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_later_release_are_passed_over() {
+    fn fields_of_a_later_release_are_skipped() {
         let mut written = Reply::from(Ok(Bytes::from_static(b"now"))).encode_to_vec();
         written.extend([0xFA, 0x07, 2, b'h', b'i']); // field 127, two bytes
         let read = Reply::decode(Bytes::from(written)).expect("readable");
@@ -133,16 +133,16 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_an_unknown_kind_leaves_the_outcome_open() {
+    fn a_response_of_an_unknown_kind_has_an_unknown_outcome() {
         let read =
             Reply::decode(Bytes::from_static(&[0xFA, 0x07, 2, b'h', b'i'])).expect("readable");
         assert!(matches!(Result::from(read), Err(PeerError::Unreachable(_))));
     }
 
     #[test]
-    fn an_answer_that_is_too_long_leaves_the_outcome_open() {
+    fn a_response_that_is_too_long_has_an_unknown_outcome() {
         let read = Reply::from(Ok(Bytes::from(vec![0; MESSAGE_BYTES_MAX + 1])));
-        let Err(PeerError::Unreachable(why)) = Result::from(read) else { panic!("it passed") };
-        assert!(why.contains(&MESSAGE_BYTES_MAX.to_string()), "{why}");
+        let Err(PeerError::Unreachable(reason)) = Result::from(read) else { panic!("it passed") };
+        assert!(reason.contains(&MESSAGE_BYTES_MAX.to_string()), "{reason}");
     }
 }

@@ -1,4 +1,4 @@
-//! Bars, one-line curves and shortened texts, as spans for the cells of a table. Does no I/O.
+//! Bars, sparklines and shortened texts, as spans for the cells of a table. Does no I/O.
 //!
 //! A sentence that is too long loses its end ([`fit`]). A name that is too long loses its middle
 //! ([`fit_name`]). If different names in a list would then look the same, their common prefix is removed
@@ -16,23 +16,23 @@ use super::theme::Theme;
 const STEPS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 
 /// Returns a horizontal bar of `width` characters. Its thick part shows `share`, the used fraction of a resource.
-pub fn bar(theme: Theme, share: f64, width: u16) -> Vec<Span<'static>> {
+pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
     let width = usize::from(width);
-    let share = if share.is_finite() { share.clamp(0.0, 1.0) } else { 0.0 };
+    let ratio = if ratio.is_finite() { ratio.clamp(0.0, 1.0) } else { 0.0 };
     // Any use above 0 is drawn as at least half a character, so that it is visible.
-    let halves = (share * width as f64 * 2.0).round().max(f64::from(u8::from(share > 0.0)));
+    let halves = (ratio * width as f64 * 2.0).round().max(f64::from(u8::from(ratio > 0.0)));
     let halves = halves as usize;
     let (full, half) = (halves / 2, halves % 2);
     let used = "━".repeat(full) + if half == 1 { "╸" } else { "" };
     let free = "─".repeat(width - full - half);
-    vec![Span::styled(used, theme.share(share)), Span::styled(free, theme.track())]
+    vec![Span::styled(used, theme.utilization(ratio)), Span::styled(free, theme.track())]
 }
 
 /// Returns a sparkline, a chart that is one text line high. The tallest glyph stands for the highest value, or for
-/// `least` if all values are lower. The tallest glyph fills seven eighths of the line, so that sparklines in adjacent
+/// `min_top` if all values are lower. The tallest glyph fills seven eighths of the line, so that sparklines in adjacent
 /// lines do not touch.
-pub fn sparkline(peaks: &[Option<f64>], least: f64, style: Style) -> Span<'static> {
-    let top = peaks.iter().flatten().copied().fold(least, f64::max);
+pub fn sparkline(peaks: &[Option<f64>], min_top: f64, style: Style) -> Span<'static> {
+    let top = peaks.iter().flatten().copied().fold(min_top, f64::max);
     let glyph = |peak: &Option<f64>| match peak {
         None => ' ',
         Some(value) => {
@@ -51,10 +51,10 @@ pub fn fit(text: &str, width: usize) -> String {
         return text.to_owned();
     }
     let mut fitting = String::new();
-    let mut taken = 0;
+    let mut used = 0;
     for grapheme in span.styled_graphemes(Style::default()) {
-        taken += Span::raw(grapheme.symbol).width();
-        if taken >= width {
+        used += Span::raw(grapheme.symbol).width();
+        if used >= width {
             break;
         }
         fitting.push_str(grapheme.symbol);
@@ -75,25 +75,26 @@ pub fn fit_name(name: &str, width: usize) -> String {
     shorten(name, width, |c| Span::raw(&*c.encode_utf8(&mut [0; 4])).width()).into_owned()
 }
 
-/// Below this width, a shortened name has no room for its beginning and its end.
+/// Below this width, a shortened name has no space for its beginning and its end.
 const NAME_WIDTH_MIN: usize = 4;
 
 /// Shortens names to `width`, but keeps different names distinguishable. If different names would look the same after
 /// shortening, their common prefix is left out.
 pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     let mut fitting: Vec<String> = names.iter().map(|name| fit_name(name, width)).collect();
-    let mut alike: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (at, text) in fitting.iter().enumerate() {
-        alike.entry(text).or_default().push(at);
+        groups.entry(text).or_default().push(at);
     }
-    let confused: Vec<Vec<usize>> = alike
+    let collisions: Vec<Vec<usize>> = groups
         .into_values()
-        .filter(|places| places.iter().any(|at| names[*at] != names[places[0]]))
+        .filter(|indexes| indexes.iter().any(|at| names[*at] != names[indexes[0]]))
         .collect();
-    for places in confused.into_iter().filter(|_| width > NAME_WIDTH_MIN) {
-        let common = places.iter().map(|at| common_bytes(names[places[0]], names[*at])).min();
-        let rests: Vec<&str> = places.iter().map(|at| &names[*at][common.unwrap_or(0)..]).collect();
-        for (at, rest) in places.into_iter().zip(fit_names(&rests, width - 1)) {
+    for indexes in collisions.into_iter().filter(|_| width > NAME_WIDTH_MIN) {
+        let common = indexes.iter().map(|at| common_bytes(names[indexes[0]], names[*at])).min();
+        let suffixes: Vec<&str> =
+            indexes.iter().map(|at| &names[*at][common.unwrap_or(0)..]).collect();
+        for (at, rest) in indexes.into_iter().zip(fit_names(&suffixes, width - 1)) {
             fitting[at] = format!("…{}", rest.trim_start_matches('…'));
         }
     }
@@ -115,23 +116,23 @@ mod tests {
     }
 
     #[test]
-    fn a_bar_is_as_long_as_it_is_told_and_shows_the_least_use() {
-        let of = |share| text(&bar(Theme::new(false), share, 4));
+    fn a_bar_has_the_given_width_and_shows_small_values() {
+        let render = |ratio| text(&bar(Theme::new(false), ratio, 4));
         let shares = [0.0, 0.01, 0.5, 0.6, 1.0, 7.0, f64::NAN];
-        let bars = shares.map(of);
+        let bars = shares.map(render);
         assert_eq!(bars, ["────", "╸───", "━━──", "━━╸─", "━━━━", "━━━━", "────"]);
     }
 
     #[test]
-    fn a_curve_has_gaps_where_nothing_was_measured() {
-        let curve = sparkline(&[None, Some(0.0), Some(50.0), Some(100.0)], 1.0, Style::new());
-        assert_eq!(curve.content, " ▁▄▇");
+    fn a_sparkline_has_gaps_without_samples() {
+        let line = sparkline(&[None, Some(0.0), Some(50.0), Some(100.0)], 1.0, Style::new());
+        assert_eq!(line.content, " ▁▄▇");
         let idle = sparkline(&[Some(0.1), Some(0.2)], 5.0, Style::new());
         assert_eq!(idle.content, "▁▁");
     }
 
     #[test]
-    fn names_stay_apart_wherever_they_differ() {
+    fn shortened_names_stay_distinct() {
         let long = "a-very-long-name-of-a-service-in-a-project-of-somebody";
         let names = [
             format!("{long}-1"),
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_ends_with_a_sign_wide_letters_too() {
+    fn truncation_adds_an_ellipsis_and_handles_wide_characters() {
         assert_eq!(fit("nginx", 5), "nginx");
         assert_eq!(fit("nginx-proxy", 5), "ngin…");
         assert_eq!(fit("数据库", 6), "数据库");

@@ -8,27 +8,27 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Row, Table};
 
 use super::theme::Theme;
-use super::{instead, rule};
+use super::{placeholder, section_title};
 use crate::output::printable;
 use crate::top::app::App;
-use crate::top::ask::Members;
+use crate::top::requests::ClusterSnapshot;
 use crate::top::rows::Tone;
 
 /// The heading and the rows of a table.
-type Texts = (Vec<String>, Vec<Vec<String>>);
+type TableText = (Vec<String>, Vec<Vec<String>>);
 
 /// Draws the page that shows the state of the cluster.
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some((members, before)) = &app.members else {
-        return instead(theme, frame, area, &["Asking a broker…".to_owned()]);
+    let Some((snapshot, before)) = &app.cluster else {
+        return placeholder(theme, frame, area, &["Loading…".to_owned()]);
     };
-    let copies = members.view.as_ref().map(crate::cluster::View::groups_table);
+    let replicas = snapshot.view.as_ref().map(crate::cluster::ClusterView::groups_table);
     let sections = [
-        ("Brokers", Some(brokers(members))),
-        ("Partitions", Some(partitions(members, before.as_deref()))),
-        ("Copies", copies),
+        ("Brokers", Some(brokers(snapshot))),
+        ("Partitions", Some(partitions(snapshot, before.as_deref()))),
+        ("Replica lag", replicas),
     ];
-    let lines = |texts: &Option<Texts>| {
+    let lines = |texts: &Option<TableText>| {
         let rows = texts.as_ref().map_or(1, |(_, rows)| rows.len() + 1);
         Constraint::Length(u16::try_from(rows + 2).unwrap_or(u16::MAX))
     };
@@ -38,20 +38,20 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         let parts = [Constraint::Length(1), Constraint::Min(0)];
         let [line, below] = Layout::vertical(parts).areas(area);
         let title = vec![Span::styled(title, theme.accent())];
-        frame.render_widget(rule(theme, title, area.width), line);
+        frame.render_widget(section_title(theme, title, area.width), line);
         match texts {
             Some(texts) => frame.render_widget(table(theme, texts), below),
             None => {
                 let text =
-                    " To see how far copies lag, name the HTTP port of a broker: --http HOST:7070";
+                    " To see the replica lag, name the HTTP port of a broker: --http HOST:7070";
                 frame.render_widget(Span::styled(text, theme.quiet()), below);
             }
         }
     }
 }
 
-fn brokers(members: &Members) -> Texts {
-    if let Some(view) = &members.view {
+fn brokers(snapshot: &ClusterSnapshot) -> TableText {
+    if let Some(view) = &snapshot.view {
         return view.brokers_table();
     }
     let header = ["BROKER", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
@@ -59,18 +59,19 @@ fn brokers(members: &Members) -> Texts {
         let text = |text: &str| printable(text.as_bytes());
         vec![broker.id.to_string(), text(&broker.address), text(&broker.state)]
     };
-    (header, members.info.brokers.iter().map(row).collect())
+    (header, snapshot.info.brokers.iter().map(row).collect())
 }
 
-fn partitions(members: &Members, before: Option<&Members>) -> Texts {
+fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> TableText {
     let header = ["PARTITION", "LEADER", "RECORDS KEPT", "NEXT OFFSET", "RECORDS/S"];
-    let rows = members.info.partitions.iter().map(|partition| {
-        let known = before.and_then(|before| {
-            let seconds = members.at_ms.saturating_sub(before.at_ms) as f64 / 1000.0;
-            let known = before.info.partitions.iter().find(|known| known.id == partition.id)?;
+    let rows = snapshot.info.partitions.iter().map(|partition| {
+        let previous = before.and_then(|before| {
+            let seconds = snapshot.at_ms.saturating_sub(before.at_ms) as f64 / 1000.0;
+            let previous =
+                before.info.partitions.iter().find(|previous| previous.id == partition.id)?;
             (seconds > 0.0).then(|| {
-                let more = partition.end.get().saturating_sub(known.end.get());
-                format!("{:.0}", more as f64 / seconds)
+                let added = partition.end.get().saturating_sub(previous.end.get());
+                format!("{:.0}", added as f64 / seconds)
             })
         });
         vec![
@@ -78,13 +79,13 @@ fn partitions(members: &Members, before: Option<&Members>) -> Texts {
             partition.leader.map_or_else(|| "none".to_owned(), |id| id.to_string()),
             partition.end.get().saturating_sub(partition.start.get()).to_string(),
             partition.end.to_string(),
-            known.unwrap_or_default(),
+            previous.unwrap_or_default(),
         ]
     });
     (header.map(str::to_owned).to_vec(), rows.collect())
 }
 
-fn table(theme: Theme, (header, rows): Texts) -> Table<'static> {
+fn table(theme: Theme, (header, rows): TableText) -> Table<'static> {
     let width = |n: usize| {
         let cells = rows.iter().filter_map(|row| row.get(n)).chain([&header[n]]);
         cells.map(|cell| Span::raw(cell.as_str()).width()).max().unwrap_or(0)
@@ -97,7 +98,7 @@ fn table(theme: Theme, (header, rows): Texts) -> Table<'static> {
     let lines = rows.into_iter().map(|row| {
         Row::new(row.into_iter().map(|text| {
             let style = match text.as_str() {
-                "alive" | "leads" => theme.tone(Tone::Good),
+                "alive" | "leader" => theme.tone(Tone::Good),
                 "dead" | "none" => theme.tone(Tone::Bad),
                 _ => ratatui::style::Style::new(),
             };

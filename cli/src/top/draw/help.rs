@@ -23,11 +23,11 @@ const KEYS: [(&str, &str); 20] = [
     ("n c m u", "sort by name, CPU, memory, uptime"),
     ("t  T", "in a container: charts of 5m, 1h, 6h, 24h"),
     ("", "Alerts"),
-    ("a", "acknowledge: you take care of it"),
+    ("a", "acknowledge"),
     ("m  u", "mute for an hour, unmute"),
     ("", "Metrics: / searches, a adds a rule for the selected one"),
-    ("", "Signs"),
-    ("▲", "an alert fires over this container"),
+    ("", "Symbols"),
+    ("▲", "an alert is firing for this container"),
     ("grey", "no sample for 10 s; hidden after an hour"),
 ];
 

@@ -1,6 +1,6 @@
 //! The page of jobs. It shows the state and the progress of each job, and the server with its workers.
 //!
-//! Errors and the hint for dead letters have lines of their own below the table, because a row has no room for them.
+//! Errors and the hint for dead letters have lines of their own below the table, because a row has no space for them.
 
 use aklight_common::jobs::{JobState, Stage, Status, Worker, check_name};
 use ratatui::Frame;
@@ -10,12 +10,12 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::{fit, fit_name};
-use super::queues::{Columns, NAME_PART, table};
+use super::queues::{Columns, NAME_WIDTH_DIVISOR, table};
 use super::theme::Theme;
-use super::{ago, instead, rule};
+use super::{ago, placeholder, section_title};
 use crate::output::printable;
 use crate::top::app::App;
-use crate::top::jobs::{Jobs, Server};
+use crate::top::jobs::{JobsSnapshot, ServerState};
 use crate::top::rows::Tone;
 
 const JOBS: &Columns = &[
@@ -26,7 +26,7 @@ const JOBS: &Columns = &[
     ("ROWS", true),
     ("RETRIES", true),
     ("DEAD", true),
-    ("ANSWERED", true),
+    ("COMPLETED", true),
 ];
 
 const WORKERS: &Columns =
@@ -41,21 +41,22 @@ const NO_JOBS: [&str; 4] = [
 
 /// Draws the page of jobs.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Jobs { jobs, server } = match &app.jobs {
-        None => return instead(theme, frame, area, &["Asking a broker…".to_owned()]),
+    let JobsSnapshot { jobs, server } = match &app.jobs {
+        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
         Some(Err(error)) => {
-            let text = format!("The jobs are not known: {}", printable(error.as_bytes()));
+            let text = format!("The jobs cannot be loaded: {}", printable(error.as_bytes()));
             let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
             return frame.render_widget(text.wrap(Wrap { trim: true }), area);
         }
         Some(Ok(all)) => all,
     };
-    if jobs.is_empty() && !matches!(server, Server::Present(_)) {
-        return instead(theme, frame, area, &NO_JOBS.map(str::to_owned));
+    if jobs.is_empty() && !matches!(server, ServerState::Present(_)) {
+        return placeholder(theme, frame, area, &NO_JOBS.map(str::to_owned));
     }
-    let title = |text: String| rule(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let title =
+        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
     let width = usize::from(area.width);
-    let short = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_PART);
+    let short = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
     let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
     let rows = jobs.iter().map(|(name, it)| job(short(name), it, server, app.now_ms, theme));
     lines.extend(table(theme, JOBS, rows.collect()));
@@ -63,14 +64,18 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         let line = |(text, tone): (String, Tone)| {
             Line::styled(fit(&format!(" {}: {text}", short(name)), width), theme.tone(tone))
         };
-        lines.extend(troubles(name, status).map(line));
+        lines.extend(problems(name, status).map(line));
     }
     lines.extend([Line::default(), title("Server".to_owned())]);
     let note = |text: &'static str| Line::styled(text, theme.quiet());
     match server {
-        Server::Hidden => lines.push(note(" Not shown: it needs the right 'read jobs/server'.")),
-        Server::Absent => lines.push(note(" None runs. Start one with: aklight-jobs server")),
-        Server::Present(lease) => {
+        ServerState::Hidden => {
+            lines.push(note(" Not shown: it needs the permission 'read jobs/server'."))
+        }
+        ServerState::Absent => {
+            lines.push(note(" No server running. Start one with: aklight-jobs server"))
+        }
+        ServerState::Present(lease) => {
             let (name, queries, workers) = (short(&lease.server), lease.queries, &lease.workers);
             let text = format!("{name}  running queries: {queries}  workers: {}", workers.len());
             lines.push(Line::raw(text));
@@ -88,15 +93,15 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 fn job(
     name: String,
     status: &Status,
-    server: &Server,
+    server: &ServerState,
     now_ms: u64,
     theme: Theme,
 ) -> Vec<Span<'static>> {
     let (state, tone) = match (status.state, server) {
-        (JobState::Running, Server::Absent) => ("no server", Tone::Warn),
+        (JobState::Running, ServerState::Absent) => ("no server", Tone::Warn),
         (state @ (JobState::Running | JobState::Done), _) => (state.as_str(), Tone::Good),
         (state @ JobState::Failed, _) => (state.as_str(), Tone::Bad),
-        (state @ JobState::Stopped, _) => (state.as_str(), Tone::Quiet),
+        (state @ JobState::Stopped, _) => (state.as_str(), Tone::Neutral),
     };
     // The sum saturates, because the numbers come from a record and may be arbitrarily large.
     let sum = |of: fn(&Stage) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
@@ -109,12 +114,12 @@ fn job(
         Span::raw(status.rows.to_string()),
         Span::raw(status.retries.to_string()),
         Span::styled(status.dead.to_string(), dead),
-        Span::raw(status.answer_ts.map(|ms| ago(now_ms, ms)).unwrap_or_default()),
+        Span::raw(status.result_ts.map(|ms| ago(now_ms, ms)).unwrap_or_default()),
     ]
 }
 
 /// Returns the job's error, and the command that lists its dead letters.
-fn troubles(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)> + use<> {
+fn problems(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)> + use<> {
     let tone = if status.state == JobState::Failed { Tone::Bad } else { Tone::Warn };
     let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
     // Only a valid name is safe to copy into a shell.

@@ -22,9 +22,9 @@ use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::Paragraph;
 
-use super::app::{App, Link};
-use super::figures;
-use super::metrics::Typing;
+use super::app::{App, ConnectionState};
+use super::format;
+use super::metrics::InputMode;
 use super::pages::{PAGES, Page};
 use super::rows::{self, Tone};
 
@@ -64,17 +64,20 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
 fn too_small(frame: &mut Frame<'_>) {
     let area = frame.area();
     let text = format!(
-        "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq ends",
+        "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq quits",
         area.width, area.height
     );
     frame.render_widget(Paragraph::new(text).wrap(ratatui::widgets::Wrap { trim: true }), area);
 }
 
 fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let right = link(app, theme, usize::from(area.width) / 2);
+    let right = connection_status(app, theme, usize::from(area.width) / 2);
     // Page names are dropped until the connection status on the right fits, because it may show an important warning.
     let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
-    let left = (1..=PAGES.len()).rev().map(|named| pages(app, theme, area.width, named)).find(fits);
+    let left = (1..=PAGES.len())
+        .rev()
+        .map(|named_tabs| pages(app, theme, area.width, named_tabs))
+        .find(fits);
     let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));
     let right_width = u16::try_from(right.width()).unwrap_or(area.width);
     let halves = [Constraint::Min(1), Constraint::Length(right_width)];
@@ -83,8 +86,9 @@ fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(right, at_right);
 }
 
-/// Returns the page tabs and the container counts. Only the first `named` tabs and the current tab show their names.
-fn pages(app: &App, theme: Theme, width: u16, named: usize) -> Line<'static> {
+/// Returns the page tabs and the container counts. Only the first `named_tabs` tabs and the current tab show their
+/// names.
+fn pages(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static> {
     let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
     let mut left = Vec::new();
     if width >= WIDTH_WIDE {
@@ -93,7 +97,7 @@ fn pages(app: &App, theme: Theme, width: u16, named: usize) -> Line<'static> {
     for ((page, name), number) in PAGES.iter().zip(1..) {
         let style = if *page == app.page { theme.selected() } else { theme.quiet() };
         left.push(Span::styled(format!(" {number} "), style));
-        if number <= named || *page == app.page {
+        if number <= named_tabs || *page == app.page {
             left.push(Span::styled(format!("{name} "), style));
         }
         if *page == Page::Alerts && firing > 0 {
@@ -104,20 +108,20 @@ fn pages(app: &App, theme: Theme, width: u16, named: usize) -> Line<'static> {
     Line::from(left)
 }
 
-/// Returns how many containers have a problem and, if there is room, how many run.
+/// Returns how many containers have a problem and, if there is space, how many run.
 fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
-    let (mut running, mut bad) = (0, 0);
+    let (mut running, mut unhealthy) = (0, 0);
     for (_, container) in app.model.shown(app.now_ms) {
-        let silent = container.usage.silent_ms(app.now_ms).is_some();
-        running += usize::from(container.is_running() && !silent);
-        bad += usize::from(rows::status(container, app.now_ms).1 == Tone::Bad);
+        let stale = container.usage.stale_ms(app.now_ms).is_some();
+        running += usize::from(container.is_running() && !stale);
+        unhealthy += usize::from(rows::status(container, app.now_ms).1 == Tone::Bad);
     }
     let mut spans = Vec::new();
-    if app.loaded && !app.model.watchers(app.now_ms).any(|watcher| watcher.works) {
-        spans.push(Span::styled("  no consumer runs", theme.tone(Tone::Bad)));
+    if app.loaded && !app.model.consumer_statuses(app.now_ms).any(|consumer| consumer.is_active) {
+        spans.push(Span::styled("  alerting is down", theme.tone(Tone::Bad)));
     }
-    if bad > 0 {
-        spans.push(Span::styled(format!("  {bad} not well"), theme.tone(Tone::Warn)));
+    if unhealthy > 0 {
+        spans.push(Span::styled(format!("  {unhealthy} unhealthy"), theme.tone(Tone::Warn)));
     }
     if running > 0 && width >= WIDTH_WIDE {
         spans.push(Span::styled(format!("  {running} running"), theme.quiet()));
@@ -125,17 +129,17 @@ fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
     spans
 }
 
-fn link(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
-    let (text, tone) = match &app.link {
-        Link::Connecting => ("○ connecting".to_owned(), Tone::Warn),
-        Link::Connected(broker) => (format!("● {broker}"), Tone::Good),
-        Link::Lost(reason, again_ms) => {
-            let seconds = again_ms.saturating_sub(app.now_ms).div_ceil(1000);
-            let again = match seconds {
+fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
+    let (text, tone) = match &app.connection {
+        ConnectionState::Connecting => ("○ connecting".to_owned(), Tone::Warn),
+        ConnectionState::Connected(broker) => (format!("● {broker}"), Tone::Good),
+        ConnectionState::Lost(reason, retry_ms) => {
+            let seconds = retry_ms.saturating_sub(app.now_ms).div_ceil(1000);
+            let retry = match seconds {
                 0 => "trying again".to_owned(),
                 seconds => format!("trying again in {seconds}s"),
             };
-            (format!("○ lost, {again}: {reason}"), Tone::Bad)
+            (format!("○ lost, {retry}: {reason}"), Tone::Bad)
         }
     };
     let text = format!(" {}", bars::fit(&text, width_max));
@@ -150,9 +154,9 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         frame.set_cursor_position((area.x + cursor, area.y));
         return;
     }
-    if let Some(notice) = &app.notice {
-        let tone = if notice.bad { Tone::Bad } else { Tone::Good };
-        let text = bars::fit(&format!(" {}", notice.text), usize::from(area.width));
+    if let Some(message) = &app.status_message {
+        let tone = if message.is_error { Tone::Bad } else { Tone::Good };
+        let text = bars::fit(&format!(" {}", message.text), usize::from(area.width));
         frame.render_widget(Span::styled(text, theme.tone(tone)), area);
         return;
     }
@@ -170,9 +174,9 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     };
     let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
     let mut spans = Vec::new();
-    for (key, word) in keys.iter().chain(&always) {
+    for (key, label) in keys.iter().chain(&always) {
         spans.push(Span::styled(format!(" {key}"), theme.accent()));
-        spans.push(Span::styled(format!(" {word} "), theme.quiet()));
+        spans.push(Span::styled(format!(" {label} "), theme.quiet()));
     }
     frame.render_widget(Line::from(spans), area);
 }
@@ -180,10 +184,10 @@ fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 /// Returns the text that the user is typing, and a hint for it.
 fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
     let (text, hint) = match &app.metrics.typing {
-        Some(Typing::Search) => {
-            (format!(" / {}", app.metrics.question.search), "words in the name or the labels")
+        Some(InputMode::Search) => {
+            (format!(" / {}", app.metrics.query.search), "words in the name or the labels")
         }
-        Some(Typing::Limit(text)) => {
+        Some(InputMode::Limit(text)) => {
             (format!(" alert me when it is {text}"), "as in > 90 or < 0.5")
         }
         None if app.typing => (
@@ -192,24 +196,24 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
         ),
         None => return None,
     };
-    let mistake = app.filter.mistake().filter(|_| app.typing);
+    let error = app.filter.error().filter(|_| app.typing);
     let (hint, style) =
-        mistake.map_or((hint, theme.quiet()), |mistake| (mistake, theme.tone(Tone::Warn)));
+        error.map_or((hint, theme.quiet()), |error| (error, theme.tone(Tone::Warn)));
     Some((text, Span::styled(format!("   {hint}"), style)))
 }
 
 /// Returns a horizontal separator line that contains the title of the section below it.
-fn rule(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'static> {
+fn section_title(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'static> {
     let mut spans = vec![Span::styled("─ ", theme.track())];
     spans.extend(title);
     spans.push(Span::raw(" "));
-    let taken: usize = spans.iter().map(Span::width).sum();
-    spans.push(Span::styled("─".repeat(usize::from(width).saturating_sub(taken)), theme.track()));
+    let used: usize = spans.iter().map(Span::width).sum();
+    spans.push(Span::styled("─".repeat(usize::from(width).saturating_sub(used)), theme.track()));
     Line::from(spans)
 }
 
 /// Draws a text in the middle of the area, in place of a table.
-fn instead(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]) {
+fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]) {
     let lines: Vec<Line<'_>> =
         lines.iter().map(|line| Line::styled(line.clone(), theme.quiet())).collect();
     let height = u16::try_from(lines.len()).unwrap_or(area.height).min(area.height);
@@ -223,5 +227,5 @@ fn instead(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]) {
 
 /// Returns how long ago something happened, as text.
 fn ago(now_ms: u64, then_ms: u64) -> String {
-    format!("{} ago", figures::duration(now_ms.saturating_sub(then_ms)))
+    format!("{} ago", format::duration(now_ms.saturating_sub(then_ms)))
 }

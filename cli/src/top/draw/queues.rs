@@ -1,6 +1,6 @@
 //! The page of queues. It shows the message counts of each queue, and each worker with its circuit breaker.
 
-use aklight_common::queue::{Counts, QueueView};
+use aklight_common::queue::{QueueCounts, QueueView};
 use aklight_common::worker::BreakerState;
 use ratatui::Frame;
 use ratatui::layout::Rect;
@@ -10,11 +10,11 @@ use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::fit_name;
 use super::theme::Theme;
-use super::{instead, rule};
+use super::{placeholder, section_title};
 use crate::output::printable;
 use crate::top::app::App;
-use crate::top::figures;
-use crate::top::queues::{Queues, Worker};
+use crate::top::format;
+use crate::top::queues::{QueueWorker, QueuesSnapshot};
 use crate::top::rows::Tone;
 
 /// The titles of the columns, and whether each holds numbers, which are aligned to the right.
@@ -22,9 +22,9 @@ pub type Columns = [(&'static str, bool)];
 
 const QUEUES: &Columns = &[
     ("QUEUE", false),
-    ("WAITING", true),
+    ("READY", true),
     ("DELAYED", true),
-    ("IN HAND", true),
+    ("IN FLIGHT", true),
     ("MOVING", true),
     ("DONE", true),
     ("SENT", true),
@@ -41,9 +41,9 @@ const WORKERS: &Columns = &[
     ("LAST FAILURE", false),
 ];
 
-/// A name is shortened to the screen's width divided by this constant. That leaves room for the columns of numbers,
+/// A name is shortened to the screen's width divided by this constant. That leaves space for the columns of numbers,
 /// even on the smallest screen.
-pub const NAME_PART: usize = 5;
+pub const NAME_WIDTH_DIVISOR: usize = 5;
 
 const NO_QUEUES: [&str; 4] = [
     "There are no queues yet. The first message creates one:",
@@ -54,30 +54,33 @@ const NO_QUEUES: [&str; 4] = [
 
 /// Draws the page of queues.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Queues { queues, workers } = match &app.queues {
-        None => return instead(theme, frame, area, &["Asking a broker…".to_owned()]),
+    let QueuesSnapshot { queues, workers } = match &app.queues {
+        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
         Some(Err(error)) => {
-            let text = format!("The queues are not known: {}", printable(error.as_bytes()));
+            let text = format!("The queues cannot be loaded: {}", printable(error.as_bytes()));
             let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
             return frame.render_widget(text.wrap(Wrap { trim: true }), area);
         }
         Some(Ok(all)) => all,
     };
     if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
-        return instead(theme, frame, area, &NO_QUEUES.map(str::to_owned));
+        return placeholder(theme, frame, area, &NO_QUEUES.map(str::to_owned));
     }
-    let title = |text: String| rule(theme, vec![Span::styled(text, theme.accent())], area.width);
-    let room = usize::from(area.width) / NAME_PART;
+    let title =
+        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
-    let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, room)).collect();
+    let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, name_width)).collect();
     lines.extend(table(theme, QUEUES, rows));
     lines.extend([Line::default(), title("Workers".to_owned())]);
     let note = |text: &'static str| Line::styled(text, theme.quiet());
     match workers.as_deref() {
-        None => lines.push(note(" Not shown: they need the right 'read workers/#'.")),
-        Some([]) => lines.push(note(" None runs. Start one with: aklight work QUEUE -- COMMAND")),
+        None => lines.push(note(" Not shown: they need the permission 'read workers/#'.")),
+        Some([]) => {
+            lines.push(note(" No workers running. Start one with: aklight work QUEUE -- COMMAND"))
+        }
         Some(workers) => {
-            let rows = workers.iter().map(|it| worker(it, theme, room)).collect();
+            let rows = workers.iter().map(|it| worker(it, theme, name_width)).collect();
             lines.extend(table(theme, WORKERS, rows));
         }
     }
@@ -86,23 +89,25 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Paragraph::new(lines.split_off(first)), area);
 }
 
-fn queue(view: &QueueView, now_ms: u64, theme: Theme, room: usize) -> Vec<Span<'static>> {
-    let Counts { sent, waiting, delayed, in_hand, moving, done } = view.counts;
-    let has_dead_letters = view.name.without_dead().is_some() && waiting > 0;
+fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
+    let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
+    let has_dead_letters = view.name.source_queue().is_some() && waiting > 0;
     let style = if has_dead_letters { theme.tone(Tone::Warn) } else { Style::new() };
-    let mut cells = vec![Span::styled(fit_name(view.name.as_str(), room), style)];
-    cells.extend([waiting, delayed, in_hand, moving, done, sent].map(|n| Span::raw(n.to_string())));
-    let age = view.oldest_ms.map(|ms| figures::duration(now_ms.saturating_sub(ms)));
+    let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];
+    cells.extend(
+        [waiting, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())),
+    );
+    let age = view.oldest_ms.map(|ms| format::duration(now_ms.saturating_sub(ms)));
     cells.push(Span::raw(age.unwrap_or_default()));
     cells
 }
 
 fn worker(
-    Worker { queue, name, report }: &Worker,
+    QueueWorker { queue, name, report }: &QueueWorker,
     theme: Theme,
-    room: usize,
+    name_width: usize,
 ) -> Vec<Span<'static>> {
-    let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), room));
+    let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), name_width));
     let tone = match report.breaker {
         BreakerState::Closed => Tone::Good,
         BreakerState::HalfOpen => Tone::Warn,

@@ -14,15 +14,15 @@ const WARN: Color = Color::Indexed(179);
 const BAD: Color = Color::Indexed(203);
 const QUIET: Color = Color::Indexed(245);
 const TRACK: Color = Color::Indexed(239);
-const SECOND: Color = Color::Indexed(139);
-const CURVE: Color = Color::Indexed(73);
-const BLOCKS: Color = Color::Indexed(67);
+const SECONDARY_LINE: Color = Color::Indexed(139);
+const PRIMARY_LINE: Color = Color::Indexed(73);
+const SPARKLINE: Color = Color::Indexed(67);
 const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
 
 /// The thresholds for the used fraction of a resource. From the first threshold on, the value is shown
 /// in the warning colour. From the second on, it is shown in the problem colour.
-const SHARE_WARN: f64 = 0.7;
-const SHARE_BAD: f64 = 0.9;
+const UTILIZATION_WARN: f64 = 0.7;
+const UTILIZATION_BAD: f64 = 0.9;
 
 /// The styles of the screen.
 #[derive(Debug, Clone, Copy)]
@@ -55,42 +55,42 @@ impl Theme {
         if self.colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
     }
 
-    /// Returns the style of curves for received or read data.
-    pub fn curve(self) -> Style {
-        self.fg(CURVE)
+    /// Returns the style of lines for received or read data.
+    pub fn primary_line(self) -> Style {
+        self.fg(PRIMARY_LINE)
     }
 
     /// Returns the style of sparklines. They consist of filled blocks, so a bright colour would be too strong.
-    pub fn blocks(self) -> Style {
-        self.fg(BLOCKS)
+    pub fn sparkline(self) -> Style {
+        self.fg(SPARKLINE)
     }
 
-    /// Returns the style of curves for sent or written data.
-    pub fn second(self) -> Style {
-        self.fg(SECOND)
+    /// Returns the style of lines for sent or written data.
+    pub fn secondary_line(self) -> Style {
+        self.fg(SECONDARY_LINE)
     }
 
-    /// Returns the style of a word that is good or bad news.
+    /// Returns the style of a status.
     pub fn tone(self, tone: Tone) -> Style {
         match tone {
             Tone::Good => self.fg(GOOD),
             Tone::Warn => self.fg(WARN),
             Tone::Bad => self.fg(BAD).add_modifier(Modifier::BOLD),
-            Tone::Quiet => self.quiet(),
+            Tone::Neutral => self.quiet(),
         }
     }
 
     /// Returns the style (good, warning or bad) that shows how much of a resource is in use.
-    pub fn share(self, share: f64) -> Style {
-        match share {
-            share if share >= SHARE_BAD => self.fg(BAD),
-            share if share >= SHARE_WARN => self.fg(WARN),
+    pub fn utilization(self, ratio: f64) -> Style {
+        match ratio {
+            ratio if ratio >= UTILIZATION_BAD => self.fg(BAD),
+            ratio if ratio >= UTILIZATION_WARN => self.fg(WARN),
             _ => self.fg(GOOD),
         }
     }
 
     /// Returns the background of the selected line. The text on it keeps its colours.
-    pub fn under_selected(self) -> Style {
+    pub fn selected_background(self) -> Style {
         if self.colours { Style::new().bg(SELECTED.1) } else { self.selected() }
     }
 

@@ -1,13 +1,13 @@
 //! One connection of a subscription. It keeps the requests that were sent, and matches each reply with its request.
 //!
 //! The broker replies in the order of the requests and pushes records between the replies. So a line is
-//! either a record or the reply to the oldest request. The broker replies to an ACK only if it refuses
+//! either a record or the reply to the oldest request. The broker replies to an ACK only if it rejects
 //! the ACK. So the client sends a PING after each batch of ACKs. The reply to the PING shows that no
-//! more refusals will come for that batch.
+//! more rejections will come for that batch.
 //!
 //! When the connection has been silent for a long time, the client sends CLUSTER to check the broker.
 //! The reply names the leader of a partition only if the broker has contact with that leader. PING is
-//! not enough for this check, because a broker answers a PING even if it is cut off from its peers or
+//! not enough for this check, because a broker replies to a PING even if it is cut off from its peers or
 //! was removed from the cluster. The client would then wait for records that can never arrive.
 
 use std::collections::VecDeque;
@@ -16,22 +16,22 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::time::timeout;
 
-use super::acks::Batch;
-use crate::client::stream::Stream;
-use crate::client::values::Message;
-use crate::wire::{Command, ErrorCode, Line, LineCutter, Reply, WireError};
+use super::acks::AckBatch;
+use crate::client::stream::MaybeTlsStream;
+use crate::client::types::Message;
+use crate::wire::{Command, ErrorCode, Line, LineDecoder, Reply, WireError};
 use crate::{Offset, PartitionId};
 
 /// The buffer space that is reserved for each read from the socket, in bytes. The records of one read are delivered
 /// before the next read.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The token of every PING on these connections. The PINGs can share one token, because they are answered in order.
+/// The token of every PING on these connections. The PINGs can share one token, because replies arrive in order.
 const TOKEN: &[u8] = b"acks";
 
-/// A request that is not answered yet.
+/// A request that awaits its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Request {
+enum PendingRequest {
     Auth,
     Headers,
     Register,
@@ -39,22 +39,22 @@ enum Request {
     /// The PING after a batch of ACKs.
     Barrier,
     /// A CLUSTER request, which checks whether the broker still has contact with its cluster.
-    Life,
+    HealthCheck,
     Quit,
 }
 
-/// The meaning of a line from the broker.
+/// A decoded line from the broker.
 #[derive(Debug)]
-pub(super) enum Said {
+pub(super) enum ServerMessage {
     Registered(Vec<(PartitionId, Offset)>),
-    RegistrationRefused(WireError),
-    /// The broker has refused the key, or the account lacks a right. The connection must end, because a consumer that
-    /// continued without one of its patterns would acknowledge records that it has not seen.
+    RegistrationRejected(WireError),
+    /// The broker has rejected the key, or the account lacks a permission. The connection must end, because a consumer
+    /// that continued without one of its patterns would acknowledge records that it has not seen.
     Denied(WireError),
     Subscribed,
-    SubscriptionRefused(WireError),
+    SubscriptionRejected(WireError),
     Message(Message),
-    AckRefused(WireError),
+    AckRejected(WireError),
     /// The reply to the PING after a batch of ACKs. The broker has durably stored every ACK of the batch
     /// that it did not refuse.
     Barrier,
@@ -63,152 +63,169 @@ pub(super) enum Said {
     Bye,
 }
 
-/// A socket with its unanswered requests. This type has no `Debug`, because the buffer `out` may hold the login key.
+/// A socket with its pending requests. This type has no `Debug`, because the buffer `out` may hold the login key.
 pub(super) struct Connection {
-    stream: Stream,
-    cutter: LineCutter,
+    stream: MaybeTlsStream,
+    decoder: LineDecoder,
     out: BytesMut,
-    questions: VecDeque<Request>,
-    patience: Duration,
+    pending: VecDeque<PendingRequest>,
+    reply_timeout: Duration,
 }
 
 impl Connection {
-    /// Creates a connection. `patience` is the timeout for a reply.
-    pub(super) fn new(stream: Stream, reply_bytes_max: usize, patience: Duration) -> Self {
-        let cutter = LineCutter::new(reply_bytes_max);
-        Self { stream, cutter, out: BytesMut::new(), questions: VecDeque::new(), patience }
+    /// Creates a connection.
+    pub(super) fn new(
+        stream: MaybeTlsStream,
+        reply_bytes_max: usize,
+        reply_timeout: Duration,
+    ) -> Self {
+        let decoder = LineDecoder::new(reply_bytes_max);
+        Self { stream, decoder, out: BytesMut::new(), pending: VecDeque::new(), reply_timeout }
     }
 
     /// Sets the timeout that limits both the wait for a reply and the time for which the connection may be
     /// silent.
-    pub(super) fn set_patience(&mut self, patience: Duration) {
-        self.patience = patience;
+    pub(super) fn set_reply_timeout(&mut self, reply_timeout: Duration) {
+        self.reply_timeout = reply_timeout;
     }
 
     /// Sends the `AUTH` line, unless it is empty.
     pub(super) fn log_in(&mut self, auth: &[u8]) {
         self.out.extend_from_slice(auth);
-        self.questions.extend((!auth.is_empty()).then_some(Request::Auth));
+        self.pending.extend((!auth.is_empty()).then_some(PendingRequest::Auth));
     }
 
-    /// Asks the broker to send the headers of records.
-    pub(super) fn show_headers(&mut self) {
-        self.ask(&Command::Headers, Some(Request::Headers));
+    /// Requests the headers of records.
+    pub(super) fn request_headers(&mut self) {
+        self.send(&Command::Headers, Some(PendingRequest::Headers));
     }
 
     pub(super) fn register(&mut self, id: &str, persistent: bool) {
-        self.ask(&Command::RegisterConsumer { id, persistent }, Some(Request::Register));
+        self.send(&Command::RegisterConsumer { id, persistent }, Some(PendingRequest::Register));
     }
 
     pub(super) fn subscribe(&mut self, pattern: &str) {
-        self.ask(&Command::Subscribe { pattern }, Some(Request::Subscribe));
+        self.send(&Command::Subscribe { pattern }, Some(PendingRequest::Subscribe));
     }
 
     /// Sends a batch of ACKs, followed by a PING.
-    pub(super) fn acknowledge(&mut self, batch: &Batch) {
+    pub(super) fn acknowledge(&mut self, batch: &AckBatch) {
         for (partition, (topic, offset)) in batch {
             let (topic, offset, partition) = (topic.as_str(), *offset, *partition);
-            self.ask(&Command::Ack { topic, offset, partition }, None);
+            self.send(&Command::Ack { topic, offset, partition }, None);
         }
-        self.ask(&Command::Ping { token: TOKEN }, Some(Request::Barrier));
+        self.send(&Command::Ping { token: TOKEN }, Some(PendingRequest::Barrier));
     }
 
     pub(super) fn quit(&mut self) {
-        self.ask(&Command::Quit, Some(Request::Quit));
+        self.send(&Command::Quit, Some(PendingRequest::Quit));
     }
 
-    fn ask(&mut self, command: &Command<'_>, question: Option<Request>) {
+    fn send(&mut self, command: &Command<'_>, request: Option<PendingRequest>) {
         let mut line = Vec::new();
         command.encode(&mut line);
         self.out.extend_from_slice(&line);
-        self.questions.extend(question);
+        self.pending.extend(request);
     }
 
-    /// Whether a batch of ACKs is still unanswered.
+    /// Whether a batch of ACKs awaits confirmation.
     pub(super) fn awaits_barrier(&self) -> bool {
-        self.questions.contains(&Request::Barrier)
+        self.pending.contains(&PendingRequest::Barrier)
     }
 
     /// Whether QUIT was sent.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.questions.contains(&Request::Quit)
+    pub(super) fn is_quitting(&self) -> bool {
+        self.pending.contains(&PendingRequest::Quit)
     }
 
-    /// Returns the meaning of the next line, if one has arrived. An error ends the connection.
-    pub(super) fn next_said(&mut self) -> Result<Option<Said>, String> {
-        while let Some(line) = self.cutter.next_line() {
-            let Line::Whole(line) = line else {
+    /// Returns the next message, if one has arrived. An error ends the connection.
+    pub(super) fn next_message(&mut self) -> Result<Option<ServerMessage>, String> {
+        while let Some(line) = self.decoder.next_line() {
+            let Line::Complete(line) = line else {
                 return Err("the broker sent a line that is too long to be a record".to_owned());
             };
             let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
-            match (self.questions.front(), &reply) {
-                (Some(Request::Life), Reply::Partition { id, leader: None, .. }) => {
+            match (self.pending.front(), &reply) {
+                (Some(PendingRequest::HealthCheck), Reply::Partition { id, leader: None, .. }) => {
                     return Err(format!("the broker knows no leader of partition {id}"));
                 }
-                (Some(Request::Life), Reply::Broker { .. } | Reply::Partition { .. }) => {}
-                (Some(Request::Auth | Request::Headers), Reply::Ok) => {
-                    self.questions.pop_front();
+                (
+                    Some(PendingRequest::HealthCheck),
+                    Reply::Broker { .. } | Reply::Partition { .. },
+                ) => {}
+                (Some(PendingRequest::Auth | PendingRequest::Headers), Reply::Ok) => {
+                    self.pending.pop_front();
                 }
                 // An older broker does not know the HEADERS command. It then delivers records without their headers.
-                (Some(Request::Headers), Reply::Err(error))
+                (Some(PendingRequest::Headers), Reply::Err(error))
                     if error.code == ErrorCode::BadCommand =>
                 {
-                    self.questions.pop_front();
+                    self.pending.pop_front();
                 }
-                _ => return self.understand(reply).map(Some),
+                _ => return self.classify_reply(reply).map(Some),
             }
         }
         Ok(None)
     }
 
-    fn understand(&mut self, reply: Reply<'_>) -> Result<Said, String> {
-        let oldest = self.questions.front().copied();
-        let said = match (oldest, reply) {
+    fn classify_reply(&mut self, reply: Reply<'_>) -> Result<ServerMessage, String> {
+        let oldest = self.pending.front().copied();
+        let message = match (oldest, reply) {
             (_, reply @ Reply::Message { .. }) => {
                 return Message::from_reply(reply)
-                    .map(Said::Message)
+                    .map(ServerMessage::Message)
                     .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
             }
-            (_, Reply::Err(error)) if error.code.is_denial() => Said::Denied(error),
-            // The oldest unanswered request is the PING that follows a batch of ACKs (`Request::Barrier`). This error
-            // is the reply to one of those ACKs, so the PING stays in the queue.
-            (Some(Request::Barrier), Reply::Err(error)) => return Ok(Said::AckRefused(error)),
-            (Some(Request::Register), Reply::OkPositions(positions)) => Said::Registered(positions),
-            (Some(Request::Register), Reply::Err(error)) => Said::RegistrationRefused(error),
-            (Some(Request::Subscribe), Reply::Ok) => Said::Subscribed,
-            (Some(Request::Subscribe), Reply::Err(error)) => Said::SubscriptionRefused(error),
-            (Some(Request::Barrier), Reply::Pong(token)) if token == TOKEN => Said::Barrier,
-            (Some(Request::Life), Reply::End { .. }) => Said::Alive,
-            (Some(Request::Life), Reply::Err(error)) => {
+            (_, Reply::Err(error)) if error.code.is_auth_error() => ServerMessage::Denied(error),
+            // The oldest pending request is the PING that follows a batch of ACKs (`PendingRequest::Barrier`). This
+            // error is the reply to one of those ACKs, so the PING stays in the queue.
+            (Some(PendingRequest::Barrier), Reply::Err(error)) => {
+                return Ok(ServerMessage::AckRejected(error));
+            }
+            (Some(PendingRequest::Register), Reply::OkPositions(positions)) => {
+                ServerMessage::Registered(positions)
+            }
+            (Some(PendingRequest::Register), Reply::Err(error)) => {
+                ServerMessage::RegistrationRejected(error)
+            }
+            (Some(PendingRequest::Subscribe), Reply::Ok) => ServerMessage::Subscribed,
+            (Some(PendingRequest::Subscribe), Reply::Err(error)) => {
+                ServerMessage::SubscriptionRejected(error)
+            }
+            (Some(PendingRequest::Barrier), Reply::Pong(token)) if token == TOKEN => {
+                ServerMessage::Barrier
+            }
+            (Some(PendingRequest::HealthCheck), Reply::End { .. }) => ServerMessage::Alive,
+            (Some(PendingRequest::HealthCheck), Reply::Err(error)) => {
                 return Err(format!("the broker cannot reach its cluster: {error}"));
             }
-            (Some(Request::Quit), Reply::Bye) => Said::Bye,
+            (Some(PendingRequest::Quit), Reply::Bye) => ServerMessage::Bye,
             (_, Reply::Err(error)) => {
                 return Err(format!("the broker ended the connection: {error}"));
             }
             (_, reply) => return Err(format!("the broker sent an unexpected line: {reply:?}")),
         };
-        self.questions.pop_front();
-        Ok(said)
+        self.pending.pop_front();
+        Ok(message)
     }
 
     /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. If the broker
     /// is silent for too long, sends a CLUSTER request to check the broker. Returns an error if the broker
     /// does not reply in time. It is safe to cancel the call.
     pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
-        let buffer = self.cutter.buffer();
+        let buffer = self.decoder.buffer();
         buffer.reserve(CHUNK_BYTES);
         let io = self.stream.step(reads.then_some(buffer), &mut self.out);
-        match timeout(self.patience, io).await {
+        match timeout(self.reply_timeout, io).await {
             Ok(done) => done.map_err(|error| error.to_string()),
             // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the
             // broker's fault.
             Err(_) if !reads => Ok(()),
-            Err(_) if self.questions.is_empty() => {
-                self.ask(&Command::Cluster, Some(Request::Life));
+            Err(_) if self.pending.is_empty() => {
+                self.send(&Command::Cluster, Some(PendingRequest::HealthCheck));
                 Ok(())
             }
-            Err(_) => Err(format!("the broker did not answer within {:?}", self.patience)),
+            Err(_) => Err(format!("the broker did not respond within {:?}", self.reply_timeout)),
         }
     }
 }

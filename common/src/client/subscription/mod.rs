@@ -27,9 +27,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use self::acks::Acks;
+use self::acks::AckTracker;
 use super::config::ClientConfig;
-use super::values::Message;
+use super::types::Message;
 use crate::wire::WireError;
 use crate::{Offset, PartitionId, Pattern, Topic};
 
@@ -58,17 +58,17 @@ pub enum SubscriptionEvent {
     },
     /// A record.
     Message(Message),
-    /// The broker permanently refused the registration, a pattern or an acknowledgement. The other requests
-    /// are not affected. If the registration was refused, the client still tries it again on the next
+    /// The broker permanently rejected the registration, a pattern or an acknowledgement. The other requests
+    /// are not affected. If the registration was rejected, the client still tries it again on the next
     /// connection. After `unauthorized` or `forbidden`, the client logs the reason, connects again and repeats every
     /// request.
-    Refused(WireError),
+    Rejected(WireError),
 }
 
 /// The state that a [`Subscription`] and its background task share.
 #[derive(Debug, Default)]
-struct Shared {
-    acks: Mutex<Acks>,
+struct SubscriptionInner {
+    acks: Mutex<AckTracker>,
     /// Wakes the background task after an acknowledgement was queued.
     acked: Notify,
 }
@@ -78,9 +78,9 @@ struct Shared {
 /// stops.
 #[derive(Debug)]
 pub struct Subscription {
-    shared: Arc<Shared>,
+    shared: Arc<SubscriptionInner>,
     persistent: bool,
-    patience: Duration,
+    close_timeout: Duration,
     events: mpsc::Receiver<SubscriptionEvent>,
     closing: watch::Sender<bool>,
     task: JoinHandle<bool>,
@@ -90,14 +90,20 @@ impl Subscription {
     /// Starts the background task. Call it within a tokio runtime.
     #[must_use]
     pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SubscriptionInner::default());
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (closing, closed) = watch::channel(false);
-        let patience = config.request_timeout;
-        let task =
-            task::Task::new(config, persistent, patterns, Arc::clone(&shared), sender, closed);
+        let close_timeout = config.request_timeout;
+        let task = task::SubscriptionTask::new(
+            config,
+            persistent,
+            patterns,
+            Arc::clone(&shared),
+            sender,
+            closed,
+        );
         let task = tokio::spawn(task.run());
-        Self { shared, persistent, patience, events, closing, task }
+        Self { shared, persistent, close_timeout, events, closing, task }
     }
 
     /// Returns the next event; `None` only when the runtime is shutting down. Safe to be cancelled: no event is lost.
@@ -128,7 +134,7 @@ impl Subscription {
         self.events.close();
         // An error means that the task has already ended.
         let _ = self.closing.send(true);
-        matches!(timeout(self.patience, &mut self.task).await, Ok(Ok(true)))
+        matches!(timeout(self.close_timeout, &mut self.task).await, Ok(Ok(true)))
     }
 }
 

@@ -2,9 +2,10 @@
 //! reconnection.
 //!
 //! The two kinds of consumer need different state. After a reconnection, the broker resends all unacknowledged records
-//! to a *persistent* consumer. [`Progress::Persistent`] remembers which records were already delivered, and drops
-//! those. A *live* consumer is sent only new records and fetches those that were stored while it was disconnected.
-//! [`Progress::Live`] knows where to start the fetch and where fetched and pushed records overlap.
+//! to a *persistent* consumer. [`DeliveryProgress::Persistent`] remembers which records were already delivered, and
+//! drops those. A *live* consumer is sent only new records and fetches those that were stored while it was
+//! disconnected. [`DeliveryProgress::Live`] knows where to start the fetch and where fetched and pushed records
+//! overlap.
 //!
 //! A live consumer has one position (`next`) for each pattern and partition. Every matching record below
 //! this offset was either delivered or stored before the subscription began. If several patterns match a
@@ -13,47 +14,47 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::client::values::Message;
+use crate::client::types::Message;
 use crate::{Offset, PartitionId, Pattern};
 
 /// The maximum number of delivered but unacknowledged records that the subscription remembers. Each
 /// takes about 16 bytes. If the caller leaves more records unacknowledged, it may get a record again
 /// after a reconnection. The protocol allows this ("at least once").
-const REMEMBERED_MAX: usize = 1 << 20;
+const TRACKED_MAX: usize = 1 << 20;
 
 /// Tracks which records one consumer has received.
 #[derive(Debug)]
-pub(super) enum Progress {
-    Persistent(Seen),
-    Live(Positions),
+pub(super) enum DeliveryProgress {
+    Persistent(DeliveredOffsets),
+    Live(LivePositions),
 }
 
 /// The records that a persistent consumer has received.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct DeliveredOffsets {
     /// The offsets of the records that were delivered but are not acknowledged yet, by partition.
     delivered: BTreeMap<PartitionId, BTreeSet<Offset>>,
     count: usize,
 }
 
-impl Seen {
+impl DeliveredOffsets {
     /// Forgets the delivered records up to `offset`. The broker will not send them again, because after a
     /// reconnection the client sends the acknowledgement before it subscribes.
     pub(super) fn acknowledged(&mut self, partition: PartitionId, offset: Offset) {
         if let Some(delivered) = self.delivered.get_mut(&partition) {
-            let kept = delivered.split_off(&offset.next());
+            let unacked = delivered.split_off(&offset.next());
             self.count -= delivered.len();
-            *delivered = kept;
+            *delivered = unacked;
         }
     }
 
     /// Marks a record as delivered. Returns false if it was delivered before.
-    pub(super) fn note(&mut self, message: &Message) -> bool {
+    pub(super) fn mark_delivered(&mut self, message: &Message) -> bool {
         let delivered = self.delivered.entry(message.partition).or_default();
         if delivered.contains(&message.offset) {
             return false;
         }
-        if self.count < REMEMBERED_MAX {
+        if self.count < TRACKED_MAX {
             delivered.insert(message.offset);
             self.count += 1;
         }
@@ -63,11 +64,11 @@ impl Seen {
 
 /// The positions up to which a live consumer (one that is not persistent) has received the records.
 #[derive(Debug)]
-pub(super) struct Positions {
+pub(super) struct LivePositions {
     patterns: Vec<(Pattern, BTreeMap<PartitionId, Offset>)>,
 }
 
-impl Positions {
+impl LivePositions {
     pub(super) fn new(patterns: &[Pattern]) -> Self {
         Self { patterns: patterns.iter().map(|p| (p.clone(), BTreeMap::new())).collect() }
     }
@@ -95,32 +96,37 @@ impl Positions {
         patterns.flat_map(|(n, (_, p))| p.iter().map(move |(p, next)| (n, *p, *next))).collect()
     }
 
-    pub(super) fn pattern(&self, number: usize) -> &Pattern {
-        &self.patterns[number].0
+    pub(super) fn pattern(&self, pattern_index: usize) -> &Pattern {
+        &self.patterns[pattern_index].0
     }
 
     /// Marks a pushed record as delivered. Returns false if it was delivered before.
-    pub(super) fn note_pushed(&mut self, message: &Message) -> bool {
-        let fresh = self.is_fresh(message);
+    pub(super) fn mark_pushed(&mut self, message: &Message) -> bool {
+        let is_new = self.is_fresh(message);
         for (pattern, positions) in &mut self.patterns {
             if pattern.matches(message.topic.as_str()) {
-                raise(positions, message.partition, message.offset.next());
+                advance(positions, message.partition, message.offset.next());
             }
         }
-        fresh
+        is_new
     }
 
-    /// Marks a fetched record as delivered. `number` is the index of the pattern for which it was fetched.
+    /// Marks a fetched record as delivered. `pattern_index` is the index of the pattern for which it was fetched.
     /// Only the position of this pattern moves, because earlier records of the other patterns may still be
     /// missing. Returns false if the record was delivered before.
-    pub(super) fn note_fetched(&mut self, number: usize, message: &Message) -> bool {
-        let fresh = self.is_fresh(message);
-        self.fetched_up_to(number, message.partition, message.offset.next());
-        fresh
+    pub(super) fn mark_fetched(&mut self, pattern_index: usize, message: &Message) -> bool {
+        let is_new = self.is_fresh(message);
+        self.fetched_up_to(pattern_index, message.partition, message.offset.next());
+        is_new
     }
 
-    pub(super) fn fetched_up_to(&mut self, number: usize, partition: PartitionId, next: Offset) {
-        raise(&mut self.patterns[number].1, partition, next);
+    pub(super) fn fetched_up_to(
+        &mut self,
+        pattern_index: usize,
+        partition: PartitionId,
+        next: Offset,
+    ) {
+        advance(&mut self.patterns[pattern_index].1, partition, next);
     }
 
     fn is_fresh(&self, message: &Message) -> bool {
@@ -131,7 +137,7 @@ impl Positions {
     }
 }
 
-fn raise(positions: &mut BTreeMap<PartitionId, Offset>, partition: PartitionId, next: Offset) {
+fn advance(positions: &mut BTreeMap<PartitionId, Offset>, partition: PartitionId, next: Offset) {
     let position = positions.entry(partition).or_default();
     *position = (*position).max(next);
 }
@@ -152,45 +158,46 @@ mod tests {
             partition: P,
             key: Bytes::new(),
             payload: Bytes::new(),
-            extras: Default::default(),
+            attributes: Default::default(),
         }
     }
 
     #[test]
-    fn a_persistent_consumer_is_spared_what_it_was_given() {
-        let mut seen = Seen::default();
+    fn a_persistent_consumer_drops_redelivered_records() {
+        let mut seen = DeliveredOffsets::default();
         for offset in [4, 5, 9] {
-            assert!(seen.note(&message("a", offset)));
+            assert!(seen.mark_delivered(&message("a", offset)));
         }
         seen.acknowledged(P, Offset(5));
         assert_eq!(seen.count, 1);
-        let again: Vec<_> = (6..12).filter(|offset| seen.note(&message("a", *offset))).collect();
+        let again: Vec<_> =
+            (6..12).filter(|offset| seen.mark_delivered(&message("a", *offset))).collect();
         assert_eq!(again, [6, 7, 8, 10, 11]);
     }
 
     #[test]
     fn a_record_that_two_patterns_match_is_delivered_once_and_hides_nothing() {
         let patterns = ["a/#", "+/x"].map(|p| Pattern::new(p).expect("a pattern"));
-        let mut positions = Positions::new(&patterns);
+        let mut positions = LivePositions::new(&patterns);
         positions.registered(&[(P, Offset(10))]);
-        assert!(positions.note_pushed(&message("a/x", 10)));
-        assert!(!positions.note_pushed(&message("a/x", 10)));
+        assert!(positions.mark_pushed(&message("a/x", 10)));
+        assert!(!positions.mark_pushed(&message("a/x", 10)));
         // The client fetches three records that the broker did not push: offset 11 (`b/x`), 12 (`a/x`) and 13 (`a/y`).
         // It fetches first for pattern 0 (`a/#`), and then for pattern 1 (`+/x`).
-        assert!(positions.note_fetched(0, &message("a/x", 12)));
-        assert!(positions.note_fetched(0, &message("a/y", 13)));
+        assert!(positions.mark_fetched(0, &message("a/x", 12)));
+        assert!(positions.mark_fetched(0, &message("a/y", 13)));
         positions.fetched_up_to(0, P, Offset(14));
-        assert!(positions.note_fetched(1, &message("b/x", 11)), "12 must not hide it");
-        assert!(!positions.note_fetched(1, &message("a/x", 12)));
+        assert!(positions.mark_fetched(1, &message("b/x", 11)), "12 must not hide it");
+        assert!(!positions.mark_fetched(1, &message("a/x", 12)));
         positions.fetched_up_to(1, P, Offset(14));
         assert_eq!(positions.gaps(), [(0, P, Offset(14)), (1, P, Offset(14))]);
-        assert!(!positions.note_pushed(&message("a/y", 13)));
-        assert!(positions.note_pushed(&message("b/x", 14)));
+        assert!(!positions.mark_pushed(&message("a/y", 13)));
+        assert!(positions.mark_pushed(&message("b/x", 14)));
     }
 
     #[test]
     fn a_position_outlives_a_reconnection() {
-        let mut positions = Positions::new(&[Pattern::all()]);
+        let mut positions = LivePositions::new(&[Pattern::all()]);
         positions.registered(&[(P, Offset(3))]);
         positions.registered(&[(P, Offset(8))]);
         assert_eq!(positions.gaps(), [(0, P, Offset(3))]);

@@ -19,61 +19,61 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
-use super::connection::{Connection, Said};
-use super::progress::{Positions, Progress, Seen};
-use super::{Shared, SubscriptionEvent};
+use super::connection::{Connection, ServerMessage};
+use super::progress::{DeliveredOffsets, DeliveryProgress, LivePositions};
+use super::{SubscriptionEvent, SubscriptionInner};
 use crate::client::config::{ClientConfig, prefixed};
 use crate::client::dial::dial;
 use crate::client::dialer::Dialer;
 use crate::client::login::LoginError;
-use crate::client::values::Message;
+use crate::client::types::Message;
 use crate::wire::WireError;
 use crate::wire::command::check_client_id;
 use crate::{Offset, PartitionId, Pattern};
 
-/// The way in which a connection ended.
-enum End {
+/// Why a connection ended.
+enum DisconnectReason {
     /// The connection was lost and the task will connect again. Holds the reason.
     Lost(String),
     /// The caller closed the subscription. Holds whether every acknowledgement is durable.
     Closed(bool),
 }
 
-impl From<String> for End {
+impl From<String> for DisconnectReason {
     fn from(reason: String) -> Self {
         Self::Lost(reason)
     }
 }
 
-pub(super) struct Task {
+pub(super) struct SubscriptionTask {
     pub(super) config: ClientConfig,
     persistent: bool,
     pub(super) patterns: Vec<Pattern>,
-    shared: Arc<Shared>,
+    shared: Arc<SubscriptionInner>,
     events: mpsc::Sender<SubscriptionEvent>,
     closing: watch::Receiver<bool>,
     dialer: Dialer,
-    pub(super) progress: Progress,
+    pub(super) progress: DeliveryProgress,
     pub(super) connected_before: bool,
-    /// The number of SUBSCRIBEs that the broker has not answered yet. Used only for persistent consumers.
-    unanswered_subscribes: usize,
-    /// The events that wait for room in the caller's queue.
+    /// The number of SUBSCRIBEs that the broker has not confirmed yet. Used only for persistent consumers.
+    pending_subscribes: usize,
+    /// The events that wait for capacity in the caller's queue.
     pub(super) pending: VecDeque<SubscriptionEvent>,
 }
 
-impl Task {
+impl SubscriptionTask {
     pub(super) fn new(
         config: ClientConfig,
         persistent: bool,
         patterns: Vec<Pattern>,
-        shared: Arc<Shared>,
+        shared: Arc<SubscriptionInner>,
         events: mpsc::Sender<SubscriptionEvent>,
         closing: watch::Receiver<bool>,
     ) -> Self {
         let progress = if persistent {
-            Progress::Persistent(Seen::default())
+            DeliveryProgress::Persistent(DeliveredOffsets::default())
         } else {
-            Progress::Live(Positions::new(&patterns))
+            DeliveryProgress::Live(LivePositions::new(&patterns))
         };
         Self {
             dialer: Dialer::new(config.brokers.clone(), config.backoff),
@@ -85,7 +85,7 @@ impl Task {
             closing,
             progress,
             connected_before: false,
-            unanswered_subscribes: 0,
+            pending_subscribes: 0,
             pending: VecDeque::new(),
         }
     }
@@ -93,12 +93,12 @@ impl Task {
     /// Runs until the caller closes the subscription. Returns whether every acknowledgement is durable.
     pub(super) async fn run(mut self) -> bool {
         loop {
-            let reason = match self.one_connection().await {
-                End::Closed(settled) => return settled,
-                End::Lost(reason) => reason,
+            let reason = match self.run_connection().await {
+                DisconnectReason::Closed(is_drained) => return is_drained,
+                DisconnectReason::Lost(reason) => reason,
             };
-            self.shared.acks.lock().lost();
-            let retry_in = Duration::from_millis(self.dialer.failed(&reason));
+            self.shared.acks.lock().requeue();
+            let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
             self.pending.push_back(SubscriptionEvent::Disconnected { reason, retry_in });
             let mut closing = self.closing.clone();
             let delivered_and_waited = async {
@@ -108,53 +108,53 @@ impl Task {
             tokio::select! {
                 () = delivered_and_waited => {}
                 _ = closing.wait_for(|closing| *closing) => {
-                    return self.shared.acks.lock().is_settled();
+                    return self.shared.acks.lock().is_drained();
                 }
             }
         }
     }
 
-    async fn one_connection(&mut self) -> End {
+    async fn run_connection(&mut self) -> DisconnectReason {
         let mut closing = self.closing.clone();
         let opened = tokio::select! {
             opened = self.open() => opened,
             _ = closing.wait_for(|closing| *closing) => {
-                return End::Closed(self.shared.acks.lock().is_settled());
+                return DisconnectReason::Closed(self.shared.acks.lock().is_drained());
             }
         };
         match opened {
             Ok(mut connection) => match self.stream(&mut connection).await {
-                Ok(settled) => End::Closed(settled),
-                Err(reason) => End::Lost(reason),
+                Ok(is_drained) => DisconnectReason::Closed(is_drained),
+                Err(reason) => DisconnectReason::Lost(reason),
             },
-            Err(reason) => End::Lost(reason),
+            Err(reason) => DisconnectReason::Lost(reason),
         }
     }
 
     /// Connects to a broker, registers and subscribes.
     async fn open(&mut self) -> Result<Connection, String> {
         let broker = self.dialer.broker().ok_or("no broker was given")?.to_owned();
-        let (stream, greeting) = dial(&self.config, &broker).await?;
-        let id = prefixed(&greeting.id_prefix, &self.config.id);
+        let (stream, handshake) = dial(&self.config, &broker).await?;
+        let id = prefixed(&handshake.id_prefix, &self.config.id);
         check_client_id(id.as_bytes())?;
-        let (reply_bytes_max, patience) =
-            (self.config.reply_bytes_max(), self.config.greeting_timeout);
-        let mut connection = Connection::new(stream, reply_bytes_max, patience);
-        connection.log_in(&greeting.auth);
-        if self.config.shows_headers {
-            connection.show_headers();
+        let (reply_bytes_max, reply_timeout) =
+            (self.config.reply_bytes_max(), self.config.handshake_timeout);
+        let mut connection = Connection::new(stream, reply_bytes_max, reply_timeout);
+        connection.log_in(&handshake.auth);
+        if self.config.include_headers {
+            connection.request_headers();
         }
         connection.register(&id, self.persistent);
         let positions = self.await_registration(&mut connection).await?;
-        connection.set_patience(self.config.request_timeout);
-        self.dialer.connected();
+        connection.set_reply_timeout(self.config.request_timeout);
+        self.dialer.on_connected();
         let connected = SubscriptionEvent::Connected { broker: broker.clone(), positions };
         if self.persistent {
             self.begin_persistent(&mut connection).await?;
             self.pending.push_back(connected);
         } else {
             self.begin_live(&mut connection, &broker, connected).await?;
-            self.dialer.serves();
+            self.dialer.on_serving();
         }
         self.connected_before = true;
         Ok(connection)
@@ -164,20 +164,20 @@ impl Task {
         &mut self,
         connection: &mut Connection,
     ) -> Result<Vec<(PartitionId, Offset)>, String> {
-        match next_said(connection).await? {
-            Said::Registered(positions) => {
-                if let Progress::Live(live) = &mut self.progress {
+        match next_message(connection).await? {
+            ServerMessage::Registered(positions) => {
+                if let DeliveryProgress::Live(live) = &mut self.progress {
                     live.registered(&positions);
                 }
                 Ok(positions)
             }
-            Said::RegistrationRefused(error) => {
+            ServerMessage::RegistrationRejected(error) => {
                 let reason = format!("the broker refused the registration: {error}");
-                self.tell_refusal(error);
+                self.report_rejection(error);
                 Err(reason)
             }
-            Said::Denied(error) => Err(self.denied(error)),
-            other => Err(format!("the broker answered the registration with {other:?}")),
+            ServerMessage::Denied(error) => Err(self.report_denial(error)),
+            other => Err(format!("the broker replied to the registration with {other:?}")),
         }
     }
 
@@ -188,8 +188,8 @@ impl Task {
         if !batch.is_empty() {
             connection.acknowledge(&batch);
             while connection.awaits_barrier() {
-                let said = next_said(connection).await?;
-                self.take_said(said)?;
+                let server_message = next_message(connection).await?;
+                self.handle_server_message(server_message)?;
             }
         }
         // All SUBSCRIBEs are sent in one packet, so that the broker usually knows every pattern before it pushes a
@@ -197,7 +197,7 @@ impl Task {
         for pattern in &self.patterns {
             connection.subscribe(pattern.as_str());
         }
-        self.unanswered_subscribes = self.patterns.len();
+        self.pending_subscribes = self.patterns.len();
         Ok(())
     }
 
@@ -207,17 +207,17 @@ impl Task {
         let mut closing = self.closing.clone();
         let mut is_closing = false;
         loop {
-            while let Some(said) = connection.next_said()? {
-                if matches!(said, Said::Bye) {
-                    return Ok(self.shared.acks.lock().is_settled());
+            while let Some(server_message) = connection.next_message()? {
+                if matches!(server_message, ServerMessage::Bye) {
+                    return Ok(self.shared.acks.lock().is_drained());
                 }
-                self.take_said(said)?;
+                self.handle_server_message(server_message)?;
             }
             if !connection.awaits_barrier() {
                 let batch = self.next_batch();
                 if !batch.is_empty() {
                     connection.acknowledge(&batch);
-                } else if is_closing && !connection.is_leaving() {
+                } else if is_closing && !connection.is_quitting() {
                     connection.quit();
                 }
             }
@@ -226,11 +226,11 @@ impl Task {
                 // The caller reads no more events. The task now only waits for the replies to its last requests.
                 self.pending.clear();
             }
-            self.deliver_what_fits();
+            self.try_deliver_pending();
             let reads = self.pending.is_empty();
             tokio::select! {
-                room = self.events.reserve(), if !reads => match room {
-                    Ok(room) => hand_on(&mut self.pending, room),
+                permit = self.events.reserve(), if !reads => match permit {
+                    Ok(permit) => send_next(&mut self.pending, permit),
                     // The caller is closing the subscription or has dropped it.
                     Err(_) => self.pending.clear(),
                 },
@@ -242,9 +242,9 @@ impl Task {
     }
 
     /// Returns the acknowledgements to send next, and forgets the delivered records that they cover.
-    fn next_batch(&mut self) -> super::acks::Batch {
+    fn next_batch(&mut self) -> super::acks::AckBatch {
         let batch = self.shared.acks.lock().take();
-        if let Progress::Persistent(seen) = &mut self.progress {
+        if let DeliveryProgress::Persistent(seen) = &mut self.progress {
             for (partition, (_, offset)) in &batch {
                 seen.acknowledged(*partition, *offset);
             }
@@ -252,106 +252,109 @@ impl Task {
         batch
     }
 
-    fn take_said(&mut self, said: Said) -> Result<(), String> {
-        match said {
-            Said::Message(message) => {
-                if self.unanswered_subscribes > 0 {
-                    self.shared.acks.lock().ran_ahead(message.offset, message.partition);
+    fn handle_server_message(&mut self, server_message: ServerMessage) -> Result<(), String> {
+        match server_message {
+            ServerMessage::Message(message) => {
+                if self.pending_subscribes > 0 {
+                    self.shared.acks.lock().mark_early(message.offset, message.partition);
                 } else {
-                    self.dialer.proved();
+                    self.dialer.on_progress();
                 }
-                self.take_message(message);
+                self.accept_record(message);
             }
-            Said::Barrier => {
-                self.dialer.proved();
-                self.shared.acks.lock().confirmed();
+            ServerMessage::Barrier => {
+                self.dialer.on_progress();
+                self.shared.acks.lock().confirm();
             }
-            Said::Denied(error) => return Err(self.denied(error)),
-            Said::Alive => self.dialer.proved(),
-            // The refusal is temporary, so the connection is ended. The task reconnects after a pause and sends the
+            ServerMessage::Denied(error) => return Err(self.report_denial(error)),
+            ServerMessage::Alive => self.dialer.on_progress(),
+            // The rejection is temporary, so the connection is ended. The task reconnects after a pause and sends the
             // acknowledgements again.
-            Said::AckRefused(error) if error.code.is_passing() => {
+            ServerMessage::AckRejected(error) if error.code.is_retryable() => {
                 return Err(format!("the broker could not store an acknowledgement: {error}"));
             }
-            Said::AckRefused(error) => {
-                self.shared.acks.lock().refused();
-                self.tell_refusal(error);
+            ServerMessage::AckRejected(error) => {
+                self.shared.acks.lock().discard();
+                self.report_rejection(error);
             }
-            Said::SubscriptionRefused(error) if error.code.is_passing() => {
+            ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
                 return Err(format!("the broker refused the subscription: {error}"));
             }
-            Said::SubscriptionRefused(error) => {
-                self.unanswered_subscribes -= 1;
-                self.tell_refusal(error);
+            ServerMessage::SubscriptionRejected(error) => {
+                self.pending_subscribes -= 1;
+                self.report_rejection(error);
             }
-            Said::Subscribed => {
-                self.unanswered_subscribes -= 1;
-                if self.unanswered_subscribes == 0 {
-                    self.dialer.serves();
+            ServerMessage::Subscribed => {
+                self.pending_subscribes -= 1;
+                if self.pending_subscribes == 0 {
+                    self.dialer.on_serving();
                 }
             }
-            Said::Bye => {}
-            Said::Registered(_) | Said::RegistrationRefused(_) => {
-                return Err("the broker answered a registration twice".to_owned());
+            ServerMessage::Bye => {}
+            ServerMessage::Registered(_) | ServerMessage::RegistrationRejected(_) => {
+                return Err("the broker replied to a registration twice".to_owned());
             }
         }
         Ok(())
     }
 
-    pub(super) fn take_message(&mut self, message: Message) {
-        let fresh = match &mut self.progress {
-            Progress::Persistent(seen) => seen.note(&message),
-            Progress::Live(live) => live.note_pushed(&message),
+    pub(super) fn accept_record(&mut self, message: Message) {
+        let is_new = match &mut self.progress {
+            DeliveryProgress::Persistent(seen) => seen.mark_delivered(&message),
+            DeliveryProgress::Live(live) => live.mark_pushed(&message),
         };
-        if fresh {
+        if is_new {
             self.pending.push_back(SubscriptionEvent::Message(message));
         }
     }
 
-    /// Tells the caller that the broker refused the key, or that the account lacks a right. Returns the text that says
-    /// why the connection ends.
-    pub(super) fn denied(&mut self, error: WireError) -> String {
-        let reason = LoginError::refused(&error).into();
-        self.tell_refusal(error);
+    /// Reports to the caller that the broker rejected the key, or that the account lacks a permission. Returns the
+    /// disconnect reason.
+    pub(super) fn report_denial(&mut self, error: WireError) -> String {
+        let reason = LoginError::rejected(&error).into();
+        self.report_rejection(error);
         reason
     }
 
-    pub(super) fn tell_refusal(&mut self, error: WireError) {
-        if !error.code.is_passing() {
-            self.pending.push_back(SubscriptionEvent::Refused(error));
+    pub(super) fn report_rejection(&mut self, error: WireError) {
+        if !error.code.is_retryable() {
+            self.pending.push_back(SubscriptionEvent::Rejected(error));
         }
     }
 
-    /// Moves as many events to the caller's queue as it has room for.
-    fn deliver_what_fits(&mut self) {
+    /// Moves events to the caller's queue until it is full.
+    fn try_deliver_pending(&mut self) {
         while !self.pending.is_empty() {
-            let Ok(room) = self.events.try_reserve() else { return };
-            hand_on(&mut self.pending, room);
+            let Ok(permit) = self.events.try_reserve() else { return };
+            send_next(&mut self.pending, permit);
         }
     }
 
-    /// Moves all events to the caller's queue, and waits for room however long the caller takes.
+    /// Moves all events to the caller's queue, and waits for capacity however long the caller takes.
     pub(super) async fn deliver_pending(&mut self) {
         while !self.pending.is_empty() {
             match self.events.reserve().await {
-                Ok(room) => hand_on(&mut self.pending, room),
+                Ok(permit) => send_next(&mut self.pending, permit),
                 Err(_) => self.pending.clear(),
             }
         }
     }
 }
 
-fn hand_on(pending: &mut VecDeque<SubscriptionEvent>, room: mpsc::Permit<'_, SubscriptionEvent>) {
+fn send_next(
+    pending: &mut VecDeque<SubscriptionEvent>,
+    permit: mpsc::Permit<'_, SubscriptionEvent>,
+) {
     if let Some(event) = pending.pop_front() {
-        room.send(event);
+        permit.send(event);
     }
 }
 
 /// Waits for the broker's next line, and returns it in decoded form.
-pub(super) async fn next_said(connection: &mut Connection) -> Result<Said, String> {
+pub(super) async fn next_message(connection: &mut Connection) -> Result<ServerMessage, String> {
     loop {
-        if let Some(said) = connection.next_said()? {
-            return Ok(said);
+        if let Some(server_message) = connection.next_message()? {
+            return Ok(server_message);
         }
         connection.step(true).await?;
     }

@@ -1,21 +1,20 @@
-//! Sends messages by e-mail: each recipient gets a mail of its own, which is handed to a mail server by SMTP.
+//! Sends messages by e-mail: each recipient gets a mail of its own, which is passed to a mail server by SMTP.
 //!
 //! The mails are separate because nobody would get a shared mail if the server refused one of its
 //! recipients.
 //!
 //! The server's address defines how the connection is protected. `smtps://` is TLS from the beginning. `smtp://` with a
 //! password or with `?tls=required` is STARTTLS. With `?tls=opportunistic`, STARTTLS is used only if the server offers
-//! it, which is the only way to send a password in clear text. `smtp://` alone is not protected. The certificate must be
-//! signed by an authority that the machine trusts, or by one in the file that `SSL_CERT_FILE` names.
+//! it, which is the only way to send a password in clear text. `smtp://` alone is not protected. The certificate must
+//! be signed by an authority that the host trusts, or by one in the file that `SSL_CERT_FILE` names.
 //!
-//! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its
-//! answer was lost, the mail is sent again. Delivery is therefore at least once, but mail programs show
-//! mails with the same Message-ID only once.
+//! Every attempt to send a mail carries the same `Message-ID`. If a server accepted a mail but its response was lost,
+//! the mail is sent again. Delivery is therefore at least once, but mail programs show mails with the same Message-ID
+//! only once.
 //!
-//! Many servers refuse a client whose greeting (EHLO) has no full host name. Containers and many
-//! machines have no such name, so the domain of the sender's address is used instead. If that domain is
-//! not a full host name either (`root@localhost`), an IP address is used, as RFC 5321, section 4.1.4,
-//! asks.
+//! Many servers refuse a client whose greeting (EHLO) has no full host name. Containers and many hosts have no such
+//! name, so the domain of the sender's address is used instead. If that domain is not a full host name either
+//! (`root@localhost`), an IP address is used, as RFC 5321, section 4.1.4, asks.
 //!
 //! A mail that the server accepted has the status `sent` and not `delivered`, because the consumer does not learn what
 //! the next server does with the mail.
@@ -30,11 +29,11 @@ use lettre::transport::smtp::SMTP_PORT;
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 
-use super::http::{NO_ROOTS, distrusted};
-use super::letter::{Failure, Found, Letter};
+use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
+use super::http::{ROOT_CERTS_HINT, untrusted_certificate};
 use super::message::{lines, title};
-use super::secret::{Secret, given, secret};
-use super::sender::Patience;
+use super::secret::{Secret, non_empty, secret};
+use super::sender::RetryPolicy;
 use crate::alerts::Destination;
 
 /// Why a mail cannot be composed.
@@ -45,10 +44,10 @@ type MailError = Box<dyn std::error::Error + Send + Sync>;
 const PER_MINUTE: u32 = 20;
 
 /// The timeout for a mail server, as a multiple of the timeout for other delivery services. The timeout covers the time
-/// from connecting until the answer. Mail servers get more time, because many check a mail for spam and viruses before
-/// they answer. A timeout that is too short causes duplicates: the server still accepts the mail, but the consumer
-/// sends it again.
-const SLOWER: u32 = 6;
+/// from connecting until the response. Mail servers get more time, because many check a mail for spam and viruses
+/// before they respond. A timeout that is too short causes duplicates: the server still accepts the mail, but the
+/// consumer sends it again.
+const TIMEOUT_FACTOR: u32 = 6;
 
 /// The e-mail settings, as given on the command line or in the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -67,8 +66,8 @@ pub struct EmailArgs {
     /// The recipients, separated by commas
     #[arg(long, env = "AKLIGHT_SMTP_TO", value_name = "ADDRESS,…")]
     pub smtp_to: Option<String>,
-    /// The name by which this machine greets the server (EHLO). If it is not set, the machine's own name is used if
-    /// that is a full host name, otherwise the domain of the sender
+    /// The name by which this host greets the server (EHLO). If it is not set, the host's own name is used if that is a
+    /// full host name, otherwise the domain of the sender
     #[arg(long, env = "AKLIGHT_SMTP_HELLO", value_name = "HOST")]
     pub smtp_hello: Option<String>,
 }
@@ -98,15 +97,15 @@ pub enum EmailError {
     )]
     Password,
     /// TLS cannot be set up, because there are no root certificates.
-    #[error("cannot set up TLS for the mail server: {NO_ROOTS}")]
+    #[error("cannot set up TLS for the mail server: {ROOT_CERTS_HINT}")]
     Tls(#[source] lettre::transport::smtp::Error),
     /// The value is not a mail address.
-    #[error("{variable} holds '{given}', which is not a mail address: write alerts@example.org")]
+    #[error("{variable} holds '{value}', which is not a mail address: write alerts@example.org")]
     Address {
         /// The name of the environment variable.
         variable: &'static str,
         /// The value of the environment variable.
-        given: String,
+        value: String,
     },
     /// The value is not a host name for the greeting (EHLO).
     #[error("AKLIGHT_SMTP_HELLO is '{0}', which is not a host name: write mon.example.org")]
@@ -118,14 +117,14 @@ impl EmailArgs {
     ///
     /// # Errors
     /// [`EmailError`].
-    pub fn resolve(&self, patience: &Patience) -> Result<Option<Email>, EmailError> {
-        let file = given(&self.smtp_url_file);
+    pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<EmailClient>, EmailError> {
+        let file = non_empty(&self.smtp_url_file);
         let url = secret(self.smtp_url.as_ref(), file.as_deref())
             .map_err(|(path, source)| EmailError::UrlFile { path, source })?;
         let required = [
-            ("AKLIGHT_SMTP_URL", url.map(|url| url.reveal().to_owned())),
-            ("AKLIGHT_SMTP_FROM", given(&self.smtp_from)),
-            ("AKLIGHT_SMTP_TO", given(&self.smtp_to)),
+            ("AKLIGHT_SMTP_URL", url.map(|url| url.expose().to_owned())),
+            ("AKLIGHT_SMTP_FROM", non_empty(&self.smtp_from)),
+            ("AKLIGHT_SMTP_TO", non_empty(&self.smtp_to)),
         ];
         let missing: Vec<_> =
             required.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
@@ -142,8 +141,8 @@ impl EmailArgs {
                 true => EmailError::Tls(error),
                 false => EmailError::Url(error),
             })?
-            .timeout(Some(patience.connect_timeout));
-        if let Some(name) = self.hello(&url, &from)? {
+            .timeout(Some(policy.connect_timeout));
+        if let Some(name) = self.ehlo_name(&url, &from)? {
             transport = transport.hello_name(name);
         }
         let transport = transport.build();
@@ -154,19 +153,19 @@ impl EmailArgs {
                 recipients.push(to);
             }
         }
-        let patience = patience.request_timeout * SLOWER;
-        Ok(Some(Email { transport, from, recipients, patience }))
+        let policy = policy.request_timeout * TIMEOUT_FACTOR;
+        Ok(Some(EmailClient { transport, from, recipients, timeout: policy }))
     }
 }
 
 impl EmailArgs {
     /// Returns the host name for the SMTP greeting (EHLO). Returns `None` if the URL contains the name
     /// (`smtp://server/name`), because the mail library then takes the name from the URL.
-    fn hello(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
-        if let Some(name) = given(&self.smtp_hello) {
+    fn ehlo_name(&self, url: &str, from: &Mailbox) -> Result<Option<ClientId>, EmailError> {
+        if let Some(name) = non_empty(&self.smtp_hello) {
             let name = name.trim().to_owned();
-            let is_word = name.chars().all(|c| c.is_ascii_graphic());
-            return if is_word {
+            let is_printable = name.chars().all(|c| c.is_ascii_graphic());
+            return if is_printable {
                 Ok(Some(ClientId::Domain(name)))
             } else {
                 Err(EmailError::Hello(name))
@@ -200,13 +199,13 @@ fn with_starttls(text: String) -> Result<String, EmailError> {
 /// Returns the name by which this client introduces itself to the mail server (EHLO). It is the first fully qualified
 /// host name in `names`, or 127.0.0.1 if there is none.
 fn greeting(names: [&str; 2]) -> ClientId {
-    let full = names.into_iter().find(|name| is_full_host_name(name));
+    let full = names.into_iter().find(|name| is_fqdn(name));
     full.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
 }
 
 /// Returns whether `name` is a fully qualified host name, as many mail servers require. A name that ends
 /// in `.localdomain` is rejected, because that is only a default on some systems.
-fn is_full_host_name(name: &str) -> bool {
+fn is_fqdn(name: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     };
@@ -214,20 +213,20 @@ fn is_full_host_name(name: &str) -> bool {
 }
 
 fn address(variable: &'static str, text: &str) -> Result<Mailbox, EmailError> {
-    let given = text.trim();
-    given.parse().map_err(|_| EmailError::Address { variable, given: given.to_owned() })
+    let value = text.trim();
+    value.parse().map_err(|_| EmailError::Address { variable, value: value.to_owned() })
 }
 
 /// A mail server, the sender's address and the recipients.
 #[derive(Clone)]
-pub struct Email {
+pub struct EmailClient {
     transport: AsyncSmtpTransport<Tokio1Executor>,
     from: Mailbox,
     recipients: Vec<Mailbox>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Email {
+impl EmailClient {
     /// Returns the maximum number of mails a minute.
     #[must_use]
     pub fn per_minute(&self) -> u32 {
@@ -244,37 +243,40 @@ impl Email {
     /// Sends a mail.
     ///
     /// # Errors
-    /// [`Failure`].
-    pub async fn send(&self, letter: Letter<'_>) -> Result<Found, Failure> {
-        let mail = self.mail(letter).map_err(|error| Failure::Permanent {
+    /// [`DeliveryError`].
+    pub async fn send(
+        &self,
+        outgoing: OutgoingMessage<'_>,
+    ) -> Result<DeliveryReceipt, DeliveryError> {
+        let mail = self.mail(outgoing).map_err(|error| DeliveryError::Permanent {
             reason: format!("the mail cannot be created: {error}"),
         })?;
         // The whole send gets a timeout here, because the transport's own timeout covers only connecting.
-        match tokio::time::timeout(self.patience, self.transport.send(mail)).await {
-            Ok(Ok(_)) => Ok(Found { sid: None, arrived: false }),
-            Ok(Err(error)) => Err(unsent(&error)),
-            Err(_) => Err(too_slow()),
+        match tokio::time::timeout(self.timeout, self.transport.send(mail)).await {
+            Ok(Ok(_)) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
+            Ok(Err(error)) => Err(classify_error(&error)),
+            Err(_) => Err(timeout_error()),
         }
     }
 
-    fn mail(&self, letter: Letter<'_>) -> Result<Message, MailError> {
-        let Destination::Email { to } = &letter.notice.destination else {
+    fn mail(&self, outgoing: OutgoingMessage<'_>) -> Result<Message, MailError> {
+        let Destination::Email { to } = &outgoing.notification.destination else {
             return Err("this message has no mail address".into());
         };
-        let lines = lines(letter.notice).replace('\n', "\r\n");
-        let link = letter.link.map(|link| format!("{link}\r\n\r\n")).unwrap_or_default();
-        let body = format!("{lines}\r\n\r\n{link}{}\r\n", letter.reference);
+        let lines = lines(outgoing.notification).replace('\n', "\r\n");
+        let link = outgoing.link.map(|link| format!("{link}\r\n\r\n")).unwrap_or_default();
+        let body = format!("{lines}\r\n\r\n{link}{}\r\n", outgoing.reference);
         let mail = Message::builder()
             .from(self.from.clone())
             .to(to.parse()?)
-            .subject(title(letter.notice))
-            .message_id(Some(message_id(letter.reference)))
+            .subject(title(outgoing.notification))
+            .message_id(Some(message_id(outgoing.reference)))
             .header(ContentType::TEXT_PLAIN);
         Ok(mail.body(body)?)
     }
 }
 
-/// Returns the Message-ID for a message with the unique name `reference`: `<c1-7-2026-11-21T02-52-12Z@aklight>`.
+/// Returns the Message-ID for a message with the reference `reference`: `<c1-7-2026-11-21T02-52-12Z@aklight>`.
 /// Characters that a Message-ID may not contain are replaced.
 fn message_id(reference: &str) -> String {
     let id: String = reference
@@ -285,40 +287,40 @@ fn message_id(reference: &str) -> String {
     format!("<{id}@aklight>")
 }
 
-fn too_slow() -> Failure {
-    Failure::Unknown { reason: "the mail server does not answer in time".to_owned() }
+fn timeout_error() -> DeliveryError {
+    DeliveryError::Unknown { reason: "the mail server does not respond in time".to_owned() }
 }
 
-fn unsent(error: &lettre::transport::smtp::Error) -> Failure {
+fn classify_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
     let source = std::error::Error::source(error);
     let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
     let cause = error.status().map_or(cause.clone(), |code| format!("{code} {cause}"));
-    if let Some(reason) = distrusted("the mail server", &cause) {
-        Failure::Permanent { reason }
+    if let Some(reason) = untrusted_certificate("the mail server", &cause) {
+        DeliveryError::Permanent { reason }
     } else if cause.contains("corrupt message") {
         // This is how rustls reports a greeting in clear text.
         let reason = format!(
             "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
         );
-        Failure::Permanent { reason }
+        DeliveryError::Permanent { reason }
     } else if error.is_client() && cause.contains("STARTTLS") {
         let reason = format!(
             "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
         );
-        Failure::Permanent { reason }
+        DeliveryError::Permanent { reason }
     } else if error.is_client() {
         // A client error means that the mail server lacks a feature that the user's settings require.
-        Failure::Permanent { reason: format!("the mail server cannot be used: {cause}") }
+        DeliveryError::Permanent { reason: format!("the mail server cannot be used: {cause}") }
     } else if error.is_permanent() {
-        Failure::Permanent { reason: format!("the mail server refuses the mail: {cause}") }
+        DeliveryError::Permanent { reason: format!("the mail server refuses the mail: {cause}") }
     } else if error.is_transient() {
         let reason = format!("the mail server refuses the mail for now: {cause}");
-        Failure::Passing { reason, after: None, outage: false }
+        DeliveryError::Transient { reason, retry_after: None, outage: false }
     } else if error.is_timeout() {
-        too_slow()
+        timeout_error()
     } else {
         let reason = format!("the mail server cannot be reached ({cause})");
-        Failure::Passing { reason, after: None, outage: true }
+        DeliveryError::Transient { reason, retry_after: None, outage: true }
     }
 }
 
@@ -336,12 +338,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_greeted_by_a_full_host_name() {
+    fn ehlo_uses_a_fully_qualified_name() {
         for full in ["mon.example.org", "raspberrypi.lan"] {
-            assert!(is_full_host_name(full), "{full}");
+            assert!(is_fqdn(full), "{full}");
         }
         for part in ["vm", "3f2a9c", "localhost.localdomain", "my_vm.example.org", "vm.", "[::1]"] {
-            assert!(!is_full_host_name(part), "{part}");
+            assert!(!is_fqdn(part), "{part}");
         }
         for (names, expect) in [
             (["mon.example.org", "example.com"], "mon.example.org"),
@@ -352,18 +354,18 @@ mod tests {
         }
         let from = "AKLight <alerts@example.org>".parse().expect("an address");
         let mut args = args("", "", "");
-        let in_url = args.hello("smtp://mail/mon.example.org", &from).expect("right");
+        let in_url = args.ehlo_name("smtp://mail/mon.example.org", &from).expect("valid");
         assert_eq!(in_url, None, "lettre uses the name in the URL");
         args.smtp_hello = Some("mon.example.org".to_owned());
-        let hello = args.hello("smtp://mail", &from).expect("right");
+        let hello = args.ehlo_name("smtp://mail", &from).expect("valid");
         assert_eq!(hello, Some(ClientId::Domain("mon.example.org".to_owned())));
         args.smtp_hello = Some("x\r\nRCPT TO:<a@b.c>".to_owned());
-        assert!(args.hello("smtp://mail", &from).is_err());
+        assert!(args.ehlo_name("smtp://mail", &from).is_err());
     }
 
     #[tokio::test]
-    async fn nothing_set_is_off_and_a_part_is_a_mistake() {
-        let resolve = |args: EmailArgs| args.resolve(&Patience::default());
+    async fn no_settings_disable_email_and_partial_settings_are_an_error() {
+        let resolve = |args: EmailArgs| args.resolve(&RetryPolicy::default());
         assert!(resolve(args("", "", "")).expect("off").is_none());
         let part = resolve(args("smtp://localhost", "", "a@b.c")).err().expect("a part");
         assert!(part.to_string().contains("set AKLIGHT_SMTP_FROM too"), "{part}");
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_id_holds_the_reference() {
+    fn the_message_id_contains_the_reference() {
         assert_eq!(
             message_id("[c 1-7 2026-11-21T02:52:12Z]"),
             "<c-1-7-2026-11-21T02-52-12Z@aklight>"

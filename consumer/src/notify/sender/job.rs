@@ -1,77 +1,76 @@
 //! The delivery of one message, as a state machine.
 //!
-//! The code is pure: it receives an answer and the time, and returns the next step.
+//! The code is pure: it receives a response and the time, and returns the next step.
 //!
 //! ```text
-//! Send: hand the message to the service
-//!     accepted, with an id                ─▶ Follow
+//! Send: pass the message to the service
+//!     accepted, with an id                ─▶ Poll
 //!     accepted without an id, or arrived  ─▶ delivered
-//!     temporary failure                   ─▶ Send, after a pause
-//!     only a template is allowed          ─▶ Send, as a template; dead if none is set up
-//!     refused permanently                 ─▶ dead
-//!     unknown whether it was accepted     ─▶ Ask
-//! Ask: does the service have the message?
-//!     yes                                 ─▶ as for the answer to Send
+//!     transient failure                   ─▶ Send, after a pause
+//!     only a template is allowed          ─▶ Send, as a template; failed if none is set up
+//!     refused permanently                 ─▶ failed
+//!     unknown whether it was accepted     ─▶ Lookup
+//! Lookup: does the service have the message?
+//!     yes                                 ─▶ as for the response to Send
 //!     no                                  ─▶ Send
-//!     no answer for now                   ─▶ Ask, after a pause
-//!     the question is refused             ─▶ dead
-//! Follow: what became of the accepted message?
+//!     no response for now                 ─▶ Lookup, after a pause
+//!     the request is refused              ─▶ failed
+//! Poll: what is the status of the accepted message?
 //!     it arrived                          ─▶ delivered
-//!     it failed                           ─▶ as for the answer to Send
-//!     not known yet                       ─▶ Follow, after a pause; delivered after the last question
-//!     the question is refused             ─▶ delivered
+//!     it failed                           ─▶ as for the response to Send
+//!     not known yet                       ─▶ Poll, after a pause; delivered after the last poll
+//!     the request is refused              ─▶ delivered
 //! ```
 //!
-//! A new message begins with Send. A message that may have been sent before a crash begins with Ask, or
-//! with Follow if the service's id of it is known. In Send and Ask, a message is given up (dead) when it
-//! reaches its maximum age. In Follow, the number of questions is limited, and the job reports the
-//! message as delivered unless the service says that it failed.
+//! A new message begins with Send. A message that may have been sent before a crash begins with Lookup, or with Poll if
+//! the service's id of it is known. In Send and Lookup, a message fails when it reaches its maximum age. In Poll, the
+//! number of requests is limited, and the job reports the message as delivered unless the service reports a failure.
 //!
 //! Attempts to send are not counted, because an outage may last for any time. After a temporary failure,
 //! the message is tried again until it reaches its maximum age. The pauses between attempts double up to
 //! a limit.
 //!
-//! Some delivery services cannot be asked whether they have a message. For them, Send takes the place of Ask: the
-//! message is sent again under the same unique name (its reference). A receiver that accepts messages but answers
-//! slowly may get another copy with each attempt. To keep the copies few, the pauses before these attempts double
-//! without a limit. There are about ten attempts in half an hour.
+//! Some delivery services support no look-up. For them, Send replaces Lookup: the message is sent again under the same
+//! reference. A receiver that accepts messages but responds slowly may get a duplicate with each attempt. To keep
+//! duplicates few, the pauses before these attempts double without a limit. There are about ten attempts in half an
+//! hour.
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-use super::Patience;
-use crate::alerts::Notice;
-use crate::notify::letter::{Failure, Found};
+use super::RetryPolicy;
+use crate::alerts::PendingNotification;
+use crate::notify::delivery::{DeliveryError, DeliveryReceipt};
 
 /// The next request to the delivery service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stage {
-    /// Hand the message to the delivery service.
+pub enum DeliveryStage {
+    /// Pass the message to the delivery service.
     Send,
-    /// Ask the delivery service whether it has the message.
-    Ask,
-    /// Ask the delivery service for the status of the message.
-    Follow {
+    /// Look up whether the delivery service has the message.
+    Lookup,
+    /// Poll the status of the message.
+    Poll {
         /// The delivery service's id of the message.
         sid: String,
-        /// The number of times that the delivery service was asked for the message's status.
-        asked: usize,
+        /// The number of status requests so far.
+        polls: usize,
     },
 }
 
-/// What happens to a message after the delivery service has answered, or has failed to.
+/// What happens to a message after the delivery service has responded, or has failed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum JobOutcome {
     /// The delivery is not finished. The next request is made when it is due.
-    Again,
+    Pending,
     /// The message is delivered, as far as can be known.
     Delivered {
         /// Whether the message is known to have arrived.
-        arrived: bool,
+        confirmed: bool,
     },
     /// The message is given up, and not tried again automatically.
-    Dead {
+    Failed {
         /// The reason.
         reason: String,
     },
@@ -79,79 +78,78 @@ pub enum Step {
 
 /// A message and the state of its delivery.
 #[derive(Debug)]
-pub struct Job {
+pub struct DeliveryJob {
     /// The message.
-    pub notice: Notice,
+    pub notification: PendingNotification,
     /// The next request to the delivery service.
-    pub stage: Stage,
-    /// Whether an earlier attempt with an unknown result may have handed the message to the delivery service.
+    pub stage: DeliveryStage,
+    /// Whether an earlier attempt with an unknown result may have passed the message to the delivery service.
     pub maybe_sent: bool,
     /// Whether the message is sent as an approved WhatsApp template instead of as free text.
     pub template: bool,
     /// The earliest time of the next request, in milliseconds of a monotonic clock.
     pub due_ms: u64,
     /// The reason why the last attempt failed, if the failure may be temporary.
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
     /// The time at which the message is reported as delayed if it is still undelivered; `None` if no such report is
     /// needed any more.
-    pub held_up_ms: Option<u64>,
+    pub fallback_at_ms: Option<u64>,
     /// The ids of the messages that must be sent before this one: earlier messages to the same recipient about the same
     /// alerts. Otherwise the end of an alert could be reported before its beginning.
-    pub behind: Vec<u64>,
-    ends_ms: u64,
-    looks_up: bool,
+    pub blocked_by: Vec<u64>,
+    deadline_ms: u64,
+    supports_lookup: bool,
     backoff: ExponentialBackoff,
     backoff_in_doubt: ExponentialBackoff,
 }
 
-impl Job {
-    /// Creates the job that delivers `notice`. `maybe_sent` says whether the message may have been sent
-    /// before. `looks_up` says whether the delivery service can be asked if it already has a message.
+impl DeliveryJob {
+    /// Creates the job that delivers `notification`. `maybe_sent` is true if the message may have been sent before.
     #[must_use]
     pub fn new(
-        notice: Notice,
+        notification: PendingNotification,
         maybe_sent: bool,
-        looks_up: bool,
+        supports_lookup: bool,
         now_ms: u64,
-        patience: &Patience,
+        policy: &RetryPolicy,
     ) -> Self {
-        let stage = match &notice.sid {
-            Some(sid) => Stage::Follow { sid: sid.clone(), asked: 0 },
-            None if maybe_sent && looks_up => Stage::Ask,
-            None => Stage::Send,
+        let stage = match &notification.sid {
+            Some(sid) => DeliveryStage::Poll { sid: sid.clone(), polls: 0 },
+            None if maybe_sent && supports_lookup => DeliveryStage::Lookup,
+            None => DeliveryStage::Send,
         };
-        let backoff = |longest| {
-            let builder = ExponentialBuilder::new().with_min_delay(patience.backoff_first);
-            builder.with_max_delay(longest).without_max_times().with_jitter().build()
+        let backoff = |max_delay| {
+            let builder = ExponentialBuilder::new().with_min_delay(policy.backoff_initial);
+            builder.with_max_delay(max_delay).without_max_times().with_jitter().build()
         };
-        let held_up_ms = now_ms + milliseconds(patience.fallback_after);
+        let fallback_at_ms = now_ms + milliseconds(policy.fallback_after);
         Self {
             stage,
             maybe_sent,
             template: false,
             due_ms: now_ms,
-            trouble: None,
-            held_up_ms: (!notice.fell_back).then_some(held_up_ms),
-            behind: Vec::new(),
-            ends_ms: now_ms + milliseconds(patience.age_max),
-            looks_up,
-            backoff: backoff(patience.backoff_max),
-            backoff_in_doubt: backoff(patience.age_max),
-            notice,
+            last_error: None,
+            fallback_at_ms: (!notification.fell_back).then_some(fallback_at_ms),
+            blocked_by: Vec::new(),
+            deadline_ms: now_ms + milliseconds(policy.age_max),
+            supports_lookup,
+            backoff: backoff(policy.backoff_max),
+            backoff_in_doubt: backoff(policy.age_max),
+            notification,
         }
     }
 
     /// Returns whether the delivery service has yet to confirm that it accepted the message.
     #[must_use]
-    pub fn is_untold(&self) -> bool {
-        !matches!(self.stage, Stage::Follow { .. })
+    pub fn is_unaccepted(&self) -> bool {
+        !matches!(self.stage, DeliveryStage::Poll { .. })
     }
 
-    /// Returns whether the delivery service certainly has no copy of the message. Only then may the alerts in the
+    /// Returns whether the delivery service certainly does not have the message. Only then may the alerts in the
     /// message be changed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        self.stage == Stage::Send && !self.maybe_sent
+        self.stage == DeliveryStage::Send && !self.maybe_sent
     }
 
     /// Returns when this message must next be handled. `allowed_ms` is the earliest time at which the delivery service
@@ -159,152 +157,162 @@ impl Job {
     #[must_use]
     pub fn due_from(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
-        if self.is_untold() { due_ms.min(self.ends_ms) } else { due_ms }
+        if self.is_unaccepted() { due_ms.min(self.deadline_ms) } else { due_ms }
     }
 
-    /// Returns the reason for giving up the message if it has reached its maximum age. `trouble` says why the delivery
-    /// service accepts nothing at present. It is used if the message has no failure of its own.
+    /// Returns the reason for giving up the message if it has reached its maximum age. The current error of the
+    /// delivery service is used if the message has no failure of its own.
     #[must_use]
-    pub fn given_up(
+    pub fn expiry_reason(
         &self,
-        trouble: Option<&str>,
+        service_error: Option<&str>,
         now_ms: u64,
-        patience: &Patience,
+        policy: &RetryPolicy,
     ) -> Option<String> {
-        if !self.is_untold() || now_ms < self.ends_ms {
+        if !self.is_unaccepted() || now_ms < self.deadline_ms {
             return None;
         }
-        let age = humantime::format_duration(patience.age_max);
-        let why = self.trouble.as_deref().or(trouble).unwrap_or("it waited for other messages");
+        let age = humantime::format_duration(policy.age_max);
+        let reason =
+            self.last_error.as_deref().or(service_error).unwrap_or("it waited for other messages");
         Some(match self.stage {
-            Stage::Ask => format!("it is not known whether it was sent: {why}"),
-            _ => format!("given up after {age}: {why}"),
+            DeliveryStage::Lookup => format!("it is not known whether it was sent: {reason}"),
+            _ => format!("given up after {age}: {reason}"),
         })
     }
 
     /// Returns whether this job's message and `other`'s message share an alert and go to the same recipient.
     #[must_use]
-    pub fn follows(&self, other: &Self) -> bool {
-        let about = |alert: &crate::alerts::Alert| {
-            let speaks = |a: &crate::alerts::Alert| a.rule == alert.rule && a.topic == alert.topic;
-            other.notice.alerts().any(speaks)
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let is_shared = |alert: &crate::alerts::Alert| {
+            let is_same = |a: &crate::alerts::Alert| a.rule == alert.rule && a.topic == alert.topic;
+            other.notification.alerts().any(is_same)
         };
-        self.notice.destination == other.notice.destination && self.notice.alerts().any(about)
+        self.notification.destination == other.notification.destination
+            && self.notification.alerts().any(is_shared)
     }
 
     /// Processes the result of an attempt to send the message.
-    pub fn sent(
+    pub fn on_send_result(
         &mut self,
-        answer: Result<Found, Failure>,
+        result: Result<DeliveryReceipt, DeliveryError>,
         has_template: bool,
         now_ms: u64,
-        patience: &Patience,
-    ) -> Step {
-        self.maybe_sent |= matches!(answer, Err(Failure::Unknown { .. }));
-        match answer {
-            Ok(Found { arrived: true, .. }) => Step::Delivered { arrived: true },
-            Ok(Found { sid: None, .. }) => Step::Delivered { arrived: false },
-            Ok(Found { sid: Some(sid), .. }) => {
-                self.trouble = None;
-                self.stage = Stage::Follow { sid, asked: 0 };
-                self.follow_later(now_ms, patience)
+        policy: &RetryPolicy,
+    ) -> JobOutcome {
+        self.maybe_sent |= matches!(result, Err(DeliveryError::Unknown { .. }));
+        match result {
+            Ok(DeliveryReceipt { confirmed: true, .. }) => {
+                JobOutcome::Delivered { confirmed: true }
             }
-            Err(Failure::OutsideWindow { .. }) if has_template && !self.template => {
+            Ok(DeliveryReceipt { sid: None, .. }) => JobOutcome::Delivered { confirmed: false },
+            Ok(DeliveryReceipt { sid: Some(sid), .. }) => {
+                self.last_error = None;
+                self.stage = DeliveryStage::Poll { sid, polls: 0 };
+                self.schedule_poll(now_ms, policy)
+            }
+            Err(DeliveryError::OutsideWindow { .. }) if has_template && !self.template => {
                 self.template = true;
-                self.stage = Stage::Send;
+                self.stage = DeliveryStage::Send;
                 self.due_ms = now_ms;
-                Step::Again
+                JobOutcome::Pending
             }
-            Err(Failure::OutsideWindow { reason }) => Step::Dead {
+            Err(DeliveryError::OutsideWindow { reason }) => JobOutcome::Failed {
                 reason: format!(
                     "{reason} (the recipient has not written to this number for 24 hours: set TWILIO_CONTENT_SID to an approved template, or let the recipient write once)"
                 ),
             },
-            Err(Failure::Permanent { reason }) => Step::Dead { reason },
-            Err(Failure::Unknown { reason }) if self.looks_up => {
-                self.stage = Stage::Ask;
+            Err(DeliveryError::Permanent { reason }) => JobOutcome::Failed { reason },
+            Err(DeliveryError::Unknown { reason }) if self.supports_lookup => {
+                self.stage = DeliveryStage::Lookup;
                 self.retry(reason, None, now_ms)
             }
-            Err(Failure::Unknown { reason }) => {
-                self.stage = Stage::Send;
+            Err(DeliveryError::Unknown { reason }) => {
+                self.stage = DeliveryStage::Send;
                 let wait = self.backoff_in_doubt.next();
                 self.retry(reason, wait, now_ms)
             }
-            Err(Failure::Passing { reason, after, .. }) => {
-                self.stage = Stage::Send;
+            Err(DeliveryError::Transient { reason, retry_after: after, .. }) => {
+                self.stage = DeliveryStage::Send;
                 self.retry(reason, after, now_ms)
             }
         }
     }
 
-    /// Processes the result of asking the delivery service whether it has the message.
-    pub fn looked_up(
+    /// Processes the result of a look-up.
+    pub fn on_lookup_result(
         &mut self,
-        answer: Result<Option<Result<Found, Failure>>, Failure>,
+        result: Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError>,
         has_template: bool,
         now_ms: u64,
-        patience: &Patience,
-    ) -> Step {
-        match answer {
-            Ok(Some(found)) => self.sent(found, has_template, now_ms, patience),
+        policy: &RetryPolicy,
+    ) -> JobOutcome {
+        match result {
+            Ok(Some(receipt)) => self.on_send_result(receipt, has_template, now_ms, policy),
             Ok(None) => {
-                self.stage = Stage::Send;
+                self.stage = DeliveryStage::Send;
                 self.maybe_sent = false;
                 self.due_ms = now_ms;
-                Step::Again
+                JobOutcome::Pending
             }
-            Err(Failure::Passing { reason, after, .. }) => self.retry(reason, after, now_ms),
-            Err(Failure::Unknown { reason }) => self.retry(reason, None, now_ms),
-            Err(Failure::OutsideWindow { reason } | Failure::Permanent { reason }) => {
-                Step::Dead { reason: format!("it is not known whether it was sent: {reason}") }
+            Err(DeliveryError::Transient { reason, retry_after: after, .. }) => {
+                self.retry(reason, after, now_ms)
+            }
+            Err(DeliveryError::Unknown { reason }) => self.retry(reason, None, now_ms),
+            Err(DeliveryError::OutsideWindow { reason } | DeliveryError::Permanent { reason }) => {
+                JobOutcome::Failed {
+                    reason: format!("it is not known whether it was sent: {reason}"),
+                }
             }
         }
     }
 
-    /// Processes the result of asking the delivery service for the status of the message.
-    pub fn followed(
+    /// Processes the result of a status request.
+    pub fn on_poll_result(
         &mut self,
-        answer: Result<Result<Found, Failure>, Failure>,
+        result: Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError>,
         has_template: bool,
         now_ms: u64,
-        patience: &Patience,
-    ) -> Step {
-        match answer {
-            Ok(Err(failure)) => self.sent(Err(failure), has_template, now_ms, patience),
-            Ok(Ok(Found { arrived: true, .. })) => Step::Delivered { arrived: true },
-            // The message has not arrived yet, or there was no answer. The delivery service is asked again, but only a
-            // limited number of times.
-            Ok(Ok(_)) | Err(Failure::Passing { .. } | Failure::Unknown { .. }) => {
-                if let Stage::Follow { asked, .. } = &mut self.stage {
-                    *asked += 1;
-                }
-                self.follow_later(now_ms, patience)
+        policy: &RetryPolicy,
+    ) -> JobOutcome {
+        match result {
+            Ok(Err(failure)) => self.on_send_result(Err(failure), has_template, now_ms, policy),
+            Ok(Ok(DeliveryReceipt { confirmed: true, .. })) => {
+                JobOutcome::Delivered { confirmed: true }
             }
-            // The delivery service refuses to give the message's status. It had already accepted the message, so the
-            // message counts as delivered, although it is not known to have `arrived`.
-            Err(Failure::OutsideWindow { .. } | Failure::Permanent { .. }) => {
-                Step::Delivered { arrived: false }
+            // The message has not arrived yet, or there was no response. The status is polled a limited number of
+            // times.
+            Ok(Ok(_)) | Err(DeliveryError::Transient { .. } | DeliveryError::Unknown { .. }) => {
+                if let DeliveryStage::Poll { polls, .. } = &mut self.stage {
+                    *polls += 1;
+                }
+                self.schedule_poll(now_ms, policy)
+            }
+            // The delivery service refuses the status request. It had already accepted the message, so the message
+            // counts as delivered, although this is not confirmed.
+            Err(DeliveryError::OutsideWindow { .. } | DeliveryError::Permanent { .. }) => {
+                JobOutcome::Delivered { confirmed: false }
             }
         }
     }
 
-    fn follow_later(&mut self, now_ms: u64, patience: &Patience) -> Step {
-        let Stage::Follow { asked, .. } = &self.stage else { return Step::Again };
-        match patience.follow_up.get(*asked) {
+    fn schedule_poll(&mut self, now_ms: u64, policy: &RetryPolicy) -> JobOutcome {
+        let DeliveryStage::Poll { polls, .. } = &self.stage else { return JobOutcome::Pending };
+        match policy.status_polls.get(*polls) {
             Some(wait) => {
                 self.due_ms = now_ms + milliseconds(*wait);
-                Step::Again
+                JobOutcome::Pending
             }
-            None => Step::Delivered { arrived: false },
+            None => JobOutcome::Delivered { confirmed: false },
         }
     }
 
     /// Schedules the next attempt after a pause that is not shorter than `at_least`.
-    fn retry(&mut self, reason: String, at_least: Option<Duration>, now_ms: u64) -> Step {
+    fn retry(&mut self, reason: String, at_least: Option<Duration>, now_ms: u64) -> JobOutcome {
         let wait = self.backoff.next().max(at_least).unwrap_or_default();
         self.due_ms = now_ms + milliseconds(wait);
-        self.trouble = Some(reason);
-        Step::Again
+        self.last_error = Some(reason);
+        JobOutcome::Pending
     }
 }
 
@@ -318,25 +326,26 @@ mod tests {
     use crate::alerts::{Alert, Destination};
 
     /// Returns how many times a message is sent if every attempt fails with `failure`.
-    fn attempts(failure: &Failure) -> usize {
-        let patience = Patience::default();
-        let notice = Notice::new(1, Destination::Console, Alert::example());
-        let mut job = Job::new(notice, false, false, 0, &patience);
+    fn attempts(failure: &DeliveryError) -> usize {
+        let policy = RetryPolicy::default();
+        let notification = PendingNotification::new(1, Destination::Console, Alert::example());
+        let mut job = DeliveryJob::new(notification, false, false, 0, &policy);
         let mut sent = 0;
-        while job.given_up(None, job.due_from(0), &patience).is_none() {
+        while job.expiry_reason(None, job.due_from(0), &policy).is_none() {
             sent += 1;
-            job.sent(Err(failure.clone()), false, job.due_ms, &patience);
+            job.on_send_result(Err(failure.clone()), false, job.due_ms, &policy);
         }
         sent
     }
 
     #[test]
-    fn an_outage_is_asked_about_each_minute_and_a_doubt_copied_seldom() {
+    fn an_outage_is_retried_each_minute_and_an_unknown_result_rarely() {
         let reason = "why".to_owned();
-        let outage = Failure::Passing { reason: reason.clone(), after: None, outage: true };
+        let outage =
+            DeliveryError::Transient { reason: reason.clone(), retry_after: None, outage: true };
         let tries = attempts(&outage);
         assert!((33..=65).contains(&tries), "{tries}");
-        let copies = attempts(&Failure::Unknown { reason });
-        assert!((8..=12).contains(&copies), "{copies}");
+        let duplicates = attempts(&DeliveryError::Unknown { reason });
+        assert!((8..=12).contains(&duplicates), "{duplicates}");
     }
 }

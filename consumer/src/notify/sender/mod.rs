@@ -1,12 +1,12 @@
-//! The task that hands the messages of one channel to the service that delivers them, such as a mail server.
+//! The task that passes the messages of one channel to the service that delivers them, such as a mail server.
 //!
 //! ```text
-//! engine ──messages──▶ bounded queue ──────────────▶ Sender ──(rate limit, circuit breaker)──▶ service
-//!    ▲                                                 │
-//!    └── Accepted, HeldUp, Changed, Delivered, Dead ───┘
+//! engine ──requests──▶ bounded queue ──▶ NotificationSender ──(rate limit, circuit breaker)──▶ service
+//!    ▲                                                    │
+//!    └── Accepted, Delayed, Changed, Delivered, Failed ───┘
 //! ```
 //!
-//! Each message is a [`job`]: a small state machine that decides what to do after each answer. The task works on one
+//! Each message is a [`job`]: a small state machine that decides what to do after each response. The task works on one
 //! job at a time, and the job that is due first comes first. The processing of records never waits for this task.
 //! Messages about one alert to one recipient are sent in their order.
 //!
@@ -15,7 +15,7 @@
 //! needed, it is removed.
 //!
 //! If a delivery service has a problem and does not accept a message for a while, the message is
-//! reported as delayed (held up), so that another channel sends its alerts. The sender keeps trying
+//! reported as delayed, so that another channel sends its alerts. The sender keeps trying
 //! until the message reaches its maximum age.
 //!
 //! Limits: there are at most 256 jobs at once, and further messages wait in the queue. The number of messages a minute
@@ -24,7 +24,7 @@
 
 pub mod breaker;
 pub mod job;
-pub mod patience;
+pub mod retry_policy;
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -36,36 +36,36 @@ use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use self::breaker::Breaker;
-use self::job::{Job, Stage, Step, milliseconds};
-use super::carrier::Carrier;
-use super::letter::{Failure, Letter};
+use self::breaker::CircuitBreaker;
+use self::job::{DeliveryJob, DeliveryStage, JobOutcome, milliseconds};
+use super::delivery::{DeliveryError, OutgoingMessage};
 use super::message::link;
-use crate::alerts::memory::NOTICES_MAX;
-use crate::alerts::{Alert, Notice};
+use super::notifier::Notifier;
+use crate::alerts::state::NOTIFICATIONS_MAX;
+use crate::alerts::{Alert, PendingNotification};
 
-pub use self::patience::Patience;
+pub use self::retry_policy::RetryPolicy;
 
 /// The maximum number of unfinished messages in the sending task. The consumer's state has the same limit on the unsent
 /// messages of one channel, such as e-mail.
-const JOBS_MAX: usize = NOTICES_MAX;
+const JOBS_MAX: usize = NOTIFICATIONS_MAX;
 
 /// The number of messages that may be sent in a burst before the rate limit delays further messages.
 const BURST: u32 = 5;
 
 /// A message to be sent.
 #[derive(Debug)]
-pub struct Order {
+pub struct SendRequest {
     /// The message.
-    pub notice: Notice,
+    pub notification: PendingNotification,
     /// Whether an earlier run of the consumer may have sent the message already.
     pub maybe_sent: bool,
 }
 
 /// A report of the sending task about a message.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event {
-    /// The delivery service has accepted the message, and can now be asked whether it was delivered.
+pub enum DeliveryEvent {
+    /// The delivery service has accepted the message, and its status can now be polled.
     Accepted {
         /// The id of the message in the consumer's state.
         id: u64,
@@ -73,7 +73,7 @@ pub enum Event {
         sid: String,
     },
     /// The message cannot be delivered for now. The sending task keeps trying.
-    HeldUp {
+    Delayed {
         /// The id of the message in the consumer's state.
         id: u64,
         /// Why the message cannot be delivered for now.
@@ -91,10 +91,10 @@ pub enum Event {
         /// The id of the message in the consumer's state.
         id: u64,
         /// Whether the message is known to have arrived, and not only to have been accepted.
-        arrived: bool,
+        confirmed: bool,
     },
     /// The message was not delivered, and no further attempt is made.
-    Dead {
+    Failed {
         /// The id of the message in the consumer's state.
         id: u64,
         /// Why the message was given up.
@@ -103,83 +103,93 @@ pub enum Event {
 }
 
 /// Sends the messages of one channel, such as e-mail.
-pub struct Sender {
+pub struct NotificationSender {
     consumer: String,
-    /// The address of the web page, for links in messages.
-    page: Option<String>,
-    carrier: Carrier,
-    patience: Patience,
+    /// The address of the web UI, for links in messages.
+    ui_url: Option<String>,
+    notifier: Notifier,
+    policy: RetryPolicy,
     clock: SharedClock,
     limiter: DefaultDirectRateLimiter,
-    breaker: Breaker,
-    jobs: Vec<Job>,
-    /// The events that wait to be sent to the rule engine. Each is an [`Event::Changed`], which says that the alerts of
-    /// a message changed before the message was sent.
-    changed: Vec<Event>,
-    /// The time before which nothing is sent, because of the rate limit or because the delivery service asked to wait.
+    breaker: CircuitBreaker,
+    jobs: Vec<DeliveryJob>,
+    /// The events that wait to be sent to the rule engine. Each is an [`DeliveryEvent::Changed`], which indicates that
+    /// the alerts of a message changed before the message was sent.
+    changed: Vec<DeliveryEvent>,
+    /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
+    /// delay.
     paused_until_ms: u64,
     /// Why the delivery service accepts nothing at present.
-    trouble: Option<String>,
+    last_error: Option<String>,
     /// The WhatsApp recipients who can be sent only pre-approved templates, not free text. Their phone numbers are
     /// masked, as in the logs. The set holds each recipient at most once, so it stays small.
     outside_window: HashSet<String>,
 }
 
-impl Sender {
-    /// Sets the web page to which messages link.
+impl NotificationSender {
+    /// Sets the web UI to which messages link.
     #[must_use]
-    pub fn with_page(self, page: Option<String>) -> Self {
-        Self { page, ..self }
+    pub fn with_ui_url(self, ui_url: Option<String>) -> Self {
+        Self { ui_url, ..self }
     }
 
     /// Creates the task that sends the messages of a consumer. `consumer` is the consumer's id, which becomes part of
-    /// each message's unique name.
+    /// each message's reference.
     #[must_use]
-    pub fn new(consumer: &str, carrier: Carrier, patience: Patience, clock: SharedClock) -> Self {
-        let per_minute = NonZeroU32::new(carrier.per_minute()).unwrap_or(NonZeroU32::MIN);
+    pub fn new(
+        consumer: &str,
+        notifier: Notifier,
+        policy: RetryPolicy,
+        clock: SharedClock,
+    ) -> Self {
+        let per_minute = NonZeroU32::new(notifier.per_minute()).unwrap_or(NonZeroU32::MIN);
         let burst = NonZeroU32::new(BURST).unwrap_or(NonZeroU32::MIN);
         Self {
             consumer: consumer.to_owned(),
-            page: None,
+            ui_url: None,
             limiter: RateLimiter::direct(Quota::per_minute(per_minute).allow_burst(burst)),
-            breaker: Breaker::new(
-                patience.breaker_failures,
-                patience.breaker_open,
-                patience.breaker_open_max,
+            breaker: CircuitBreaker::new(
+                policy.breaker_failures,
+                policy.breaker_open,
+                policy.breaker_open_max,
             ),
-            carrier,
-            patience,
+            notifier,
+            policy,
             clock,
             jobs: Vec::new(),
             changed: Vec::new(),
             paused_until_ms: 0,
-            trouble: None,
+            last_error: None,
             outside_window: HashSet::new(),
         }
     }
 
-    /// Sends messages until `orders` is closed and every message is finished, or until the receiver of `events` is
+    /// Sends messages until `requests` is closed and every message is finished, or until the receiver of `events` is
     /// dropped.
-    pub async fn run(mut self, mut orders: mpsc::Receiver<Order>, events: mpsc::Sender<Event>) {
-        let mut ended = false;
+    pub async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<SendRequest>,
+        events: mpsc::Sender<DeliveryEvent>,
+    ) {
+        let mut is_closed = false;
         loop {
-            while !ended && self.jobs.len() < JOBS_MAX {
-                match orders.try_recv() {
-                    Ok(order) => self.take(order),
+            while !is_closed && self.jobs.len() < JOBS_MAX {
+                match requests.try_recv() {
+                    Ok(request) => self.enqueue(request),
                     Err(mpsc::error::TryRecvError::Empty) => break,
-                    Err(mpsc::error::TryRecvError::Disconnected) => ended = true,
+                    Err(mpsc::error::TryRecvError::Disconnected) => is_closed = true,
                 }
             }
             for event in std::mem::take(&mut self.changed) {
-                if tell(&events, event).await.is_err() {
+                if emit(&events, event).await.is_err() {
                     return;
                 }
             }
-            if ended && self.jobs.is_empty() {
+            if is_closed && self.jobs.is_empty() {
                 return;
             }
             let now_ms = self.clock.monotonic_ms();
-            if self.report_held_up(now_ms, &events).await.is_err() {
+            if self.report_delayed(now_ms, &events).await.is_err() {
                 return;
             }
             let next = self.next_due(now_ms);
@@ -187,20 +197,21 @@ impl Sender {
                 && due_ms <= now_ms
             {
                 let job = self.jobs.remove(at);
-                if self.work(job, &events).await.is_err() {
+                if self.process(job, &events).await.is_err() {
                     return;
                 }
                 continue;
             }
-            let held_up = self.jobs.iter().filter_map(|job| job.held_up_ms);
-            let wakes =
-                held_up.filter(|at_ms| *at_ms > now_ms).chain(next.map(|(_, due_ms)| due_ms));
-            let wait = wakes.min().map(|at_ms| Duration::from_millis(at_ms - now_ms));
-            let has_room = !ended && self.jobs.len() < JOBS_MAX;
+            let fallback_times = self.jobs.iter().filter_map(|job| job.fallback_at_ms);
+            let wakeups = fallback_times
+                .filter(|at_ms| *at_ms > now_ms)
+                .chain(next.map(|(_, due_ms)| due_ms));
+            let wait = wakeups.min().map(|at_ms| Duration::from_millis(at_ms - now_ms));
+            let has_capacity = !is_closed && self.jobs.len() < JOBS_MAX;
             tokio::select! {
-                order = orders.recv(), if has_room => match order {
-                    Some(order) => self.take(order),
-                    None => ended = true,
+                request = requests.recv(), if has_capacity => match request {
+                    Some(request) => self.enqueue(request),
+                    None => is_closed = true,
                 },
                 () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
                 () = events.closed() => return,
@@ -208,72 +219,82 @@ impl Sender {
         }
     }
 
-    fn take(&mut self, Order { notice, maybe_sent }: Order) {
-        let Some(notice) = (if maybe_sent { Some(notice) } else { self.update_jobs(notice) })
+    fn enqueue(&mut self, SendRequest { notification, maybe_sent }: SendRequest) {
+        let Some(notification) =
+            (if maybe_sent { Some(notification) } else { self.coalesce(notification) })
         else {
             return;
         };
         let now_ms = self.clock.monotonic_ms();
-        let looks_up = self.carrier.looks_up();
-        let mut job = Job::new(notice, maybe_sent, looks_up, now_ms, &self.patience);
-        let before = self.jobs.iter().filter(|other| other.is_untold() && job.follows(other));
-        job.behind = before.map(|other| other.notice.id).collect();
+        let supports_lookup = self.notifier.supports_lookup();
+        let mut job =
+            DeliveryJob::new(notification, maybe_sent, supports_lookup, now_ms, &self.policy);
+        let blockers =
+            self.jobs.iter().filter(|other| other.is_unaccepted() && job.overlaps(other));
+        job.blocked_by = blockers.map(|other| other.notification.id).collect();
         self.jobs.push(job);
     }
 
     /// For each alert of a new message, looks for an older message that contains the same alert and is not sent yet. If
     /// there is one, the older message gets the alert's new state, and the alert is removed from the new message.
     /// Returns the new message with the remaining alerts, or `None` if no alerts remain.
-    fn update_jobs(&mut self, notice: Notice) -> Option<Notice> {
-        let mut left = Vec::new();
-        for alert in notice.alerts() {
+    fn coalesce(&mut self, notification: PendingNotification) -> Option<PendingNotification> {
+        let mut remaining = Vec::new();
+        for alert in notification.alerts() {
             let mut jobs = self.jobs.iter_mut().enumerate();
             let updated = jobs.find_map(|(at, job)| {
-                let may_change = job.is_unsent() && job.notice.destination == notice.destination;
-                let alerts = may_change.then(|| job.notice.alerts_after(alert)).flatten()?;
-                Some((at, job.notice.id, alerts))
+                let may_change =
+                    job.is_unsent() && job.notification.destination == notification.destination;
+                let alerts = may_change.then(|| job.notification.alerts_after(alert)).flatten()?;
+                Some((at, job.notification.id, alerts))
             });
             let Some((at, id, alerts)) = updated else {
-                left.push(alert.clone());
+                remaining.push(alert.clone());
                 continue;
             };
-            match self.jobs[at].notice.telling(alerts.clone(), &self.consumer) {
-                Some(notice) => self.jobs[at].notice = notice,
+            match self.jobs[at].notification.with_alerts(alerts.clone(), &self.consumer) {
+                Some(notification) => self.jobs[at].notification = notification,
                 None => drop(self.jobs.remove(at)),
             }
-            self.changed.push(Event::Changed { id, alerts });
+            self.changed.push(DeliveryEvent::Changed { id, alerts });
         }
-        if left.len() == notice.alerts().count() {
-            return Some(notice);
+        if remaining.len() == notification.alerts().count() {
+            return Some(notification);
         }
-        self.changed.push(Event::Changed { id: notice.id, alerts: left.clone() });
-        notice.telling(left, &self.consumer)
+        self.changed
+            .push(DeliveryEvent::Changed { id: notification.id, alerts: remaining.clone() });
+        notification.with_alerts(remaining, &self.consumer)
     }
 
     /// Returns the jobs for which `job` has to wait. These are the jobs whose messages must be sent first
     /// and are not yet known to be accepted by the delivery service.
-    fn before<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Job> {
-        let untold = self.jobs.iter().filter(|other| other.is_untold());
-        untold.filter(|other| job.behind.contains(&other.notice.id))
+    fn blockers<'a>(&'a self, job: &'a DeliveryJob) -> impl Iterator<Item = &'a DeliveryJob> {
+        let unaccepted = self.jobs.iter().filter(|other| other.is_unaccepted());
+        unaccepted.filter(|other| job.blocked_by.contains(&other.notification.id))
     }
 
-    /// Sends a `HeldUp` event for each message whose delivery has been failing for some time. Each message is reported
+    /// Sends a `Delayed` event for each message whose delivery has been failing for some time. Each message is reported
     /// only once.
-    async fn report_held_up(
+    async fn report_delayed(
         &mut self,
         now_ms: u64,
-        events: &mpsc::Sender<Event>,
-    ) -> Result<(), Gone> {
+        events: &mpsc::Sender<DeliveryEvent>,
+    ) -> Result<(), ReceiverDropped> {
         for at in 0..self.jobs.len() {
             let job = &self.jobs[at];
-            let waits = job.is_untold() && job.held_up_ms.is_some_and(|at_ms| at_ms <= now_ms);
-            let trouble = || {
-                let mut of_jobs = std::iter::once(job).chain(self.before(job));
-                of_jobs.find_map(|job| job.trouble.as_ref()).or(self.trouble.as_ref()).cloned()
+            let is_overdue =
+                job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+            let last_error = || {
+                let mut candidates = std::iter::once(job).chain(self.blockers(job));
+                candidates
+                    .find_map(|job| job.last_error.as_ref())
+                    .or(self.last_error.as_ref())
+                    .cloned()
             };
-            if let Some(reason) = waits.then(trouble).flatten() {
-                self.jobs[at].held_up_ms = None;
-                tell(events, Event::HeldUp { id: self.jobs[at].notice.id, reason }).await?;
+            if let Some(reason) = is_overdue.then(last_error).flatten() {
+                self.jobs[at].fallback_at_ms = None;
+                emit(events, DeliveryEvent::Delayed { id: self.jobs[at].notification.id, reason })
+                    .await?;
             }
         }
         Ok(())
@@ -282,24 +303,28 @@ impl Sender {
     /// Returns the index of the job whose next request is due first, and when it is due.
     fn next_due(&self, now_ms: u64) -> Option<(usize, u64)> {
         let allowed_ms = self.breaker.allowed_from(now_ms);
-        let dues =
-            self.jobs.iter().enumerate().filter(|(_, job)| self.before(job).next().is_none());
-        let dues = dues.map(|(at, job)| {
-            let paused_ms = if job.stage == Stage::Send { self.paused_until_ms } else { 0 };
-            (job.due_from(allowed_ms.max(paused_ms)), job.notice.id, at)
+        let due_times =
+            self.jobs.iter().enumerate().filter(|(_, job)| self.blockers(job).next().is_none());
+        let due_times = due_times.map(|(at, job)| {
+            let paused_ms = if job.stage == DeliveryStage::Send { self.paused_until_ms } else { 0 };
+            (job.due_from(allowed_ms.max(paused_ms)), job.notification.id, at)
         });
-        dues.min().map(|(due_ms, _, at)| (at, due_ms))
+        due_times.min().map(|(due_ms, _, at)| (at, due_ms))
     }
 
     /// Makes one request to the delivery service about one message. Returns an error if the receiver of `events` was
     /// dropped.
-    async fn work(&mut self, mut job: Job, events: &mpsc::Sender<Event>) -> Result<(), Gone> {
+    async fn process(
+        &mut self,
+        mut job: DeliveryJob,
+        events: &mpsc::Sender<DeliveryEvent>,
+    ) -> Result<(), ReceiverDropped> {
         let now_ms = self.clock.monotonic_ms();
-        let id = job.notice.id;
-        if let Some(reason) = job.given_up(self.trouble.as_deref(), now_ms, &self.patience) {
-            return tell(events, Event::Dead { id, reason }).await;
+        let id = job.notification.id;
+        if let Some(reason) = job.expiry_reason(self.last_error.as_deref(), now_ms, &self.policy) {
+            return emit(events, DeliveryEvent::Failed { id, reason }).await;
         }
-        if job.stage == Stage::Send
+        if job.stage == DeliveryStage::Send
             && let Err(not_yet) = self.limiter.check()
         {
             let wait = not_yet.wait_time_from(DefaultClock::default().now());
@@ -309,95 +334,117 @@ impl Sender {
         }
         let step = self.request(&mut job).await;
         let sid = match &job.stage {
-            Stage::Follow { sid, .. } if job.notice.sid.as_ref() != Some(sid) => Some(sid.clone()),
+            DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
+                Some(sid.clone())
+            }
             _ => None,
         };
         match step {
-            Step::Again => {
+            JobOutcome::Pending => {
                 if let Some(sid) = sid {
-                    job.notice.sid = Some(sid.clone());
-                    tell(events, Event::Accepted { id, sid }).await?;
+                    job.notification.sid = Some(sid.clone());
+                    emit(events, DeliveryEvent::Accepted { id, sid }).await?;
                 }
                 self.jobs.push(job);
                 Ok(())
             }
-            Step::Delivered { arrived } => tell(events, Event::Delivered { id, arrived }).await,
-            Step::Dead { reason } => tell(events, Event::Dead { id, reason }).await,
+            JobOutcome::Delivered { confirmed } => {
+                emit(events, DeliveryEvent::Delivered { id, confirmed }).await
+            }
+            JobOutcome::Failed { reason } => {
+                emit(events, DeliveryEvent::Failed { id, reason }).await
+            }
         }
     }
 
-    async fn request(&mut self, job: &mut Job) -> Step {
-        let notice = job.notice.clone();
-        let to = notice.destination.shown();
-        let reference = notice.reference(&self.consumer);
-        let link = self.page.as_deref().map(|page| link(&notice, page));
+    async fn request(&mut self, job: &mut DeliveryJob) -> JobOutcome {
+        let notification = job.notification.clone();
+        let to = notification.destination.display_name();
+        let reference = notification.reference(&self.consumer);
+        let link = self.ui_url.as_deref().map(|ui_url| link(&notification, ui_url));
         let (consumer, link) = (self.consumer.as_str(), link.as_deref());
-        let letter = Letter { notice: &notice, consumer, reference: &reference, link };
-        let has_template = self.carrier.has_template();
+        let outgoing =
+            OutgoingMessage { notification: &notification, consumer, reference: &reference, link };
+        let has_template = self.notifier.has_template();
         job.template |= has_template && self.outside_window.contains(&to);
-        let patience = &self.patience;
+        let policy = &self.policy;
         let (step, failure) = match job.stage.clone() {
-            Stage::Send => {
-                let answer = self.carrier.send(letter, job.template).await;
-                let failure = answer.as_ref().err().cloned();
-                (job.sent(answer, has_template, self.clock.monotonic_ms(), patience), failure)
+            DeliveryStage::Send => {
+                let result = self.notifier.send(outgoing, job.template).await;
+                let failure = result.as_ref().err().cloned();
+                (
+                    job.on_send_result(result, has_template, self.clock.monotonic_ms(), policy),
+                    failure,
+                )
             }
-            Stage::Ask => {
-                let answer = self.carrier.find(letter).await;
-                let failure = answer.as_ref().err().cloned();
-                (job.looked_up(answer, has_template, self.clock.monotonic_ms(), patience), failure)
+            DeliveryStage::Lookup => {
+                let result = self.notifier.find(outgoing).await;
+                let failure = result.as_ref().err().cloned();
+                (
+                    job.on_lookup_result(result, has_template, self.clock.monotonic_ms(), policy),
+                    failure,
+                )
             }
-            Stage::Follow { sid, .. } => {
-                let answer = self.carrier.status(&sid).await;
-                let failure = match &answer {
-                    Ok(fate) => fate.as_ref().err().cloned(),
+            DeliveryStage::Poll { sid, .. } => {
+                let result = self.notifier.status(&sid).await;
+                let failure = match &result {
+                    Ok(status) => status.as_ref().err().cloned(),
                     Err(failure) => Some(failure.clone()),
                 };
-                (job.followed(answer, has_template, self.clock.monotonic_ms(), patience), failure)
+                (
+                    job.on_poll_result(result, has_template, self.clock.monotonic_ms(), policy),
+                    failure,
+                )
             }
         };
         if job.template {
             self.outside_window.insert(to.clone());
         }
-        self.note(&to, failure.as_ref(), &step);
+        self.record_outcome(&to, failure.as_ref(), &step);
         step
     }
 
     /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A temporary failure is also
-    /// kept in `trouble`, to explain why other messages wait.
-    fn note(&mut self, to: &str, failure: Option<&Failure>, step: &Step) {
+    /// kept in `last_error`, to explain why other messages wait.
+    fn record_outcome(&mut self, to: &str, failure: Option<&DeliveryError>, step: &JobOutcome) {
         let now_ms = self.clock.monotonic_ms();
         let outage = matches!(
             failure,
-            Some(Failure::Unknown { .. } | Failure::Passing { outage: true, .. })
+            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { outage: true, .. })
         );
-        let passes = matches!(failure, Some(Failure::Unknown { .. } | Failure::Passing { .. }));
-        self.trouble = failure.filter(|_| passes).map(ToString::to_string);
+        let is_transient = matches!(
+            failure,
+            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { .. })
+        );
+        self.last_error = failure.filter(|_| is_transient).map(ToString::to_string);
         if let Some(failure) = failure {
-            let again = *step == Step::Again;
-            let channel = self.carrier.channel().as_str();
-            warn!(channel, to, reason = %failure, again, "sending a message failed");
+            let will_retry = *step == JobOutcome::Pending;
+            let channel = self.notifier.channel().as_str();
+            warn!(channel, to, reason = %failure, will_retry, "sending a message failed");
         }
-        if let Some(Failure::Passing { after: Some(after), .. }) = failure {
+        if let Some(DeliveryError::Transient { retry_after: Some(after), .. }) = failure {
             self.paused_until_ms = now_ms + milliseconds(*after);
         }
         if !outage {
-            if self.breaker.success() {
-                info!("{} answers again", self.carrier.name());
+            if self.breaker.record_success() {
+                info!("{} responds again", self.notifier.name());
             }
-        } else if let Some(open) = self.breaker.failure(now_ms) {
+        } else if let Some(open) = self.breaker.record_failure(now_ms) {
             warn!(
                 seconds = open.as_secs_f64(),
                 "{} fails repeatedly: nothing is sent to it for a while",
-                self.carrier.name()
+                self.notifier.name()
             );
         }
     }
 }
 
 /// The error returned when the receiver of the event channel was dropped.
-struct Gone;
+struct ReceiverDropped;
 
-async fn tell(events: &mpsc::Sender<Event>, event: Event) -> Result<(), Gone> {
-    events.send(event).await.map_err(|_| Gone)
+async fn emit(
+    events: &mpsc::Sender<DeliveryEvent>,
+    event: DeliveryEvent,
+) -> Result<(), ReceiverDropped> {
+    events.send(event).await.map_err(|_| ReceiverDropped)
 }

@@ -1,12 +1,12 @@
 //! Sends each message to a webhook as one POST, whose body is rendered from a template.
 //!
 //! Every attempt to send a message carries the same `Idempotency-Key`, because the message may be sent twice. If the
-//! consumer is killed, or the answer does not come, it is unknown whether the message was accepted, and a webhook
-//! offers no way to find out. Delivery is therefore at least once, and a receiver that checks the key sees each
-//! message once.
+//! consumer is killed, or the response does not come, it is unknown whether the message was accepted, and a webhook
+//! offers no way to find out. Delivery is therefore at least once, and a receiver that checks the key sees each message
+//! once.
 //!
-//! An answer of 2xx means that the message was accepted. After 408, 429 and 5xx it is sent again (after the time in
-//! `Retry-After`, if it is given). Every other answer is final. Redirects are not followed, because the message is
+//! A response of 2xx means that the message was accepted. After 408, 429 and 5xx it is sent again (after the time in
+//! `Retry-After`, if it is given). Every other response is final. Redirects are not followed, because the message is
 //! meant only for the configured address.
 
 pub mod services;
@@ -18,12 +18,12 @@ use aklight_common::clock::SharedClock;
 use reqwest::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode, Url};
 
-use self::services::service_of;
-use self::template::{Body, Template, TemplateError};
-use super::http::{NO_ROOTS, client, distrusted, retry_after, source_text};
-use super::letter::{Failure, Found, Letter};
-use super::secret::{Secret, given, secret};
-use super::sender::Patience;
+use self::services::detect_service;
+use self::template::{RenderedRequest, Template, TemplateError};
+use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
+use super::http::{ROOT_CERTS_HINT, client, retry_after, root_cause, untrusted_certificate};
+use super::secret::{Secret, non_empty, secret};
+use super::sender::RetryPolicy;
 
 /// The maximum number of messages a minute. Chat services usually accept one message a second.
 const PER_MINUTE: u32 = 60;
@@ -70,7 +70,7 @@ pub enum WebhookError {
     #[error(transparent)]
     Template(#[from] TemplateError),
     /// The HTTP client cannot be made.
-    #[error("cannot set up HTTPS: {NO_ROOTS}")]
+    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
     Http(#[source] reqwest::Error),
 }
 
@@ -81,31 +81,32 @@ impl WebhookArgs {
     /// [`WebhookError`].
     pub fn resolve(
         &self,
-        patience: &Patience,
+        policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Vec<Webhook>, WebhookError> {
-        let file = given(&self.webhook_url_file);
+        let file = non_empty(&self.webhook_url_file);
         let urls = secret(self.webhook_url.as_ref(), file.as_deref())
             .map_err(|(path, source)| WebhookError::UrlFile { path, source })?;
         let mut webhooks: Vec<Webhook> = Vec::new();
-        for typed in urls.iter().flat_map(|urls| urls.reveal().split_whitespace()) {
-            let (named, url) = match typed.split_once("+http") {
+        for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
+            let (service_name, url) = match entry.split_once("+http") {
                 // A URL may contain `+http` itself. Its beginning must not become a file name, which errors show.
                 Some((name, _)) if !name.contains("://") => {
-                    (Some(name.to_owned()), &typed[name.len() + 1..])
+                    (Some(name.to_owned()), &entry[name.len() + 1..])
                 }
-                _ => (given(&self.webhook_template), typed),
+                _ => (non_empty(&self.webhook_template), entry),
             };
             let url = Url::parse(url).map_err(|_| WebhookError::Url)?;
             if !matches!(url.scheme(), "http" | "https") {
                 return Err(WebhookError::Url);
             }
-            let service = named.unwrap_or_else(|| service_of(&url).to_owned());
-            let template = Template::named(&service, &url)?;
+            let service = service_name.unwrap_or_else(|| detect_service(&url).to_owned());
+            let template = Template::load(&service, &url)?;
             let host = url.host_str().unwrap_or_default();
-            let alike = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
-            let name = if alike == 0 { host.to_owned() } else { format!("{host} {}", alike + 1) };
-            let http = client(patience).map_err(WebhookError::Http)?;
+            let same_host = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
+            let name =
+                if same_host == 0 { host.to_owned() } else { format!("{host} {}", same_host + 1) };
+            let http = client(policy).map_err(WebhookError::Http)?;
             let (is_matrix, clock) = (service == "matrix", clock.clone());
             webhooks.push(Webhook { http, name, url, template, is_matrix, clock });
         }
@@ -142,12 +143,15 @@ impl Webhook {
     /// Sends a message.
     ///
     /// # Errors
-    /// A [`Failure`] that says why the message was not delivered.
-    pub async fn send(&self, letter: Letter<'_>) -> Result<Found, Failure> {
-        let permanent = |reason: String| Failure::Permanent { reason };
-        let Body { text, headers } =
-            self.template.render(letter).map_err(|error| permanent(error.to_string()))?;
-        let key = letter.reference.trim_matches(['[', ']']);
+    /// A [`DeliveryError`] that says why the message was not delivered.
+    pub async fn send(
+        &self,
+        outgoing: OutgoingMessage<'_>,
+    ) -> Result<DeliveryReceipt, DeliveryError> {
+        let permanent = |reason: String| DeliveryError::Permanent { reason };
+        let RenderedRequest { text, headers } =
+            self.template.render(outgoing).map_err(|error| permanent(error.to_string()))?;
+        let key = outgoing.reference.trim_matches(['[', ']']);
         let key = HeaderValue::from_bytes(key.as_bytes())
             .map_err(|_| permanent("the consumer's id is not valid in a header".to_owned()))?;
         let kind = if text.starts_with(['{', '[']) {
@@ -156,7 +160,7 @@ impl Webhook {
             "text/plain; charset=utf-8"
         };
         let request = if self.is_matrix {
-            self.put(letter.reference)
+            self.put(outgoing.reference)
         } else {
             self.http.post(self.url.clone())
         };
@@ -164,34 +168,40 @@ impl Webhook {
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        let answer = request.header(IDEMPOTENCY_KEY, key).body(text).send().await;
-        let answer = answer.map_err(|error| unsent(&error))?;
-        let status = answer.status();
+        let response = request.header(IDEMPOTENCY_KEY, key).body(text).send().await;
+        let response = response.map_err(|error| classify_error(&error))?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(Found { sid: None, arrived: true });
+            return Ok(DeliveryReceipt { sid: None, confirmed: true });
         }
-        let after = retry_after(answer.headers(), self.clock.wall_ms());
-        let reason = format!("the webhook answers {}", status.as_u16());
+        let after = retry_after(response.headers(), self.clock.wall_ms());
+        let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {
-            StatusCode::TOO_MANY_REQUESTS => Failure::Passing { reason, after, outage: false },
-            // A gateway in front of the webhook stopped waiting for the answer, so the webhook may have accepted the
+            StatusCode::TOO_MANY_REQUESTS => {
+                DeliveryError::Transient { reason, retry_after: after, outage: false }
+            }
+            // A gateway in front of the webhook stopped waiting for the response, so the webhook may have accepted the
             // message.
-            StatusCode::GATEWAY_TIMEOUT => Failure::Unknown { reason },
-            StatusCode::REQUEST_TIMEOUT => Failure::Passing { reason, after, outage: true },
-            status if status.is_server_error() => Failure::Passing { reason, after, outage: true },
-            status if status.is_redirection() => Failure::Permanent {
+            StatusCode::GATEWAY_TIMEOUT => DeliveryError::Unknown { reason },
+            StatusCode::REQUEST_TIMEOUT => {
+                DeliveryError::Transient { reason, retry_after: after, outage: true }
+            }
+            status if status.is_server_error() => {
+                DeliveryError::Transient { reason, retry_after: after, outage: true }
+            }
+            status if status.is_redirection() => DeliveryError::Permanent {
                 reason: format!(
                     "{reason}, a redirect, which is not followed: set AKLIGHT_WEBHOOK_URL to where it leads"
                 ),
             },
-            _ => Failure::Permanent { reason },
+            _ => DeliveryError::Permanent { reason },
         })
     }
 }
 
 impl Webhook {
-    /// Creates the request for the chat service Matrix. The URL ends with the unique name of the message (`reference`),
-    /// so that Matrix accepts the message only once.
+    /// Creates the request for the chat service Matrix. The URL ends with the reference, so that Matrix accepts the
+    /// message only once.
     fn put(&self, reference: &str) -> RequestBuilder {
         let mut url = self.url.clone();
         let token = url.query_pairs().find(|(name, _)| name == "access_token");
@@ -206,16 +216,16 @@ impl Webhook {
 
 /// Converts an HTTP error to a failure. The error's own text is left out, because it contains the address, which may
 /// hold a token.
-fn unsent(error: &reqwest::Error) -> Failure {
-    if let Some(reason) = distrusted("the webhook", &source_text(error)) {
-        Failure::Permanent { reason }
+fn classify_error(error: &reqwest::Error) -> DeliveryError {
+    if let Some(reason) = untrusted_certificate("the webhook", &root_cause(error)) {
+        DeliveryError::Permanent { reason }
     } else if error.is_connect() {
-        let reason = format!("the webhook cannot be reached ({})", source_text(error));
-        Failure::Passing { reason, after: None, outage: true }
+        let reason = format!("the webhook cannot be reached ({})", root_cause(error));
+        DeliveryError::Transient { reason, retry_after: None, outage: true }
     } else if error.is_timeout() {
-        Failure::Unknown { reason: "the webhook does not answer in time".to_owned() }
+        DeliveryError::Unknown { reason: "the webhook does not respond in time".to_owned() }
     } else {
-        let reason = format!("the connection to the webhook broke ({})", source_text(error));
-        Failure::Unknown { reason }
+        let reason = format!("the connection to the webhook broke ({})", root_cause(error));
+        DeliveryError::Unknown { reason }
     }
 }

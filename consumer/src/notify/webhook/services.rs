@@ -11,97 +11,100 @@ use reqwest::Url;
 
 /// A service that receives webhooks.
 #[derive(Debug)]
-pub struct Service {
+pub struct WebhookService {
     /// The name of the service, as a value of `--webhook-template`.
     pub name: &'static str,
     /// The template of the body.
     pub template: &'static str,
     /// The query parameters that the webhook's URL must have for this service.
-    pub needs: &'static [&'static str],
+    pub required_params: &'static [&'static str],
     /// An example of an address, which is shown if a parameter is missing.
     pub example: &'static str,
 }
 
 /// All supported webhook services. The first entry (`json`) is for programs that users write themselves.
-pub const SERVICES: [Service; 9] = [
-    Service {
+pub const SERVICES: [WebhookService; 9] = [
+    WebhookService {
         name: "json",
         template: r#"{"title": {{ title|tojson }}, "text": {{ text|tojson }}, "state": {{ state|tojson }}, "severity": {{ severity|tojson }}, "consumer": {{ consumer|tojson }}, "reference": {{ reference|tojson }}, "link": {{ link|tojson }}, "alerts": {{ alerts|tojson }}}"#,
-        needs: &[],
+        required_params: &[],
         example: "https://host/path",
     },
     // A message has at most 4,000 characters. Slack does not interpret markup if `mrkdwn` is false.
-    Service {
+    WebhookService {
         name: "slack",
         template: r#"{"text": {{ ((title ~ "\n" ~ text)|slack|fit(3700) ~ more)|tojson }}, "mrkdwn": false, "link_names": false, "unfurl_links": false, "unfurl_media": false}"#,
-        needs: &[],
+        required_params: &[],
         example: "https://hooks.slack.com/services/T0/B0/X",
     },
     // A message has at most 2,000 characters. The empty list in `allowed_mentions` keeps a mention in the text, such as
     // `@everyone`, from notifying anybody.
-    Service {
+    WebhookService {
         name: "discord",
         template: r#"{"content": {{ (("**" ~ title|discord ~ "**\n" ~ text|discord)|fit(1700) ~ more)|tojson }}, "allowed_mentions": {"parse": []}}"#,
-        needs: &[],
+        required_params: &[],
         example: "https://discord.com/api/webhooks/1/X",
     },
     // An ntfy server turns a message of more than 4,096 bytes into an attachment. A server without attachments refuses
     // the message.
-    Service {
+    WebhookService {
         name: "ntfy",
         template: r#"{{ text|fit(4096, "bytes") }}"#,
-        needs: &[],
+        required_params: &[],
         example: "https://ntfy.sh/my-topic",
     },
     // Telegram allows at most 4,096 characters in a message.
-    Service {
+    WebhookService {
         name: "telegram",
         template: r#"{"chat_id": {{ url.chat_id|tojson }}, "text": {{ ((title ~ "\n" ~ text)|fit(3800) ~ more)|tojson }}, "link_preview_options": {"is_disabled": true}}"#,
-        needs: &["chat_id"],
+        required_params: &["chat_id"],
         example: "https://api.telegram.org/botTOKEN/sendMessage?chat_id=ID",
     },
     // Pushover allows 250 characters in the title and 1,024 in the message. Priority 1 is high, and -1 is quiet.
-    Service {
+    WebhookService {
         name: "pushover",
         template: r#"{"token": {{ url.token|tojson }}, "user": {{ url.user|tojson }}, "title": {{ title|fit(250)|tojson }}, "message": {{ text|fit(1024)|tojson }}, {% if link %}"url": {{ link|tojson }}, {% endif %}"priority": {{ {"urgent": 1, "high": 0, "default": 0, "low": -1}[priority] }}}"#,
-        needs: &["token", "user"],
+        required_params: &["token", "user"],
         example: "https://api.pushover.net/1/messages.json?token=APP&user=KEY",
     },
-    Service {
+    WebhookService {
         name: "gotify",
         template: r#"{"title": {{ title|tojson }}, "message": {{ (text ~ more)|tojson }}, "priority": {{ {"urgent": 8, "high": 5, "default": 4, "low": 2}[priority] }}}"#,
-        needs: &["token"],
+        required_params: &["token"],
         example: "https://gotify.example.org/message?token=APP",
     },
-    Service {
+    WebhookService {
         name: "matrix",
         template: r#"{"msgtype": "m.text", "body": {{ ((title ~ "\n" ~ text)|fit(16000) ~ more)|tojson }}}"#,
-        needs: &["access_token"],
+        required_params: &["access_token"],
         example: "https://matrix.org/_matrix/client/v3/rooms/!ROOM:matrix.org/send/m.room.message?access_token=TOKEN",
     },
     // A message has at most 28 KB. In the markdown of Teams, a line break needs a blank line.
-    Service {
+    WebhookService {
         name: "teams",
         template: r#"{"type": "message", "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": {"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.4", "body": [{"type": "TextBlock", "weight": "Bolder", "wrap": true, "text": {{ title|tojson }}}, {"type": "TextBlock", "wrap": true, "text": {{ ((text|fit(8000) ~ more)|replace("\n", "\n\n"))|tojson }}}]}}]}"#,
-        needs: &[],
+        required_params: &[],
         example: "the address that a workflow of Teams gives you",
     },
 ];
 
 /// Returns the name of the service at an address, or `json` if the address is not known.
 #[must_use]
-pub fn service_of(url: &Url) -> &'static str {
+pub fn detect_service(url: &Url) -> &'static str {
     let (host, path) = (url.host_str().unwrap_or_default(), url.path());
-    let is_below = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
+    let is_in_domain = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
     match () {
-        () if is_below("ntfy.sh") || host.starts_with("ntfy.") => "ntfy",
-        () if is_below("slack.com") => "slack",
-        () if is_below("discord.com") || is_below("discordapp.com") => "discord",
-        () if is_below("telegram.org") => "telegram",
-        () if is_below("pushover.net") => "pushover",
+        () if is_in_domain("ntfy.sh") || host.starts_with("ntfy.") => "ntfy",
+        () if is_in_domain("slack.com") => "slack",
+        () if is_in_domain("discord.com") || is_in_domain("discordapp.com") => "discord",
+        () if is_in_domain("telegram.org") => "telegram",
+        () if is_in_domain("pushover.net") => "pushover",
         () if path.starts_with("/_matrix/") => "matrix",
         () if host.starts_with("gotify.") => "gotify",
-        () if ["office.com", "logic.azure.com", "powerplatform.com"].into_iter().any(is_below) => {
+        () if ["office.com", "logic.azure.com", "powerplatform.com"]
+            .into_iter()
+            .any(is_in_domain) =>
+        {
             "teams"
         }
         () => "json",
@@ -113,16 +116,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_known_by_its_address() {
+    fn a_service_is_detected_by_its_url() {
         for service in &SERVICES[..8] {
             let url = Url::parse(service.example).expect("an address");
-            assert_eq!(service_of(&url), service.name, "{url}");
-            let given = |name: &&str| url.query_pairs().any(|(known, _)| known == **name);
-            assert!(service.needs.iter().all(given), "{url}");
+            assert_eq!(detect_service(&url), service.name, "{url}");
+            let is_present = |name: &&str| url.query_pairs().any(|(key, _)| key == **name);
+            assert!(service.required_params.iter().all(is_present), "{url}");
         }
         let teams = "https://prod-1.westeurope.logic.azure.com/workflows/x/triggers/manual";
-        assert_eq!(service_of(&Url::parse(teams).expect("an address")), "teams");
+        assert_eq!(detect_service(&Url::parse(teams).expect("an address")), "teams");
         let other = Url::parse("https://notslack.com/hook").expect("an address");
-        assert_eq!(service_of(&other), "json");
+        assert_eq!(detect_service(&other), "json");
     }
 }

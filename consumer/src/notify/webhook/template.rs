@@ -14,10 +14,10 @@
 //! - `slack` and `discord` escape what the service reads as markup.
 //!
 //! `title` and every `text` are sanitized, so that no service shows a part of them as a mention or a link
-//! ([`crate::notify::harmless`]). The other values are inserted unchanged.
+//! ([`crate::notify::sanitize`]). The other values are inserted unchanged.
 //!
-//! When a template is read, it is filled in with an example alert. So mistakes in the template are found at startup,
-//! and not when the first alert fires.
+//! When a template is read, it is filled in with an example alert. So errors in the template are found at startup, and
+//! not when the first alert fires.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,12 +29,12 @@ use reqwest::Url;
 use serde_json::{Value, json};
 
 use super::services::SERVICES;
-use crate::alerts::what;
-use crate::alerts::{Alert, Destination, Notice};
-use crate::notify::fit::{Count, fit};
-use crate::notify::harmless::{chat, discord, slack};
-use crate::notify::letter::Letter;
-use crate::notify::message::{lines, state, title, worst, worst_first};
+use crate::alerts::describe;
+use crate::alerts::{Alert, Destination, PendingNotification};
+use crate::notify::delivery::OutgoingMessage;
+use crate::notify::message::{highest_severity, lines, sorted_by_severity, state, title};
+use crate::notify::sanitize::{chat, discord, slack};
+use crate::notify::truncate::{LengthUnit, truncate_parts};
 use crate::rules::Severity;
 
 /// A Jinja template for the body of a webhook request.
@@ -48,7 +48,7 @@ pub struct Template {
 
 /// The content of the HTTP request to a webhook.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Body {
+pub struct RenderedRequest {
     /// The body.
     pub text: String,
     /// The additional headers.
@@ -76,9 +76,9 @@ pub enum TemplateError {
         /// An example of a complete address.
         example: &'static str,
     },
-    /// The template has a mistake.
-    #[error("the webhook's template has a mistake: {0:#}")]
-    Mistake(#[source] minijinja::Error),
+    /// The template has an error.
+    #[error("the webhook's template is invalid: {0:#}")]
+    Render(#[source] minijinja::Error),
 }
 
 impl Template {
@@ -87,12 +87,12 @@ impl Template {
     ///
     /// # Errors
     /// [`TemplateError`].
-    pub fn named(name: &str, url: &Url) -> Result<Self, TemplateError> {
+    pub fn load(name: &str, url: &Url) -> Result<Self, TemplateError> {
         let parameters: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
         let text = match SERVICES.iter().find(|service| service.name == name) {
             Some(service) => {
                 if let Some(missing) =
-                    service.needs.iter().find(|it| !parameters.contains_key(**it))
+                    service.required_params.iter().find(|it| !parameters.contains_key(**it))
                 {
                     let (missing, example) = (*missing, service.example);
                     return Err(TemplateError::Parameter { name: service.name, missing, example });
@@ -103,29 +103,35 @@ impl Template {
                 .map_err(|source| TemplateError::File { path: name.into(), source })?,
         };
         let template = Self { text, ntfy: name == "ntfy", parameters };
-        let notice = Notice::new(1, Destination::Console, Alert::example());
-        let (notice, reference) = (&notice, "[consumer1-1]");
-        template.render(Letter { notice, consumer: "consumer1", reference, link: None })?;
+        let notification = PendingNotification::new(1, Destination::Console, Alert::example());
+        let (notification, reference) = (&notification, "[consumer1-1]");
+        template.render(OutgoingMessage {
+            notification,
+            consumer: "consumer1",
+            reference,
+            link: None,
+        })?;
         Ok(template)
     }
 
     /// Fills in the template.
     ///
     /// # Errors
-    /// [`TemplateError::Mistake`].
-    pub fn render(&self, letter: Letter<'_>) -> Result<Body, TemplateError> {
-        let Letter { notice, consumer, reference, link } = letter;
-        let alerts: Vec<Value> = worst_first(notice).into_iter().map(alert_json).collect();
+    /// [`TemplateError::Render`].
+    pub fn render(&self, outgoing: OutgoingMessage<'_>) -> Result<RenderedRequest, TemplateError> {
+        let OutgoingMessage { notification, consumer, reference, link } = outgoing;
+        let alerts: Vec<Value> =
+            sorted_by_severity(notification).into_iter().map(alert_json).collect();
         let values = minijinja::value::Serde(json!({
-            "title": title(notice),
-            "text": lines(notice),
-            "state": state(notice),
-            "severity": worst(notice).as_str(),
+            "title": title(notification),
+            "text": lines(notification),
+            "state": state(notification),
+            "severity": highest_severity(notification).as_str(),
             "consumer": consumer,
             "reference": reference.trim_matches(['[', ']']),
             "link": link,
             "more": link.map(|link| format!("\n{link}")).unwrap_or_default(),
-            "priority": priority(notice),
+            "priority": priority(notification),
             "url": self.parameters,
             "alerts": alerts,
         }));
@@ -135,30 +141,30 @@ impl Template {
         environment.add_filter("fit", fit_lines);
         environment.add_filter("slack", |text: &str| slack(text));
         environment.add_filter("discord", |text: &str| discord(text));
-        let text = environment.render_str(&self.text, values).map_err(TemplateError::Mistake)?;
-        let headers = if self.ntfy { ntfy_headers(notice, link) } else { Vec::new() };
-        Ok(Body { text, headers })
+        let text = environment.render_str(&self.text, values).map_err(TemplateError::Render)?;
+        let headers = if self.ntfy { ntfy_headers(notification, link) } else { Vec::new() };
+        Ok(RenderedRequest { text, headers })
     }
 }
 
 /// Implements the template filter `fit`. It keeps as many whole lines as fit into the length `max`, and
 /// appends the number of lines that were left out.
 fn fit_lines(text: &str, max: usize, unit: Option<&str>) -> Result<String, minijinja::Error> {
-    let count = match unit {
-        None | Some("characters") => Count::Characters,
-        Some("bytes") => Count::Bytes,
+    let length_unit = match unit {
+        None | Some("characters") => LengthUnit::Characters,
+        Some("bytes") => LengthUnit::Bytes,
         Some(other) => {
-            let mistake = format!("fit counts \"characters\" or \"bytes\", not \"{other}\"");
-            return Err(minijinja::Error::new(ErrorKind::InvalidOperation, mistake));
+            let message = format!("fit counts \"characters\" or \"bytes\", not \"{other}\"");
+            return Err(minijinja::Error::new(ErrorKind::InvalidOperation, message));
         }
     };
-    Ok(fit(text, "\n", max, count))
+    Ok(truncate_parts(text, "\n", max, length_unit))
 }
 
 /// Returns the priority of a message, by the names that ntfy uses.
-fn priority(notice: &Notice) -> &'static str {
-    match worst(notice) {
-        _ if state(notice) == "resolved" => "default",
+fn priority(notification: &PendingNotification) -> &'static str {
+    match highest_severity(notification) {
+        _ if state(notification) == "resolved" => "default",
         Severity::Critical => "urgent",
         Severity::Warning => "high",
         Severity::Info => "low",
@@ -166,8 +172,11 @@ fn priority(notice: &Notice) -> &'static str {
 }
 
 /// Returns the headers for ntfy. Source: <https://docs.ntfy.sh/publish/>.
-fn ntfy_headers(notice: &Notice, link: Option<&str>) -> Vec<(&'static str, String)> {
-    let priority = priority(notice);
+fn ntfy_headers(
+    notification: &PendingNotification,
+    link: Option<&str>,
+) -> Vec<(&'static str, String)> {
+    let priority = priority(notification);
     let tag = match priority {
         "urgent" => "rotating_light",
         "high" => "warning",
@@ -175,7 +184,7 @@ fn ntfy_headers(notice: &Notice, link: Option<&str>) -> Vec<(&'static str, Strin
         _ => "white_check_mark",
     };
     let mut headers = vec![
-        ("Title", header_value(&title(notice))),
+        ("Title", header_value(&title(notification))),
         ("Priority", priority.to_owned()),
         ("Tags", tag.to_owned()),
     ];
@@ -205,7 +214,7 @@ fn alert_json(alert: &Alert) -> Value {
         "value": alert.value,
         "unit": alert.unit,
         "limit": alert.limit,
-        "text": chat(&what(alert)),
+        "text": chat(&describe(alert)),
         "since": alert.since_ms,
         "ts": alert.at_ms,
     })
@@ -215,33 +224,36 @@ fn alert_json(alert: &Alert) -> Value {
 mod tests {
     use super::*;
     use crate::notify::message::tests::alert;
-    use crate::rules::Kind;
+    use crate::rules::ChangeKind;
 
     const LINK: &str = "https://mon.example.org/#/alerts";
 
-    fn letter(notice: &Notice) -> Letter<'_> {
-        Letter { notice, consumer: "c1", reference: "[c1-7 now]", link: Some(LINK) }
+    fn outgoing(notification: &PendingNotification) -> OutgoingMessage<'_> {
+        OutgoingMessage { notification, consumer: "c1", reference: "[c1-7 now]", link: Some(LINK) }
     }
 
     /// Returns the built-in template of the service `name`, created for that service's example address.
-    fn ready(name: &str) -> Template {
+    fn built_in(name: &str) -> Template {
         let service = SERVICES.iter().find(|service| service.name == name).expect(name);
-        let url = service.example.parse().unwrap_or_else(|_| any());
-        Template::named(name, &url).expect(name)
+        let url = service.example.parse().unwrap_or_else(|_| any_url());
+        Template::load(name, &url).expect(name)
     }
 
-    fn any() -> Url {
+    fn any_url() -> Url {
         Url::parse("https://host/hook").expect("an address")
     }
 
-    fn rendered(name: &str) -> Body {
-        let mut notice = Notice::new(7, Destination::Console, alert(Kind::Fired));
-        notice.more.push(Alert { rule: "quote \" and é".to_owned(), ..alert(Kind::Resolved) });
-        ready(name).render(letter(&notice)).expect(name)
+    fn rendered(name: &str) -> RenderedRequest {
+        let mut notification =
+            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
+        notification
+            .more
+            .push(Alert { rule: "quote \" and é".to_owned(), ..alert(ChangeKind::Resolved) });
+        built_in(name).render(outgoing(&notification)).expect(name)
     }
 
     #[test]
-    fn what_a_service_is_sent_is_right_json_whatever_the_names_hold() {
+    fn bodies_are_valid_json_for_any_names() {
         for service in SERVICES.iter().filter(|service| service.name != "ntfy") {
             let body = rendered(service.name);
             let json: Value = serde_json::from_str(&body.text).expect(&body.text);
@@ -258,18 +270,18 @@ mod tests {
     }
 
     #[test]
-    fn what_an_address_holds_goes_where_the_service_looks_for_it() {
-        let of =
+    fn url_parameters_are_copied_into_the_body() {
+        let body_of =
             |name: &str| -> Value { serde_json::from_str(&rendered(name).text).expect("JSON") };
-        assert_eq!(of("telegram")["chat_id"], "ID");
-        let pushover = of("pushover");
+        assert_eq!(body_of("telegram")["chat_id"], "ID");
+        let pushover = body_of("pushover");
         assert_eq!((&pushover["user"], &pushover["priority"]), (&json!("KEY"), &json!(1)));
-        let error = Template::named("telegram", &any()).expect_err("nobody to write to");
+        let error = Template::load("telegram", &any_url()).expect_err("nobody to write to");
         assert!(error.to_string().contains("needs chat_id=…"), "{error}");
     }
 
     #[test]
-    fn ntfy_gets_text_and_headers_that_are_headers() {
+    fn ntfy_gets_text_and_ascii_headers() {
         let body = rendered("ntfy");
         assert_eq!(body.text.lines().count(), 2, "{}", body.text);
         for header in [("Priority", "urgent".to_owned()), ("Click", LINK.to_owned())] {
@@ -280,11 +292,13 @@ mod tests {
 
     #[test]
     fn a_shortened_ntfy_title_arrives_intact() {
-        let one =
-            |n| Alert { topic: format!("metrics/docker/vm/café{n}/cpu"), ..alert(Kind::Fired) };
-        let mut notice = Notice::new(7, Destination::Console, one(0));
-        notice.more = (1..30).map(one).collect();
-        let headers = ready("ntfy").render(letter(&notice)).expect("right").headers;
+        let one = |n| Alert {
+            topic: format!("metrics/docker/vm/café{n}/cpu"),
+            ..alert(ChangeKind::Fired)
+        };
+        let mut notification = PendingNotification::new(7, Destination::Console, one(0));
+        notification.more = (1..30).map(one).collect();
+        let headers = built_in("ntfy").render(outgoing(&notification)).expect("valid").headers;
         let word = headers[0].1.strip_prefix("=?UTF-8?B?").and_then(|it| it.strip_suffix("?="));
         let decoded = BASE64_STANDARD.decode(word.expect(&headers[0].1)).expect("base64");
         let decoded = String::from_utf8(decoded).expect("text");
@@ -292,49 +306,53 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_template_is_told_when_it_is_read() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("mine.jinja");
-        let read = || Template::named(path.to_str().expect("text"), &any());
+    fn a_template_error_is_reported_on_load() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("mine.jinja");
+        let read = || Template::load(path.to_str().expect("text"), &any_url());
         std::fs::write(&path, "{{ tilte }}").expect("written");
         let error = read().expect_err("misspelt");
-        assert!(error.to_string().contains("mistake"), "{error}");
+        assert!(error.to_string().contains("is invalid"), "{error}");
         std::fs::write(&path, "{{ title }}: {{ alerts|length }}").expect("written");
-        let notice = Notice::new(1, Destination::Console, alert(Kind::Fired));
-        let body = read().expect("right").render(letter(&notice)).expect("filled in");
+        let notification =
+            PendingNotification::new(1, Destination::Console, alert(ChangeKind::Fired));
+        let body = read().expect("valid").render(outgoing(&notification)).expect("filled in");
         assert!(body.text.ends_with(": 1"));
-        let error = Template::named("slakc", &any()).expect_err("no such service");
+        let error = Template::load("slakc", &any_url()).expect_err("no such service");
         assert!(error.to_string().contains("telegram"), "{error}");
     }
 
     /// Renders a message that contains the given number of alerts. Each alert has the unit `unit`.
-    fn many(template: &Template, alerts: usize, unit: &str) -> String {
+    fn render_many(template: &Template, alerts: usize, unit: &str) -> String {
         let one = |n: usize| Alert {
             topic: format!("metrics/docker/t{n}/cpu"),
             unit: unit.to_owned(),
-            ..alert(Kind::Fired)
+            ..alert(ChangeKind::Fired)
         };
-        let mut notice = Notice::new(7, Destination::Console, one(1));
-        notice.more = (2..=alerts).map(one).collect();
-        template.render(Letter { link: None, ..letter(&notice) }).expect("right").text
+        let mut notification = PendingNotification::new(7, Destination::Console, one(1));
+        notification.more = (2..=alerts).map(one).collect();
+        template
+            .render(OutgoingMessage { link: None, ..outgoing(&notification) })
+            .expect("valid")
+            .text
     }
 
-    fn own(text: &str) -> Template {
+    fn custom(text: &str) -> Template {
         Template { text: text.to_owned(), ntfy: false, parameters: BTreeMap::new() }
     }
 
     #[test]
-    fn a_service_is_sent_whole_lines_and_how_many_more_there_are() {
-        const OWN: &str = r#"{"content": {% filter fit(700)|tojson %}{% for alert in alerts %}{{ alert.text }}
+    fn truncation_keeps_whole_lines_and_counts_the_rest() {
+        const CUSTOM: &str = r#"{"content": {% filter fit(700)|tojson %}{% for alert in alerts %}{{ alert.text }}
 {% endfor %}{% endfilter %}}"#;
         for (template, field, max) in [
-            (ready("discord"), "content", 2000),
-            (ready("slack"), "text", 4000),
-            (ready("telegram"), "text", 4096),
-            (ready("pushover"), "message", 1024),
-            (own(OWN), "content", 700),
+            (built_in("discord"), "content", 2000),
+            (built_in("slack"), "text", 4000),
+            (built_in("telegram"), "text", 4096),
+            (built_in("pushover"), "message", 1024),
+            (custom(CUSTOM), "content", 700),
         ] {
-            let body: Value = serde_json::from_str(&many(&template, 99, "%")).expect("JSON");
+            let body: Value = serde_json::from_str(&render_many(&template, 99, "%")).expect("JSON");
             let text = body[field].as_str().expect("a text");
             let shown = text.matches(": CPU use is").count();
             assert!(text.chars().count() <= max && shown > 5, "{text}");
@@ -347,27 +365,29 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_called_by_what_records_hold() {
-        let calls = "<!channel> @everyone";
+    fn record_content_cannot_mention_users() {
+        let mentions = "<!channel> @everyone";
         for name in SERVICES.iter().map(|service| service.name).filter(|name| *name != "json") {
-            let text = many(&ready(name), 2, calls);
+            let text = render_many(&built_in(name), 2, mentions);
             assert!(!text.contains("<!") && !text.contains("@e"), "{name}: {text}");
         }
-        let own = many(&own("{{ title }} {{ text }}"), 2, calls);
-        assert!(!own.contains("<!") && !own.contains("@e"), "{own}");
-        let discord: Value = serde_json::from_str(&many(&ready("discord"), 1, "")).expect("JSON");
+        let custom = render_many(&custom("{{ title }} {{ text }}"), 2, mentions);
+        assert!(!custom.contains("<!") && !custom.contains("@e"), "{custom}");
+        let discord: Value =
+            serde_json::from_str(&render_many(&built_in("discord"), 1, "")).expect("JSON");
         assert_eq!(discord["allowed_mentions"], json!({ "parse": [] }));
     }
 
     #[test]
-    fn ntfy_is_sent_what_it_takes_as_a_message() {
-        let mut notice = Notice::new(7, Destination::Console, alert(Kind::Fired));
-        notice.more = vec![alert(Kind::Fired); 79];
-        let text = ready("ntfy").render(letter(&notice)).expect("right").text;
+    fn an_ntfy_body_stays_within_its_size_limit() {
+        let mut notification =
+            PendingNotification::new(7, Destination::Console, alert(ChangeKind::Fired));
+        notification.more = vec![alert(ChangeKind::Fired); 79];
+        let text = built_in("ntfy").render(outgoing(&notification)).expect("valid").text;
         let shown = text.matches("FIRING").count();
         assert!(text.len() <= 4096 && shown > 30, "{} bytes", text.len());
         assert!(text.ends_with(&format!("\n… and {} more", 80 - shown)), "{text}");
-        let all = ready("json").render(letter(&notice)).expect("right").text;
+        let all = built_in("json").render(outgoing(&notification)).expect("valid").text;
         assert!(!all.contains(" more"), "{all}");
     }
 }

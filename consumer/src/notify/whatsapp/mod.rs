@@ -9,5 +9,5 @@
 pub mod settings;
 pub mod twilio;
 
-pub use settings::{Settings, SettingsError, TwilioArgs, masked};
-pub use twilio::{Content, Twilio};
+pub use settings::{TwilioArgs, TwilioSettings, TwilioSettingsError, masked};
+pub use twilio::{MessageContent, Twilio};

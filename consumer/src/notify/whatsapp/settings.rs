@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::notify::http::NO_ROOTS;
-use crate::notify::secret::{Secret, given, secret};
+use crate::notify::http::ROOT_CERTS_HINT;
+use crate::notify::secret::{Secret, non_empty, secret};
 
 /// The Twilio settings, as given on the command line or in the environment. Empty values count as absent, because
 /// Docker Compose files pass on variables that are not set.
@@ -46,7 +46,7 @@ const BASE_URL_DEFAULT: &str = "https://api.twilio.com";
 
 /// The checked settings for Twilio.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct TwilioSettings {
     /// The SID of the Twilio account.
     pub account_sid: String,
     /// The account's authentication token.
@@ -66,12 +66,12 @@ pub struct Settings {
 
 /// An error in the WhatsApp settings.
 #[derive(Debug, thiserror::Error)]
-pub enum SettingsError {
+pub enum TwilioSettingsError {
     /// Some of the required variables are set and others are not.
     #[error("WhatsApp is only partly set up: set {0} too, or none of the TWILIO_ variables")]
     Missing(String),
-    /// A value is not a telephone number.
-    #[error("{variable} holds '{masked}', which is not a telephone number: write +34600000000")]
+    /// A value is not a phone number.
+    #[error("{variable} holds '{masked}', which is not a phone number: write +34600000000")]
     Number {
         /// The name of the variable.
         variable: &'static str,
@@ -90,7 +90,7 @@ pub enum SettingsError {
     #[error("TWILIO_BASE_URL is not an http:// or https:// address")]
     Url,
     /// The HTTP client cannot be created.
-    #[error("cannot set up HTTPS: {NO_ROOTS}")]
+    #[error("cannot set up HTTPS: {ROOT_CERTS_HINT}")]
     Http(#[source] reqwest::Error),
 }
 
@@ -98,16 +98,16 @@ impl TwilioArgs {
     /// Returns the checked settings, or `None` if no required variable is set.
     ///
     /// # Errors
-    /// [`SettingsError`].
-    pub fn resolve(&self) -> Result<Option<Settings>, SettingsError> {
-        let file = given(&self.twilio_auth_token_file);
+    /// [`TwilioSettingsError`].
+    pub fn resolve(&self) -> Result<Option<TwilioSettings>, TwilioSettingsError> {
+        let file = non_empty(&self.twilio_auth_token_file);
         let token = secret(self.twilio_auth_token.as_ref(), file.as_deref())
-            .map_err(|(path, source)| SettingsError::TokenFile { path, source })?;
+            .map_err(|(path, source)| TwilioSettingsError::TokenFile { path, source })?;
         let required = [
-            ("TWILIO_ACCOUNT_SID", given(&self.twilio_account_sid)),
-            ("TWILIO_AUTH_TOKEN", token.map(|secret| secret.reveal().to_owned())),
-            ("TWILIO_FROM_NUMBER", given(&self.twilio_from_number)),
-            ("TWILIO_TO_NUMBER", given(&self.twilio_to_number)),
+            ("TWILIO_ACCOUNT_SID", non_empty(&self.twilio_account_sid)),
+            ("TWILIO_AUTH_TOKEN", token.map(|secret| secret.expose().to_owned())),
+            ("TWILIO_FROM_NUMBER", non_empty(&self.twilio_from_number)),
+            ("TWILIO_TO_NUMBER", non_empty(&self.twilio_to_number)),
         ];
         let missing: Vec<_> =
             required.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
@@ -116,32 +116,33 @@ impl TwilioArgs {
         }
         let [Some(account_sid), Some(token), Some(from), Some(to)] = required.map(|(_, v)| v)
         else {
-            return Err(SettingsError::Missing(missing.join(" and ")));
+            return Err(TwilioSettingsError::Missing(missing.join(" and ")));
         };
-        let base_url = given(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
+        let base_url =
+            non_empty(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
         let url = reqwest::Url::parse(&base_url).ok();
         if !url.is_some_and(|url| matches!(url.scheme(), "http" | "https")) {
-            return Err(SettingsError::Url);
+            return Err(TwilioSettingsError::Url);
         }
-        Ok(Some(Settings {
+        Ok(Some(TwilioSettings {
             account_sid,
             auth_token: Secret::new(token),
             from: address("TWILIO_FROM_NUMBER", &from)?,
             to: to.split(',').map(|n| address("TWILIO_TO_NUMBER", n)).collect::<Result<_, _>>()?,
-            content_sid: given(&self.twilio_content_sid),
+            content_sid: non_empty(&self.twilio_content_sid),
             base_url: base_url.trim_end_matches('/').to_owned(),
             per_minute: self.whatsapp_per_minute,
         }))
     }
 }
 
-/// Returns a telephone number in Twilio's form for WhatsApp addresses. Numbers have 7 to 15 digits (E.164).
-fn address(variable: &'static str, text: &str) -> Result<String, SettingsError> {
+/// Returns a phone number in Twilio's form for WhatsApp addresses. Numbers have 7 to 15 digits (E.164).
+fn address(variable: &'static str, text: &str) -> Result<String, TwilioSettingsError> {
     let number = text.trim();
     let number = number.strip_prefix("whatsapp:").unwrap_or(number);
     let digits = number.strip_prefix('+').unwrap_or_default();
     if !(7..=15).contains(&digits.len()) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(SettingsError::Number { variable, masked: masked(number) });
+        return Err(TwilioSettingsError::Number { variable, masked: masked(number) });
     }
     Ok(format!("whatsapp:{number}"))
 }
@@ -183,7 +184,7 @@ mod tests {
     fn several_recipients_and_a_token_that_is_never_shown() {
         let settings = args("AC1", "geheim", "+14155238886", "+34600000001, whatsapp:+34600000002")
             .resolve()
-            .expect("right")
+            .expect("valid")
             .expect("set");
         assert_eq!(settings.from, "whatsapp:+14155238886");
         assert_eq!(settings.to, ["whatsapp:+34600000001", "whatsapp:+34600000002"]);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_set_is_off_and_a_part_is_a_mistake() {
+    fn no_settings_disable_whatsapp_and_partial_settings_are_an_error() {
         assert!(args("", "", "", "").resolve().expect("off").is_none());
         let error = args("AC1", "", "+14155238886", "").resolve().expect_err("a part");
         assert!(error.to_string().contains("TWILIO_AUTH_TOKEN and TWILIO_TO_NUMBER"), "{error}");
@@ -201,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_counts_before_the_token() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("token");
+    fn the_token_file_takes_precedence() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("token");
         std::fs::write(&path, "from-file\n").expect("written");
         let mut args = args("AC1", "typed", "+14155238886", "+34600000001");
         args.twilio_auth_token_file = Some(path.display().to_string());
-        let settings = args.resolve().expect("right").expect("set");
-        assert_eq!(settings.auth_token.reveal(), "from-file");
+        let settings = args.resolve().expect("valid").expect("set");
+        assert_eq!(settings.auth_token.expose(), "from-file");
         std::fs::write(&path, "\n").expect("written");
         assert!(
             args.resolve().expect_err("empty").to_string().contains("set TWILIO_AUTH_TOKEN too")

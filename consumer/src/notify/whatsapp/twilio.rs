@@ -1,4 +1,4 @@
-//! A client for Twilio's Messages resource: sends messages, looks them up and asks for their status.
+//! A client for Twilio's Messages resource: sends messages, looks them up and polls their status.
 //!
 //! Only this module interprets Twilio's replies. Temporary failures are status 429 and code 20429 (too many requests),
 //! code 63018 (WhatsApp's own limit), 5xx, and connections that could not be opened. Every other 4xx is treated as
@@ -11,14 +11,14 @@ use aklight_common::clock::SharedClock;
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::Deserialize;
 
-use super::{Settings, SettingsError};
-use crate::notify::http::{client, distrusted, json, retry_after, source_text};
-use crate::notify::letter::{Failure, Found};
-use crate::notify::sender::Patience;
+use super::{TwilioSettings, TwilioSettingsError};
+use crate::notify::delivery::{DeliveryError, DeliveryReceipt};
+use crate::notify::http::{client, json, retry_after, root_cause, untrusted_certificate};
+use crate::notify::sender::RetryPolicy;
 
 /// The content of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
+pub enum MessageContent {
     /// Free text, which is allowed only within 24 hours of the recipient's last message.
     Body(String),
     /// A message template that WhatsApp has approved. It may be sent at any time.
@@ -44,13 +44,13 @@ mod code {
 /// The number of recent messages that are searched to find out whether Twilio has accepted a message.
 /// Twilio lists the newest messages first. The search need not go further back, because the consumer
 /// never sends this many other messages while the result of one message is unknown.
-const LOOKED_THROUGH: &str = "200";
+const LOOKUP_PAGE_SIZE: &str = "200";
 
 /// A client for one Twilio account.
 #[derive(Clone)]
 pub struct Twilio {
     http: Client,
-    settings: Settings,
+    settings: TwilioSettings,
     clock: SharedClock,
 }
 
@@ -77,42 +77,46 @@ impl Twilio {
     /// Creates a client for the account in `settings`.
     ///
     /// # Errors
-    /// When HTTPS cannot be set up on this machine.
+    /// When HTTPS cannot be set up on this host.
     pub fn new(
-        settings: Settings,
-        patience: &Patience,
+        settings: TwilioSettings,
+        policy: &RetryPolicy,
         clock: SharedClock,
-    ) -> Result<Self, SettingsError> {
+    ) -> Result<Self, TwilioSettingsError> {
         // The client follows no redirects, so that the token is never sent to another server. This restriction does no
         // harm, because Twilio does not use redirects.
-        let http = client(patience).map_err(SettingsError::Http)?;
+        let http = client(policy).map_err(TwilioSettingsError::Http)?;
         Ok(Self { http, settings, clock })
     }
 
     /// Returns the settings, which include the recipients.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &TwilioSettings {
         &self.settings
     }
 
     /// Sends a message to Twilio.
     ///
     /// # Errors
-    /// [`Failure`].
-    pub async fn send(&self, to: &str, content: &Content) -> Result<Found, Failure> {
+    /// [`DeliveryError`].
+    pub async fn send(
+        &self,
+        to: &str,
+        content: &MessageContent,
+    ) -> Result<DeliveryReceipt, DeliveryError> {
         let mut form = vec![("To", to), ("From", self.settings.from.as_str())];
         match content {
-            Content::Body(body) => form.push(("Body", body)),
-            Content::Template { sid, variables } => {
+            MessageContent::Body(body) => form.push(("Body", body)),
+            MessageContent::Template { sid, variables } => {
                 form.extend([("ContentSid", sid.as_str()), ("ContentVariables", variables)]);
             }
         }
         let request = self.http.post(self.url("Messages.json", &[])).form(&form);
-        let answer = self.ask(request).await?;
+        let response = self.execute(request).await?;
         // Twilio has accepted the message, even if the body of the reply cannot be read.
-        match json::<MessageJson>(answer).await {
-            Ok(message) => fate(&message),
-            Err(_) => Ok(Found { sid: None, arrived: false }),
+        match json::<MessageJson>(response).await {
+            Ok(message) => delivery_status(&message),
+            Err(_) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
         }
     }
 
@@ -121,42 +125,45 @@ impl Twilio {
     /// the search failed. An error in the inner `Result` means that the message could not be delivered.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// [`DeliveryError`].
     pub async fn find(
         &self,
         to: &str,
         reference: &str,
         day: &str,
-    ) -> Result<Option<Result<Found, Failure>>, Failure> {
+    ) -> Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError> {
         let query = [
             ("To", to),
             ("From", &self.settings.from),
             // The URL joins name and value with `=`, which gives `DateSent>=day`: sent on `day` or later.
             ("DateSent>", day),
-            ("PageSize", LOOKED_THROUGH),
+            ("PageSize", LOOKUP_PAGE_SIZE),
         ];
-        let answer = self.ask(self.http.get(self.url("Messages.json", &query))).await?;
-        let list: ListJson = json(answer).await.map_err(unreadable)?;
-        let is_it = |message: &&MessageJson| {
+        let response = self.execute(self.http.get(self.url("Messages.json", &query))).await?;
+        let list: ListJson = json(response).await.map_err(unreadable_response)?;
+        let has_reference = |message: &&MessageJson| {
             message.body.as_ref().is_some_and(|body| body.contains(reference))
         };
-        Ok(list.messages.iter().find(is_it).map(fate))
+        Ok(list.messages.iter().find(has_reference).map(delivery_status))
     }
 
-    /// Asks for the status of a message. An error in the outer `Result` means that the request failed. An
+    /// Requests the status of a message. An error in the outer `Result` means that the request failed. An
     /// error in the inner `Result` means that the message could not be delivered.
     ///
     /// # Errors
-    /// [`Failure`].
-    pub async fn status(&self, sid: &str) -> Result<Result<Found, Failure>, Failure> {
+    /// [`DeliveryError`].
+    pub async fn status(
+        &self,
+        sid: &str,
+    ) -> Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError> {
         let url = self.url(&format!("Messages/{sid}.json"), &[]);
-        let answer = self.ask(self.http.get(url)).await?;
-        let message: MessageJson = json(answer).await.map_err(unreadable)?;
-        Ok(fate(&message))
+        let response = self.execute(self.http.get(url)).await?;
+        let message: MessageJson = json(response).await.map_err(unreadable_response)?;
+        Ok(delivery_status(&message))
     }
 
     fn url(&self, resource: &str, query: &[(&str, &str)]) -> Url {
-        let Settings { base_url, account_sid, .. } = &self.settings;
+        let TwilioSettings { base_url, account_sid, .. } = &self.settings;
         let text = format!("{base_url}/2010-04-01/Accounts/{account_sid}/{resource}");
         let mut url = Url::parse(&text)
             .unwrap_or_else(|error| unreachable!("the base was checked when it was read: {error}"));
@@ -166,76 +173,88 @@ impl Twilio {
         url
     }
 
-    async fn ask(&self, request: reqwest::RequestBuilder) -> Result<Response, Failure> {
-        let Settings { account_sid, auth_token, .. } = &self.settings;
-        let request = request.basic_auth(account_sid, Some(auth_token.reveal()));
-        let answer = request.send().await.map_err(|error| unsent(&error))?;
-        let status = answer.status();
+    async fn execute(&self, request: reqwest::RequestBuilder) -> Result<Response, DeliveryError> {
+        let TwilioSettings { account_sid, auth_token, .. } = &self.settings;
+        let request = request.basic_auth(account_sid, Some(auth_token.expose()));
+        let response = request.send().await.map_err(|error| classify_error(&error))?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let after = retry_after(answer.headers(), self.clock.wall_ms());
-        let ErrorJson { code, message } = json(answer).await.unwrap_or_default();
+        let after = retry_after(response.headers(), self.clock.wall_ms());
+        let ErrorJson { code, message } = json(response).await.unwrap_or_default();
         let code_text = code.map(|code| format!(", code {code}")).unwrap_or_default();
         let message = message.unwrap_or_default();
-        let reason = format!("Twilio answers {}{code_text}: {message}", status.as_u16());
+        let reason = format!("Twilio returned {}{code_text}: {message}", status.as_u16());
         Err(match status {
             // A proxy or gateway between this client and Twilio timed out.
             StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => {
-                Failure::Unknown { reason }
+                DeliveryError::Unknown { reason }
             }
-            status if status.is_server_error() => Failure::Passing { reason, after, outage: true },
-            StatusCode::TOO_MANY_REQUESTS => Failure::Passing { reason, after, outage: false },
-            _ => by_code(code, reason, after),
+            status if status.is_server_error() => {
+                DeliveryError::Transient { reason, retry_after: after, outage: true }
+            }
+            StatusCode::TOO_MANY_REQUESTS => {
+                DeliveryError::Transient { reason, retry_after: after, outage: false }
+            }
+            _ => classify_code(code, reason, after),
         })
     }
 }
 
-fn by_code(code: Option<u32>, reason: String, after: Option<Duration>) -> Failure {
+fn classify_code(code: Option<u32>, reason: String, after: Option<Duration>) -> DeliveryError {
     match code {
-        Some(code::OUTSIDE_WINDOW) => Failure::OutsideWindow { reason },
+        Some(code::OUTSIDE_WINDOW) => DeliveryError::OutsideWindow { reason },
         Some(code::CHANNEL_LIMIT | code::TOO_MANY) => {
-            Failure::Passing { reason, after, outage: false }
+            DeliveryError::Transient { reason, retry_after: after, outage: false }
         }
-        _ => Failure::Permanent { reason },
+        _ => DeliveryError::Permanent { reason },
     }
 }
 
 /// Interprets the delivery status of a message that Twilio accepted.
-fn fate(message: &MessageJson) -> Result<Found, Failure> {
+fn delivery_status(message: &MessageJson) -> Result<DeliveryReceipt, DeliveryError> {
     let status = message.status.as_deref().unwrap_or_default();
     let failed = matches!(status, "failed" | "undelivered" | "canceled");
     if failed || message.error_code.is_some() {
         let code = message.error_code;
-        let shown = code.map_or_else(|| "without a code".to_owned(), |code| format!("code {code}"));
-        return Err(by_code(
+        let code_text =
+            code.map_or_else(|| "without a code".to_owned(), |code| format!("code {code}"));
+        return Err(classify_code(
             code,
-            format!("Twilio accepted the message but reports '{status}', {shown}"),
+            format!("Twilio accepted the message but reports '{status}', {code_text}"),
             None,
         ));
     }
-    Ok(Found { sid: message.sid.clone(), arrived: matches!(status, "delivered" | "read") })
+    Ok(DeliveryReceipt {
+        sid: message.sid.clone(),
+        confirmed: matches!(status, "delivered" | "read"),
+    })
 }
 
-fn unsent(error: &reqwest::Error) -> Failure {
+fn classify_error(error: &reqwest::Error) -> DeliveryError {
     // The error's own text is left out of the reason, because it contains the URL, which identifies the
     // Twilio account.
-    let reason = |what: &str| format!("{what} ({})", source_text(error));
-    if let Some(reason) = distrusted("Twilio", &source_text(error)) {
-        Failure::Permanent { reason }
+    let reason = |what: &str| format!("{what} ({})", root_cause(error));
+    if let Some(reason) = untrusted_certificate("Twilio", &root_cause(error)) {
+        DeliveryError::Permanent { reason }
     } else if error.is_builder() {
-        Failure::Permanent { reason: reason("the request cannot be made") }
+        DeliveryError::Permanent { reason: reason("the request cannot be made") }
     } else if error.is_connect() {
-        Failure::Passing { reason: reason("Twilio cannot be reached"), after: None, outage: true }
+        DeliveryError::Transient {
+            reason: reason("Twilio cannot be reached"),
+            retry_after: None,
+            outage: true,
+        }
     } else if error.is_timeout() {
-        Failure::Unknown { reason: "Twilio does not answer in time".to_owned() }
+        DeliveryError::Unknown { reason: "Twilio does not respond in time".to_owned() }
     } else {
-        Failure::Unknown { reason: reason("the connection to Twilio broke") }
+        DeliveryError::Unknown { reason: reason("the connection to Twilio broke") }
     }
 }
 
-fn unreadable(why: String) -> Failure {
-    Failure::Unknown { reason: format!("Twilio's answer cannot be read ({why})") }
+fn unreadable_response(cause: String) -> DeliveryError {
+    DeliveryError::Unknown { reason: format!("Twilio's response cannot be read ({cause})") }
 }
 
 #[cfg(test)]
@@ -243,9 +262,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_that_was_taken_may_still_have_failed() {
+    fn an_accepted_message_may_still_fail() {
         let check = |status: &str, error_code: Option<u32>| {
-            fate(&MessageJson {
+            delivery_status(&MessageJson {
                 sid: Some("SM1".to_owned()),
                 status: Some(status.to_owned()),
                 error_code,
@@ -253,10 +272,13 @@ mod tests {
             })
         };
         let sid = Some("SM1".to_owned());
-        assert_eq!(check("queued", None), Ok(Found { sid: sid.clone(), arrived: false }));
-        assert_eq!(check("read", None), Ok(Found { sid, arrived: true }));
-        assert!(matches!(check("failed", Some(63016)), Err(Failure::OutsideWindow { .. })));
-        assert!(matches!(check("undelivered", Some(63018)), Err(Failure::Passing { .. })));
-        assert!(matches!(check("failed", None), Err(Failure::Permanent { .. })));
+        assert_eq!(
+            check("queued", None),
+            Ok(DeliveryReceipt { sid: sid.clone(), confirmed: false })
+        );
+        assert_eq!(check("read", None), Ok(DeliveryReceipt { sid, confirmed: true }));
+        assert!(matches!(check("failed", Some(63016)), Err(DeliveryError::OutsideWindow { .. })));
+        assert!(matches!(check("undelivered", Some(63018)), Err(DeliveryError::Transient { .. })));
+        assert!(matches!(check("failed", None), Err(DeliveryError::Permanent { .. })));
     }
 }

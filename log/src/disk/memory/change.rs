@@ -11,55 +11,55 @@ const SECTOR_BYTES: usize = 512;
 #[derive(Default, Clone)]
 pub(super) struct FileState {
     pub path: PathBuf,
-    pub now: Vec<u8>,
+    pub visible: Vec<u8>,
     pub durable: Vec<u8>,
-    pub pending: Vec<Change>,
+    pub pending: Vec<FileChange>,
     /// The number of changes that syncs have removed from `pending` so far. A blocked sync uses it to find the changes
     /// that it covers.
-    pub settled: usize,
+    pub synced_changes: usize,
 }
 
 /// A change to a file's bytes.
 #[derive(Clone)]
-pub(super) enum Change {
+pub(super) enum FileChange {
     Write(usize, Vec<u8>),
     Size(usize),
 }
 
-/// A change to a folder's entries: a path is assigned to a file, or is removed.
+/// A change to a directory's entries: a path is assigned to a file, or is removed.
 #[derive(Clone)]
-pub(super) enum NameChange {
+pub(super) enum DirEntryChange {
     Set(PathBuf, u64),
     Remove(PathBuf),
 }
 
-impl Change {
+impl FileChange {
     pub(super) fn apply(&self, bytes: &mut Vec<u8>) {
         match self {
-            Self::Write(at, written) => put(bytes, *at, written),
+            Self::Write(at, written) => write_at(bytes, *at, written),
             Self::Size(size) => bytes.resize(*size, 0),
         }
     }
 
-    pub(super) fn apply_in_part(&self, bytes: &mut Vec<u8>, dice: &mut Dice) {
+    pub(super) fn apply_torn(&self, bytes: &mut Vec<u8>, rng: &mut SeededRng) {
         match self {
             Self::Write(at, written) => {
                 // In half of the cases, a write is kept or lost as a whole. In the other half, the write is torn: each
                 // of its sectors is kept or lost independently.
-                let (keep_all, tear) = (dice.below(2) == 0, dice.below(2) == 0);
+                let (keep_all, tear) = (rng.below(2) == 0, rng.below(2) == 0);
                 let mut from = 0;
                 while from < written.len() {
                     let to_sector_end = SECTOR_BYTES - (at + from) % SECTOR_BYTES;
                     let to = written.len().min(from + to_sector_end);
-                    let keep = if tear { dice.below(2) == 0 } else { keep_all };
+                    let keep = if tear { rng.below(2) == 0 } else { keep_all };
                     if keep {
-                        put(bytes, at + from, &written[from..to]);
+                        write_at(bytes, at + from, &written[from..to]);
                     }
                     from = to;
                 }
             }
             Self::Size(_) => {
-                if dice.below(2) == 0 {
+                if rng.below(2) == 0 {
                     self.apply(bytes);
                 }
             }
@@ -67,7 +67,7 @@ impl Change {
     }
 }
 
-impl NameChange {
+impl DirEntryChange {
     pub(super) fn path(&self) -> &Path {
         match self {
             Self::Set(path, _) | Self::Remove(path) => path,
@@ -82,7 +82,7 @@ impl NameChange {
     }
 }
 
-pub(super) fn put(bytes: &mut Vec<u8>, at: usize, written: &[u8]) {
+pub(super) fn write_at(bytes: &mut Vec<u8>, at: usize, written: &[u8]) {
     if at == bytes.len() {
         return bytes.extend_from_slice(written);
     }
@@ -92,10 +92,10 @@ pub(super) fn put(bytes: &mut Vec<u8>, at: usize, written: &[u8]) {
     bytes[at..at + written.len()].copy_from_slice(written);
 }
 
-/// A xorshift random number generator. It is good enough to vary crashes, and gives the same numbers on every machine.
-pub(super) struct Dice(u64);
+/// A xorshift random number generator. It is good enough to vary crashes, and gives the same numbers on every platform.
+pub(super) struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     /// Multiplies the seed by 2^64 divided by the golden ratio, so that consecutive seeds give different sequences.
     pub(super) const fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)

@@ -8,48 +8,52 @@ use super::op::DiskOp;
 /// The faults that a test has set, each of which makes disk operations fail.
 #[derive(Default)]
 pub(super) struct Faults {
-    once: Vec<Once>,
-    standing: Vec<Standing>,
+    one_shot: Vec<OneShotFault>,
+    permanent: Vec<PermanentFault>,
     /// The number of operations after which everything fails.
     operations_left: Option<usize>,
 }
 
 /// A fault that makes one operation fail.
-struct Once {
+struct OneShotFault {
     kind: &'static str,
-    name_holds: String,
+    name_contains: String,
     operations_before: usize,
     error: io::ErrorKind,
 }
 
 /// A fault that makes every matching operation fail until it is removed.
 #[derive(Clone)]
-struct Standing {
+struct PermanentFault {
     /// The kinds of operations that fail; empty for all kinds.
     kinds: &'static [&'static str],
-    path_holds: String,
+    path_contains: String,
     error: io::ErrorKind,
 }
 
 impl Faults {
-    pub(super) fn add_once(
+    pub(super) fn add_one_shot(
         &mut self,
         kind: &'static str,
-        name_holds: &str,
+        name_contains: &str,
         operations_before: usize,
         error: io::ErrorKind,
     ) {
-        let name_holds = name_holds.to_owned();
-        self.once.push(Once { kind, name_holds, operations_before, error });
+        let name_contains = name_contains.to_owned();
+        self.one_shot.push(OneShotFault { kind, name_contains, operations_before, error });
     }
 
-    pub(super) fn add_standing(
+    pub(super) fn add_permanent(
         &mut self,
         kinds: &'static [&'static str],
-        path_holds: &str,
+        path_contains: &str,
         error: io::ErrorKind,
     ) {
-        self.standing.push(Standing { kinds, path_holds: path_holds.to_owned(), error });
+        self.permanent.push(PermanentFault {
+            kinds,
+            path_contains: path_contains.to_owned(),
+            error,
+        });
     }
 
     pub(super) fn stop_after(&mut self, operations: usize) {
@@ -58,7 +62,7 @@ impl Faults {
 
     /// Returns the faults that remain after a restart: a broken disk stays broken.
     pub(super) fn after_restart(&self) -> Self {
-        Self { standing: self.standing.clone(), ..Self::default() }
+        Self { permanent: self.permanent.clone(), ..Self::default() }
     }
 
     /// Returns an error if a fault applies to this operation on this path.
@@ -66,37 +70,37 @@ impl Faults {
         if let Some(left) = &mut self.operations_left {
             *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the power is off"))?;
         }
-        if self.once.is_empty() && self.standing.is_empty() {
+        if self.one_shot.is_empty() && self.permanent.is_empty() {
             return Ok(());
         }
         let text = op.to_string();
-        let failed = |error| Err(io::Error::new(error, format!("a fault was ordered for: {text}")));
+        let failed = |error| Err(io::Error::new(error, format!("injected fault: {text}")));
         let mut due = None;
-        for (place, fault) in self.once.iter_mut().enumerate() {
-            if fault.kind != op.kind() || !text.contains(&fault.name_holds) {
+        for (position, fault) in self.one_shot.iter_mut().enumerate() {
+            if fault.kind != op.kind() || !text.contains(&fault.name_contains) {
                 continue;
             }
             if fault.operations_before == 0 {
-                due = Some(place);
+                due = Some(position);
                 break;
             }
             fault.operations_before -= 1;
         }
-        if let Some(place) = due {
-            return failed(self.once.remove(place).error);
+        if let Some(position) = due {
+            return failed(self.one_shot.remove(position).error);
         }
         let path = path.to_string_lossy();
-        let mut standing = self.standing.iter();
-        match standing.find(|fault| fault.hits(op, &path)) {
+        let mut permanent = self.permanent.iter();
+        match permanent.find(|fault| fault.matches(op, &path)) {
             Some(fault) => failed(fault.error),
             None => Ok(()),
         }
     }
 }
 
-impl Standing {
-    fn hits(&self, op: &DiskOp, path: &str) -> bool {
+impl PermanentFault {
+    fn matches(&self, op: &DiskOp, path: &str) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&op.kind()))
-            && path.contains(&self.path_holds)
+            && path.contains(&self.path_contains)
     }
 }

@@ -11,7 +11,7 @@ pub enum DiskOp {
     Remove(String),
     /// A file got another name.
     Rename(String, String),
-    /// A folder was synced, so that the creations, removals and renames in it became durable.
+    /// A directory was synced, so that the creations, removals and renames in it became durable.
     SyncDir,
     /// Bytes were written: name, position, length.
     Write(String, u64, usize),

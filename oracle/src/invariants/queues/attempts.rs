@@ -1,26 +1,28 @@
 //! Checks the attempt numbers of each message. No number is used twice, a later RECEIVE gets a higher number, and no
-//! number is above the queue's limit. A number may be skipped, because the answer to a RECEIVE can be lost.
+//! number is above the queue's limit. A number may be skipped, because the response to a RECEIVE can be lost.
 
 use crate::invariants::Invariant;
-use crate::violation::{Found, Rule};
-use crate::{Event, History, QueueEvent};
+use crate::violation::{Rule, Violations};
+use crate::{Event, History, QueueClientEvent};
 
 pub(super) struct Attempts;
 
 impl Invariant for Attempts {
-    fn observe(&mut self, event: &Event, history: &History, found: &mut Found) {
-        let Event::Queue(QueueEvent::Received { task, asked_us, .. }) = event else { return };
+    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+        let Event::Queue(QueueClientEvent::Received { task, requested_us, .. }) = event else {
+            return;
+        };
         let Some(message) = history.messages().get(task.message) else { return };
         if !task.is_dead && task.attempt > message.attempts_max {
             let text = format!("{task} is above the limit of {} attempts", message.attempts_max);
-            found.add(Rule::Attempts, text);
+            violations.add(Rule::Attempts, text);
         }
-        for earlier in message.deliveries.iter().filter(|earlier| earlier.is_in(*task)) {
+        for earlier in message.deliveries.iter().filter(|earlier| earlier.is_same_message(*task)) {
             if earlier.task.attempt == task.attempt {
-                found.add(Rule::Attempts, format!("{task} was received twice"));
-            } else if earlier.task.attempt > task.attempt && earlier.at_us < *asked_us {
-                let text = format!("{task} was handed out after attempt {}", earlier.task.attempt);
-                found.add(Rule::Attempts, text);
+                violations.add(Rule::Attempts, format!("{task} was received twice"));
+            } else if earlier.task.attempt > task.attempt && earlier.at_us < *requested_us {
+                let text = format!("{task} was delivered after attempt {}", earlier.task.attempt);
+                violations.add(Rule::Attempts, text);
             }
         }
     }
@@ -28,9 +30,9 @@ impl Invariant for Attempts {
 
 #[cfg(test)]
 mod tests {
-    use super::super::story::{ATTEMPTS_MAX, messages, task};
+    use super::super::fixtures::{ATTEMPTS_MAX, messages, task};
     use crate::Rule;
-    use crate::invariants::story::expect;
+    use crate::invariants::fixtures::expect;
 
     #[test]
     fn an_attempt_that_does_not_rise_is_found() {

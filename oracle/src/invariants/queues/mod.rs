@@ -1,30 +1,30 @@
 //! The guarantees of work queues, one per file.
 //!
-//! Most of them are checked after the last event. The reason is that a worker holds a message only while its connection
-//! is open. Only a later answer on that connection shows that it was still open at a given time.
+//! Most of them are checked after the last event. The reason is that a message is in flight only while its worker's
+//! connection is open. Only a later response on that connection shows that it was still open at a given time.
 
 mod attempts;
-mod dead_once;
-mod finished;
-mod genuine;
+mod dead_letter_once;
+mod exclusive_delivery;
 mod group_order;
-mod one_worker;
-mod worked;
+mod no_loss;
+mod no_phantom_messages;
+mod no_redelivery;
 
 use super::Invariant;
 
 /// Returns one checker for each guarantee of queues.
 pub(super) fn all() -> [Box<dyn Invariant>; 7] {
     [
-        Box::new(worked::Worked),
-        Box::new(genuine::Genuine),
-        Box::new(finished::Finished),
-        Box::new(one_worker::OneWorker),
+        Box::new(no_loss::NoLoss),
+        Box::new(no_phantom_messages::NoPhantomMessages),
+        Box::new(no_redelivery::NoRedelivery),
+        Box::new(exclusive_delivery::ExclusiveDelivery),
         Box::new(group_order::GroupOrder),
         Box::new(attempts::Attempts),
-        Box::new(dead_once::DeadOnce),
+        Box::new(dead_letter_once::DeadLetterOnce),
     ]
 }
 
 #[cfg(test)]
-mod story;
+mod fixtures;

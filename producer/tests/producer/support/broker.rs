@@ -1,6 +1,6 @@
 //! A fake broker, which stores records in memory. It accepts registrations and PRODUCE_ONCE, and
-//! detects repeats. It can be stopped and started again on the same port with its records, and it
-//! can be told to answer nothing.
+//! detects duplicates. It can be stopped and started again on the same port with its records, and it
+//! can be made to stop responding.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use aklight_common::limits::{LINE_BYTES_MAX, SEQUENCE_WINDOW};
-use aklight_common::wire::{Command, Line, LineCutter};
+use aklight_common::wire::{Command, Line, LineDecoder};
 
 /// A record that the fake broker has stored.
 #[derive(Debug, Clone)]
-pub struct Stored {
+pub struct StoredRecord {
     pub producer: String,
     pub sequence: u64,
     pub topic: String,
@@ -22,7 +22,7 @@ pub struct Stored {
     pub sample: serde_json::Value,
 }
 
-impl Stored {
+impl StoredRecord {
     pub fn ts(&self) -> u64 {
         self.sample["ts"].as_u64().expect("a time")
     }
@@ -33,26 +33,26 @@ impl Stored {
 }
 
 #[derive(Default)]
-struct Memory {
-    records: Vec<Stored>,
+struct BrokerState {
+    records: Vec<StoredRecord>,
     /// The offset of each record, by producer and sequence.
     offsets: HashMap<(String, u64), usize>,
     highest: HashMap<String, u64>,
-    repeats: usize,
+    duplicates: usize,
     below_window: usize,
     connections: Vec<TcpStream>,
 }
 
 struct Shared {
-    memory: Mutex<Memory>,
-    /// The broker stops answering when the number of stored records exceeds this limit.
-    silent_from: AtomicUsize,
+    state: Mutex<BrokerState>,
+    /// The broker stops responding when the number of stored records exceeds this limit.
+    mute_after: AtomicUsize,
     stopping: AtomicBool,
 }
 
 impl Shared {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().expect("no test thread panicked")
+    fn state(&self) -> MutexGuard<'_, BrokerState> {
+        self.state.lock().expect("no test thread panicked")
     }
 }
 
@@ -65,8 +65,8 @@ pub struct FakeBroker {
 impl FakeBroker {
     pub fn start() -> Self {
         let shared = Arc::new(Shared {
-            memory: Mutex::default(),
-            silent_from: AtomicUsize::new(usize::MAX),
+            state: Mutex::default(),
+            mute_after: AtomicUsize::new(usize::MAX),
             stopping: AtomicBool::new(false),
         });
         // The port is reserved, so that it is still free when the broker restarts.
@@ -85,7 +85,7 @@ impl FakeBroker {
                     return;
                 }
                 let stream = stream.expect("a connection");
-                shared.memory().connections.push(stream.try_clone().expect("a clone"));
+                shared.state().connections.push(stream.try_clone().expect("a clone"));
                 let shared = shared.clone();
                 std::thread::spawn(move || serve(stream, &shared));
             }
@@ -100,7 +100,7 @@ impl FakeBroker {
         if let Some(accepting) = self.accepting.take() {
             accepting.join().expect("accepted");
         }
-        for connection in self.shared.memory().connections.drain(..) {
+        for connection in self.shared.state().connections.drain(..) {
             let _ = connection.shutdown(Shutdown::Both);
         }
     }
@@ -108,58 +108,58 @@ impl FakeBroker {
     /// Listens again, with the records that were stored before.
     pub fn restart(&mut self) {
         self.shared.stopping.store(false, Ordering::SeqCst);
-        self.fall_silent_after(usize::MAX);
+        self.mute_after(usize::MAX);
         self.accept_on(TcpListener::bind(self.address).expect("the same port"));
     }
 
-    /// Stores records from now on, but answers nothing.
-    pub fn fall_silent(&self) {
-        self.fall_silent_after(0);
+    /// Stores records from now on, but sends no responses.
+    pub fn mute(&self) {
+        self.mute_after(0);
     }
 
-    /// Makes the broker stop answering once it has stored more than `records` records. It continues
+    /// Makes the broker stop responding once it has stored more than `records` records. It continues
     /// to store records.
-    pub fn fall_silent_after(&self, records: usize) {
-        self.shared.silent_from.store(records, Ordering::SeqCst);
+    pub fn mute_after(&self, records: usize) {
+        self.shared.mute_after.store(records, Ordering::SeqCst);
     }
 
     /// Makes the broker behave as if another process had already sent records under the name
     /// `producer`, up to the number `sequence`.
     pub fn claim(&self, producer: &str, sequence: u64) {
-        self.shared.memory().highest.insert(producer.to_owned(), sequence);
+        self.shared.state().highest.insert(producer.to_owned(), sequence);
     }
 
     /// Returns the number of stored records.
     pub fn count(&self) -> usize {
-        self.shared.memory().records.len()
+        self.shared.state().records.len()
     }
 
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    pub fn records(&self) -> Vec<Stored> {
-        self.shared.memory().records.clone()
+    pub fn records(&self) -> Vec<StoredRecord> {
+        self.shared.state().records.clone()
     }
 
     /// Returns the samples of one of the producer's own metrics.
-    pub fn records_of(&self, metric: &str) -> Vec<Stored> {
+    pub fn records_of(&self, metric: &str) -> Vec<StoredRecord> {
         self.records_in(&format!("metrics/docker/p1/{metric}"))
     }
 
     /// Returns the records of a topic.
-    pub fn records_in(&self, topic: &str) -> Vec<Stored> {
+    pub fn records_in(&self, topic: &str) -> Vec<StoredRecord> {
         self.records().into_iter().filter(|record| record.topic == topic).collect()
     }
 
     /// Returns the number of duplicate records that the broker has received.
-    pub fn repeats(&self) -> usize {
-        self.shared.memory().repeats
+    pub fn duplicates(&self) -> usize {
+        self.shared.state().duplicates
     }
 
     /// Returns how many records were refused because their sequence was too old.
     pub fn below_window(&self) -> usize {
-        self.shared.memory().below_window
+        self.shared.state().below_window
     }
 }
 
@@ -170,59 +170,59 @@ impl Drop for FakeBroker {
 }
 
 fn serve(mut stream: TcpStream, shared: &Shared) {
-    let mut cutter = LineCutter::new(LINE_BYTES_MAX);
+    let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     let mut chunk = [0; 4096];
     let mut producer = String::new();
     loop {
         match stream.read(&mut chunk) {
             Ok(0) | Err(_) => return,
-            Ok(read) => cutter.buffer().extend_from_slice(&chunk[..read]),
+            Ok(read) => decoder.buffer().extend_from_slice(&chunk[..read]),
         }
-        while let Some(Line::Whole(line)) = cutter.next_line() {
-            let Some(answer) = answer(&line, &mut producer, shared) else { continue };
-            if stream.write_all(answer.as_bytes()).is_err() {
+        while let Some(Line::Complete(line)) = decoder.next_line() {
+            let Some(response) = respond(&line, &mut producer, shared) else { continue };
+            if stream.write_all(response.as_bytes()).is_err() {
                 return;
             }
         }
     }
 }
 
-fn answer(line: &[u8], producer: &mut String, shared: &Shared) -> Option<String> {
+fn respond(line: &[u8], producer: &mut String, shared: &Shared) -> Option<String> {
     match Command::decode(line).expect("a command of the protocol") {
         Command::RegisterProducer { id, .. } => {
             id.clone_into(producer);
             Some("OK\n".to_owned())
         }
         Command::ProduceOnce { sequence, topic, key, payload } => {
-            let mut memory = shared.memory();
-            let highest = memory.highest.entry(producer.clone()).or_default();
+            let mut state = shared.state();
+            let highest = state.highest.entry(producer.clone()).or_default();
             *highest = sequence.max(*highest);
             if sequence < highest.saturating_sub(SEQUENCE_WINDOW) {
-                memory.below_window += 1;
+                state.below_window += 1;
                 return Some("ERR|bad_sequence|too old\n".to_owned());
             }
-            let offset = match memory.offsets.get(&(producer.clone(), sequence)) {
+            let offset = match state.offsets.get(&(producer.clone(), sequence)) {
                 Some(offset) => {
                     let offset = *offset;
-                    memory.repeats += 1;
+                    state.duplicates += 1;
                     offset
                 }
                 None => {
-                    let offset = memory.records.len();
-                    memory.records.push(Stored {
+                    let offset = state.records.len();
+                    state.records.push(StoredRecord {
                         producer: producer.clone(),
                         sequence,
                         topic: topic.to_owned(),
                         key: String::from_utf8(key.to_vec()).expect("text"),
                         sample: serde_json::from_slice(&payload).expect("JSON"),
                     });
-                    memory.offsets.insert((producer.clone(), sequence), offset);
+                    state.offsets.insert((producer.clone(), sequence), offset);
                     offset
                 }
             };
-            let silent = memory.records.len() > shared.silent_from.load(Ordering::SeqCst);
-            (!silent).then(|| format!("ACK|{topic}|{offset}|0\n"))
+            let is_muted = state.records.len() > shared.mute_after.load(Ordering::SeqCst);
+            (!is_muted).then(|| format!("ACK|{topic}|{offset}|0\n"))
         }
-        other => panic!("a producer does not say {other:?}"),
+        other => panic!("unexpected command from a producer: {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! A fake container engine on a socket of its own. It gives the answers that a test sets, so that
+//! A fake container engine on a socket of its own. It returns the responses that a test sets, so that
 //! tests do not need the real engine. It sends events, and can be stopped and started again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,28 +12,28 @@ use std::thread::JoinHandle;
 use serde_json::{Value, json};
 
 #[derive(Default)]
-struct Memory {
-    /// The answer for each request path. The paths contain neither the API version nor the query.
-    answers: BTreeMap<String, Value>,
-    /// Paths that are answered with an error.
-    refused: BTreeSet<String>,
-    /// Paths that are never answered.
+struct EngineState {
+    /// The response for each request path. The paths contain neither the API version nor the query.
+    responses: BTreeMap<String, Value>,
+    /// Paths that return an error.
+    failing: BTreeSet<String>,
+    /// Paths that never get a response.
     hanging: BTreeSet<String>,
     requests: Vec<String>,
     /// The past events, which are sent to each client as soon as it opens the event stream.
-    remembered: Vec<String>,
+    past_events: Vec<String>,
     streams: Vec<UnixStream>,
 }
 
 #[derive(Default)]
 struct Shared {
-    memory: Mutex<Memory>,
+    state: Mutex<EngineState>,
     stopping: AtomicBool,
 }
 
 impl Shared {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().expect("no test thread panicked")
+    fn state(&self) -> MutexGuard<'_, EngineState> {
+        self.state.lock().expect("no test thread panicked")
     }
 }
 
@@ -43,7 +43,7 @@ pub struct FakeEngine {
     accepting: Option<JoinHandle<()>>,
 }
 
-/// Returns an event as container engines write it. The fields `status` and `id` are left out on purpose, because
+/// Returns an event as container engines write it. The fields `status` and `id` are left out deliberately, because
 /// engines no longer send them since API version 1.52.
 pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
     json!({"Type": "container", "Action": action, "scope": "local", "time": nanos / 1_000_000_000,
@@ -51,12 +51,12 @@ pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
 }
 
 impl FakeEngine {
-    pub fn start(folder: &Path, version: Value) -> Self {
+    pub fn start(dir: &Path, version: Value) -> Self {
         let shared = Arc::<Shared>::default();
-        let socket = folder.join("engine.sock");
+        let socket = dir.join("engine.sock");
         let mut engine = Self { socket, shared, accepting: None };
-        engine.answer("/version", version);
-        engine.answer("/containers/json", json!([]));
+        engine.set_response("/version", version);
+        engine.set_response("/containers/json", json!([]));
         engine.restart();
         engine
     }
@@ -65,59 +65,59 @@ impl FakeEngine {
         format!("unix://{}", self.socket.display())
     }
 
-    pub fn answer(&self, path: &str, answer: Value) {
-        self.shared.memory().answers.insert(path.to_owned(), answer);
+    pub fn set_response(&self, path: &str, response: Value) {
+        self.shared.state().responses.insert(path.to_owned(), response);
     }
 
     /// Makes requests for a path fail from now on, as if something in the container engine were
     /// broken.
-    pub fn refuse(&self, path: &str) {
-        self.shared.memory().refused.insert(path.to_owned());
+    pub fn fail(&self, path: &str) {
+        self.shared.state().failing.insert(path.to_owned());
     }
 
-    /// Leaves requests for a path unanswered from now on, as if something in the container engine
+    /// Makes requests for a path hang from now on, as if something in the container engine
     /// waited for ever.
     pub fn hang(&self, path: &str) {
-        self.shared.memory().hanging.insert(path.to_owned());
+        self.shared.state().hanging.insert(path.to_owned());
     }
 
     /// Adds or replaces a container. The container's description consists of default fields and
     /// the fields in `inspected`.
     pub fn put(&self, id: &str, name: &str, inspected: Value) {
-        let mut whole = json!({"Id": id, "Name": format!("/{name}"),
+        let mut description = json!({"Id": id, "Name": format!("/{name}"),
             "Created": "2026-11-26T01:20:36.185443259Z", "RestartCount": 0,
             "State": {"Status": "running", "Running": true, "Pid": 0,
                 "StartedAt": "2026-11-26T01:20:36.466780314Z"},
             "Config": {"Image": "nginx:1", "Labels": {}}});
         let more = inspected.as_object().expect("an object").clone();
-        whole.as_object_mut().expect("an object").extend(more);
+        description.as_object_mut().expect("an object").extend(more);
         let listed = json!({"Id": id, "Names": [format!("/{name}")],
-            "Image": whole["Config"]["Image"], "State": whole["State"]["Status"],
-            "Labels": whole["Config"]["Labels"]});
-        self.answer(&format!("/containers/{id}/json"), whole);
-        let mut memory = self.shared.memory();
-        let list = memory.answers.get_mut("/containers/json").and_then(Value::as_array_mut);
+            "Image": description["Config"]["Image"], "State": description["State"]["Status"],
+            "Labels": description["Config"]["Labels"]});
+        self.set_response(&format!("/containers/{id}/json"), description);
+        let mut state = self.shared.state();
+        let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
         let list = list.expect("a list");
         list.retain(|one| one["Id"] != id);
         list.push(listed);
     }
 
     pub fn remove(&self, id: &str) {
-        let mut memory = self.shared.memory();
-        memory.answers.remove(&format!("/containers/{id}/json"));
-        let list = memory.answers.get_mut("/containers/json").and_then(Value::as_array_mut);
+        let mut state = self.shared.state();
+        state.responses.remove(&format!("/containers/{id}/json"));
+        let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
         list.expect("a list").retain(|one| one["Id"] != id);
     }
 
     /// Sets the past events. The fake engine sends them to each client that opens the event stream after this call.
     pub fn replay(&self, events: &[&Value]) {
-        self.shared.memory().remembered = events.iter().map(|event| chunk(event)).collect();
+        self.shared.state().past_events = events.iter().map(|event| chunk(event)).collect();
     }
 
     /// Sends an event to all clients that listen.
-    pub fn tell(&self, event: &Value) {
+    pub fn emit(&self, event: &Value) {
         let chunk = chunk(event);
-        for stream in &mut self.shared.memory().streams {
+        for stream in &mut self.shared.state().streams {
             // Writing may fail, because the client of an earlier connection may have disconnected.
             let _ = stream.write_all(chunk.as_bytes());
         }
@@ -125,7 +125,7 @@ impl FakeEngine {
 
     /// Returns the first line of each request.
     pub fn requests(&self) -> Vec<String> {
-        self.shared.memory().requests.clone()
+        self.shared.state().requests.clone()
     }
 
     /// Closes all connections and stops.
@@ -136,12 +136,12 @@ impl FakeEngine {
             accepting.join().expect("accepted");
         }
         let _ = std::fs::remove_file(&self.socket);
-        for stream in self.shared.memory().streams.drain(..) {
+        for stream in self.shared.state().streams.drain(..) {
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
     }
 
-    /// Starts again, with the same answers as before.
+    /// Starts again, with the same responses as before.
     pub fn restart(&mut self) {
         self.shared.stopping.store(false, Ordering::SeqCst);
         let listener = UnixListener::bind(&self.socket).expect("a socket");
@@ -185,11 +185,11 @@ fn serve(mut stream: UnixStream, shared: &Shared) {
         Some((_, rest)) => format!("/{rest}"),
         None => path.to_owned(),
     };
-    let (answer, refused, hanging) = {
-        let mut memory = shared.memory();
-        memory.requests.push(first);
-        let answer = memory.answers.get(&path).cloned();
-        (answer, memory.refused.contains(&path), memory.hanging.contains(&path))
+    let (response, failing, hanging) = {
+        let mut state = shared.state();
+        state.requests.push(first);
+        let response = state.responses.get(&path).cloned();
+        (response, state.failing.contains(&path), state.hanging.contains(&path))
     };
     if hanging {
         // Waits until the client closes the connection.
@@ -199,20 +199,20 @@ fn serve(mut stream: UnixStream, shared: &Shared) {
     if path == "/events" {
         let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(head.as_bytes()).expect("written");
-        let mut memory = shared.memory();
-        stream.write_all(memory.remembered.concat().as_bytes()).expect("written");
-        memory.streams.push(stream);
-        drop(memory);
+        let mut state = shared.state();
+        stream.write_all(state.past_events.concat().as_bytes()).expect("written");
+        state.streams.push(stream);
+        drop(state);
         // Waits until the client closes the connection.
         let _ = reader.read_to_end(&mut Vec::new());
         return;
     }
-    let (status, body) = match answer {
-        _ if refused => ("500 Internal Server Error", json!({"message": "layer does not exist"})),
+    let (status, body) = match response {
+        _ if failing => ("500 Internal Server Error", json!({"message": "layer does not exist"})),
         Some(body) => ("200 OK", body),
         None => ("404 Not Found", json!({"message": "No such container"})),
     };
     let body = body.to_string();
-    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    let _ = stream.write_all(answer.as_bytes());
+    let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let _ = stream.write_all(response.as_bytes());
 }

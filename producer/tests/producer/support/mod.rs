@@ -5,6 +5,6 @@ mod broker;
 mod engine;
 mod process;
 
-pub use broker::{FakeBroker, Stored};
+pub use broker::{FakeBroker, StoredRecord};
 pub use engine::{FakeEngine, event};
-pub use process::{Producer, alive, send, wait_until};
+pub use process::{ProducerProcess, alive, send, wait_until};

@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The longest time that a test waits for anything. It is far more than needed, because the machine
+/// The longest time that a test waits for anything. It is far more than needed, because the host
 /// may be busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Calls `look` repeatedly until it returns a value, and returns that value.
-pub fn wait_until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Calls `check` repeatedly until it returns a value, and returns that value.
+pub fn wait_until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// A running producer, which is killed when it is dropped.
-pub struct Producer {
+pub struct ProducerProcess {
     child: Child,
     log: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Producer {
+impl ProducerProcess {
     /// Starts a producer that measures five times a second, and watches no containers.
     pub fn start(brokers: &str, spool: &Path) -> Self {
         Self::start_with(brokers, spool, &["--docker=off"])
@@ -39,8 +39,8 @@ impl Producer {
 
     /// Starts a producer with further flags.
     pub fn start_with(brokers: &str, spool: &Path, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = folder.path().join("log");
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = dir.path().join("log");
         let child = Command::new(env!("CARGO_BIN_EXE_aklight-producer"))
             .args(["--id", "p1", "--brokers", brokers, "--spool-dir"])
             .arg(spool)
@@ -51,7 +51,7 @@ impl Producer {
             .stderr(fs::File::create(&log).expect("a log"))
             .spawn()
             .expect("started");
-        Self { child, log, _folder: folder }
+        Self { child, log, _dir: dir }
     }
 
     pub fn pid(&self) -> u32 {
@@ -101,7 +101,7 @@ impl Producer {
     }
 }
 
-impl Drop for Producer {
+impl Drop for ProducerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -120,7 +120,7 @@ fn children(parent: u32) -> Vec<u32> {
     let processes = fs::read_dir("/proc").expect("proc");
     processes
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|pid| state_and_parent(*pid).is_some_and(|(_, its)| its == parent))
+        .filter(|pid| state_and_parent(*pid).is_some_and(|(_, ppid)| ppid == parent))
         .collect()
 }
 

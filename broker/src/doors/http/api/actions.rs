@@ -1,7 +1,7 @@
 //! `POST /api/alerts/actions`: stores users' actions on alerts and rules, such as acknowledging or muting an alert.
 //!
-//! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the reply is
-//! sent when a majority of the brokers has the record on disk.
+//! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the response
+//! is sent when a majority of the brokers has the record on disk.
 
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
@@ -11,8 +11,8 @@ use axum::http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Moment, Visitor};
-use crate::doors::http::body::{Done, read_json};
+use super::{AuthenticatedStore, UnixMillis};
+use crate::doors::http::body::{DoneResponse, read_json};
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Severity;
 
@@ -22,12 +22,12 @@ const KEY: &[u8] = b"alerts";
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
 
-/// The user name that is stored with an action on an open broker, if the request names no user.
-const SOMEBODY: &str = "page";
+/// The user name stored with an action when authentication is off and the request names no user.
+const DEFAULT_USER: &str = "page";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum Deed {
+enum AlertAction {
     Acknowledge,
     Mute,
     Unmute,
@@ -43,20 +43,20 @@ struct Action {
     #[serde(skip_deserializing)]
     ts: u64,
     #[schema(inline)]
-    action: Deed,
+    action: AlertAction,
     /// The name of a rule, or `+` for all rules.
     #[schema(example = "+")]
     rule: String,
     /// A pattern of the samples' topics.
     #[schema(example = "metrics/#")]
     r#match: String,
-    /// The user's name. The default is `page`. A closed broker stores the name of the caller's account instead.
-    #[serde(default = "somebody")]
+    /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
+    #[serde(default = "default_user")]
     by: String,
     /// The end of a mute, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>)]
-    until: Option<Moment>,
+    until: Option<UnixMillis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     /// The condition of a rule that is added, as in `> 80`.
@@ -70,8 +70,8 @@ struct Action {
     severity: Option<String>,
 }
 
-fn somebody() -> String {
-    SOMEBODY.to_owned()
+fn default_user() -> String {
+    DEFAULT_USER.to_owned()
 }
 
 impl Action {
@@ -80,91 +80,97 @@ impl Action {
         if self.rule != "+"
             && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
         {
-            return Err(Problem::nonsense("rule must be the name of a rule, or + for all rules"));
+            return Err(Problem::bad_request(
+                "rule must be the name of a rule, or + for all rules",
+            ));
         }
         Pattern::new(&self.r#match)
-            .map_err(|error| Problem::nonsense(format!("match is not a pattern: {error}")))?;
+            .map_err(|error| Problem::bad_request(format!("match is not a pattern: {error}")))?;
         match (self.action, self.until) {
-            (Deed::Mute, None) => {
-                Err(Problem::nonsense("a mute needs an end: set until, in Unix milliseconds"))
+            (AlertAction::Mute, None) => {
+                Err(Problem::bad_request("a mute needs an end: set until, in Unix milliseconds"))
             }
-            (Deed::Mute, Some(Moment(until))) if until <= self.ts => {
-                Err(Problem::nonsense("until is in the past"))
+            (AlertAction::Mute, Some(UnixMillis(until))) if until <= self.ts => {
+                Err(Problem::bad_request("until is in the past"))
             }
-            (Deed::Mute, Some(_)) | (_, None) => Ok(()),
-            (_, Some(_)) => Err(Problem::nonsense("until is only for mutes")),
+            (AlertAction::Mute, Some(_)) | (_, None) => Ok(()),
+            (_, Some(_)) => Err(Problem::bad_request("until is only for mutes")),
         }
     }
 
-    /// Checks the fields of an alert rule for mistakes that a user can make in a form. Without this check, the user
-    /// would not see the mistakes, because consumers only write them to their logs.
+    /// Validates the fields of an alert rule from a form. Otherwise the user would not see the errors, because
+    /// consumers only log them.
     fn check_rule(&self) -> Result<(), Problem> {
         let Self { action, rule, fire, r#for, severity, .. } = self;
         let Some(fire) = fire else {
             return match (action, r#for, severity) {
-                (Deed::AddRule, ..) => {
-                    Err(Problem::nonsense("a rule needs a condition: set fire, as in > 80"))
+                (AlertAction::AddRule, ..) => {
+                    Err(Problem::bad_request("a rule needs a condition: set fire, as in > 80"))
                 }
                 (_, None, None) => Ok(()),
-                _ => Err(Problem::nonsense("for and severity are only for rules that are added")),
+                _ => {
+                    Err(Problem::bad_request("for and severity are only for rules that are added"))
+                }
             };
         };
-        if *action != Deed::AddRule {
-            return Err(Problem::nonsense("fire is only for rules that are added"));
+        if *action != AlertAction::AddRule {
+            return Err(Problem::bad_request("fire is only for rules that are added"));
         }
         if rule.len() > RULE_BYTES_MAX {
-            return Err(Problem::nonsense(format!(
+            return Err(Problem::bad_request(format!(
                 "a rule's name has at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
             )));
         }
         if rule == "+" {
-            return Err(Problem::nonsense("a rule that is added needs a name, not +"));
+            return Err(Problem::bad_request("a rule that is added needs a name, not +"));
         }
-        let mut signs = [">=", "<=", "==", "!=", ">", "<"].into_iter();
-        let number = signs.find_map(|sign| fire.trim_start().strip_prefix(sign));
+        let mut operators = [">=", "<=", "==", "!=", ">", "<"].into_iter();
+        let number = operators.find_map(|operator| fire.trim_start().strip_prefix(operator));
         if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
-            return Err(Problem::nonsense("fire must be a comparison with a number, as in > 80"));
+            return Err(Problem::bad_request(
+                "fire must be a comparison with a number, as in > 80",
+            ));
         }
         let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
         if !r#for.as_deref().is_none_or(is_duration) {
-            return Err(Problem::nonsense("for must be a duration above 0, as in 5m"));
+            return Err(Problem::bad_request("for must be a duration above 0, as in 5m"));
         }
         if !matches!(severity.as_deref(), None | Some("info" | "warning" | "critical")) {
-            return Err(Problem::nonsense("severity must be info, warning or critical"));
+            return Err(Problem::bad_request("severity must be info, warning or critical"));
         }
         Ok(())
     }
 
-    fn told(&self) -> String {
-        let deed = match self.action {
-            Deed::Acknowledge => "acknowledged",
-            Deed::Mute => "muted",
-            Deed::Unmute => "unmuted",
-            Deed::Test => "asked for a test message",
-            Deed::AddRule => "added",
-            Deed::RemoveRule => "removed",
+    fn summary(&self) -> String {
+        let verb = match self.action {
+            AlertAction::Acknowledge => "acknowledged",
+            AlertAction::Mute => "muted",
+            AlertAction::Unmute => "unmuted",
+            AlertAction::Test => "requested a test notification",
+            AlertAction::AddRule => "added",
+            AlertAction::RemoveRule => "removed",
         };
         let rule = if self.rule == "+" { "every rule" } else { &self.rule };
-        format!("{deed}: {rule} for {}", self.r#match)
+        format!("{verb}: {rule} for {}", self.r#match)
     }
 }
 
-/// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test message.
+/// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.
 ///
 /// The action is stored as a record of `actions/alerts`.
 #[utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
-    responses((status = 200, description = "Done", body = Done)))]
-pub(crate) async fn answer(
-    Visitor(store): Visitor,
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     let mut action: Action = read_json(&headers, &body)?;
     action.ts = store.now_us() / 1000;
     action.check()?;
-    let payload = serde_json::to_vec(&action).map_err(|e| Problem::nonsense(e.to_string()))?;
+    let payload = serde_json::to_vec(&action).map_err(|e| Problem::bad_request(e.to_string()))?;
     store.write(TOPIC, KEY, &payload).await?;
-    Ok(Done::json(action.told()))
+    Ok(DoneResponse::json(action.summary()))
 }
 
 #[cfg(test)]
@@ -178,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_makes_sense_is_stored() {
+    fn invalid_actions_are_rejected() {
         assert_eq!(
             check(r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#),
             Ok(())
@@ -187,7 +193,7 @@ mod tests {
         let rule = r#"{"action":"add_rule","rule":"a","match":"a/b","fire":"> 1.5","for":"5m"}"#;
         assert_eq!(check(rule), Ok(()));
         assert_eq!(check(r#"{"action":"remove_rule","rule":"a","match":"a/b"}"#), Ok(()));
-        for (wrong, said) in [
+        for (invalid, expected) in [
             (r#"{"action":"add_rule","rule":"a","match":"a"}"#, "set fire"),
             (r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#, "needs a name"),
             (r#"{"action":"add_rule","rule":"a","match":"a","fire":"80"}"#, "comparison"),
@@ -207,8 +213,8 @@ mod tests {
             (r#"{"action":"unmute","rule":"a","match":"a#"}"#, "not a pattern"),
             (r#"{"action":"unmute","rule":"a","match":"a","what":1}"#, "unknown field"),
         ] {
-            let error = check(wrong).expect_err(wrong);
-            assert!(error.contains(said), "{wrong}: {error}");
+            let error = check(invalid).expect_err(invalid);
+            assert!(error.contains(expected), "{invalid}: {error}");
         }
     }
 }

@@ -11,7 +11,7 @@
 //! A stream keeps a position in the log, but no records. If a browser reads slowly, this position falls behind the end
 //! of the log. If it is too far behind, the broker sends the reason and ends the stream. The browser can then request
 //! the current state and start a new stream. If a browser reads nothing at all, its connection is closed (see
-//! `limited`).
+//! `limits`).
 //!
 //! A stream also ends when its credential expires or is revoked.
 
@@ -29,25 +29,25 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use utoipa::IntoParams;
 
-use super::shown::Listing;
-use super::{Api, Asked, Patterns, Visitor, parameters};
-use crate::doors::http::following::{Following, Woken};
-use crate::doors::http::limited::{Lease, STREAMS_MAX};
+use super::record_json::RecordList;
+use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, parameters};
+use crate::connection_limit::ConnectionPermit;
+use crate::doors::http::limits::{ConnectionContext, STREAMS_MAX};
 use crate::doors::http::page;
 use crate::doors::http::problem::Problem;
-use crate::places::Place;
+use crate::doors::http::sse_wait::{SseWaiter, WakeReason};
 
 /// How long a stream waits between two reads. Records that are committed in this time are sent together.
-const PAUSE: Duration = Duration::from_millis(250);
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a stream may be silent before it sends an `alive` event. Without this event, the web page would not notice
+/// How long a stream may be silent before it sends an `alive` event. Without this event, the web UI would not notice
 /// that the broker has become unreachable.
-const ALIVE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of records by which a stream may lag behind the end of the log. Fifty containers
-/// produce this many records in two minutes. A web page that is further behind catches up faster by
+/// produce this many records in two minutes. A client that is further behind catches up faster by
 /// requesting the current state.
-const BEHIND_MAX: u64 = 50_000;
+const LAG_MAX: u64 = 50_000;
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -60,37 +60,37 @@ pub(crate) struct LiveQuery {
 
 /// Sends records as they are committed, as server-sent events.
 ///
-/// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `cut`.
+/// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `close`.
 #[utoipa::path(get, path = "/api/live", params(LiveQuery),
     responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
-pub(crate) async fn answer(
-    State(api): State<Api>,
-    Visitor(store): Visitor,
-    ConnectInfo(lease): ConnectInfo<Lease>,
-    asked: Asked<LiveQuery>,
+pub(crate) async fn handler(
+    State(api): State<ApiLimits>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    params: QueryResult<LiveQuery>,
 ) -> Result<Response, Problem> {
-    let Patterns(patterns) = parameters(asked)?.r#match;
-    store.check_reading(&patterns)?;
-    let place = api.streams.take(lease.from()).ok_or_else(|| {
-        Problem::passing(format!("{STREAMS_MAX} streams are open already: try again later"))
+    let Patterns(patterns) = parameters(params)?.r#match;
+    store.authorize_read(&patterns)?;
+    let permit = api.streams.try_acquire(conn.peer_ip()).ok_or_else(|| {
+        Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
     })?;
-    lease.extend();
-    store.before_reading(None).await;
+    conn.move_to_stream_pool();
+    store.read_barrier(None).await;
     let ends = store.ends();
     let commits = store.commits();
-    let following = Following::new(store, &patterns, &ends, ALIVE_EVERY);
-    let streaming = Streaming { following, commits, step: Step::Hello, place };
-    let events = stream::unfold(streaming, |mut streaming| async {
-        let event = streaming.next().await?;
-        streaming.following.note_sent();
-        Some((Ok::<_, std::convert::Infallible>(event), streaming))
+    let waiter = SseWaiter::new(store, &patterns, &ends, KEEPALIVE_INTERVAL);
+    let session = SseSession { waiter, commits, phase: SessionPhase::Hello, permit };
+    let events = stream::unfold(session, |mut session| async {
+        let event = session.next().await?;
+        session.waiter.reset_idle_timer();
+        Some((Ok::<_, std::convert::Infallible>(event), session))
     });
-    // This header tells nginx not to buffer the reply.
+    // This header tells nginx not to buffer the response.
     Ok(([("x-accel-buffering", "no")], Sse::new(events)).into_response())
 }
 
 /// What the event stream does next.
-enum Step {
+enum SessionPhase {
     Hello,
     /// More records can be read immediately.
     Read,
@@ -98,38 +98,38 @@ enum Step {
     End,
 }
 
-struct Streaming {
-    following: Following,
+struct SseSession {
+    waiter: SseWaiter,
     commits: watch::Receiver<u64>,
-    step: Step,
-    place: Place,
+    phase: SessionPhase,
+    permit: ConnectionPermit,
 }
 
-impl Streaming {
+impl SseSession {
     /// Returns the next event, or `None` when the stream is over.
     async fn next(&mut self) -> Option<Event> {
         loop {
-            match std::mem::replace(&mut self.step, Step::Wait) {
-                Step::Hello => {
-                    self.step = Step::Read;
-                    let begun = json!({ "now": self.now_ms(), "page": page::version() });
-                    return Some(said("hello", &begun));
+            match std::mem::replace(&mut self.phase, SessionPhase::Wait) {
+                SessionPhase::Hello => {
+                    self.phase = SessionPhase::Read;
+                    let hello = json!({ "now": self.now_ms(), "page": page::version() });
+                    return Some(status_event("hello", &hello));
                 }
-                Step::End => return None,
-                Step::Read => {}
-                Step::Wait => {
-                    let waiting = self.following.wait(self.commits.changed());
-                    match self.place.lost().run_until_cancelled(waiting).await {
-                        Some(Woken::Records) => {
-                            sleep(PAUSE).await;
+                SessionPhase::End => return None,
+                SessionPhase::Read => {}
+                SessionPhase::Wait => {
+                    let wait = self.waiter.wait(self.commits.changed());
+                    match self.permit.evicted().run_until_cancelled(wait).await {
+                        Some(WakeReason::Records) => {
+                            sleep(BATCH_INTERVAL).await;
                             self.commits.mark_unchanged();
                         }
-                        Some(Woken::Silence) => {
-                            return Some(said("alive", &json!({ "now": self.now_ms() })));
+                        Some(WakeReason::Idle) => {
+                            return Some(status_event("alive", &json!({ "now": self.now_ms() })));
                         }
-                        Some(Woken::End(why)) => return self.cut(&why),
-                        None => return self.cut(
-                            "your address has more streams than another address, which needed one",
+                        Some(WakeReason::End(reason)) => return self.close(&reason),
+                        None => return self.close(
+                            "the stream limit was reached, and your address has more streams than others",
                         ),
                     }
                 }
@@ -141,30 +141,30 @@ impl Streaming {
     }
 
     fn read(&mut self) -> Option<Event> {
-        let Following { store, live, .. } = &mut self.following;
-        let behind = store.behind(live);
-        if behind > BEHIND_MAX {
-            return self.cut(&format!(
-                "the stream is {behind} records behind: the client reads too slowly"
+        let SseWaiter { store, subscriptions, .. } = &mut self.waiter;
+        let lag = store.lag(subscriptions);
+        if lag > LAG_MAX {
+            return self.close(&format!(
+                "the stream is {lag} records behind: the client reads too slowly"
             ));
         }
-        let mut listing = Listing::default();
+        let mut listing = RecordList::default();
         let mut add = |_, _, record: &Record<'_>| listing.push(record);
-        let pushed = match store.push(live, &mut add) {
+        let pushed = match store.push(subscriptions, &mut add) {
             Ok(pushed) => pushed,
             // A denial is not reported here. The next wait notices the invalid credential and ends the stream.
             Err(StoreError::Denied(_)) => return None,
-            Err(error) => return Some(said("gap", &json!({ "error": error.to_string() }))),
+            Err(error) => return Some(status_event("gap", &json!({ "error": error.to_string() }))),
         };
         if pushed.more {
-            self.step = Step::Read;
+            self.phase = SessionPhase::Read;
         }
         if let Some(gap) = pushed.gaps.first() {
-            return Some(said("gap", &json!({ "error": gap.text })));
+            return Some(status_event("gap", &json!({ "error": gap.text })));
         }
-        if listing.left_out > 0 {
+        if listing.omitted > 0 {
             let error = "the new records are too large for one event";
-            return Some(said("gap", &json!({ "error": error })));
+            return Some(status_event("gap", &json!({ "error": error })));
         }
         if listing.is_empty() {
             return None;
@@ -175,16 +175,16 @@ impl Streaming {
         Some(Event::default().event("records").data(list))
     }
 
-    fn cut(&mut self, why: &str) -> Option<Event> {
-        self.step = Step::End;
-        Some(said("cut", &json!({ "error": why })))
+    fn close(&mut self, reason: &str) -> Option<Event> {
+        self.phase = SessionPhase::End;
+        Some(status_event("cut", &json!({ "error": reason })))
     }
 
     fn now_ms(&self) -> u64 {
-        self.following.store.now_us() / 1000
+        self.waiter.store.now_us() / 1000
     }
 }
 
-fn said(event: &str, data: &Value) -> Event {
+fn status_event(event: &str, data: &Value) -> Event {
     Event::default().event(event).data(data.to_string())
 }

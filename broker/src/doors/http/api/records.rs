@@ -1,46 +1,46 @@
-//! `GET /api/records?match=PATTERN&from=MS&to=MS&limit=N&before=PLACE`: returns the records of a time range,
+//! `GET /api/records?match=PATTERN&from=MS&to=MS&limit=N&before=POSITION`: returns the records of a time range,
 //! the newest first.
 //!
-//! If there may be older records, `"next"` is the position of the last record in the reply. To get the older
+//! If there may be older records, `"next"` is the position of the last record in the response. To get the older
 //! records, send this position as `before`.
 //!
-//! The log can only be read forwards, but the newest records are at its end. So the log is read in pieces,
-//! from the end backwards. Each piece is four times as long as the one before. The search stops when there
-//! are enough records, or the whole time range was read.
+//! The log can only be read forwards, but the newest records are at its end. So the log is read in time windows, from
+//! the end backwards. Each window is four times as long as the one before. The search stops when there are enough
+//! records, or the whole time range was read.
 //!
-//! One request may read only a limited amount of data. If this limit is reached in the middle of a piece, the newest
-//! records of that piece are missing, and the reply contains `"whole": false`. Normally the incomplete piece is then
-//! left out of the reply, and the next request reads it again. But if the newer pieces held no matching records, the
-//! reply contains the records that were read from the incomplete piece.
+//! One request may read only a limited amount of data. If this limit is reached within a window, the newest records of
+//! that window are missing, and the response contains `"whole": false`. Normally the incomplete window is then omitted,
+//! and the next request reads it again. But if the newer windows had no matching records, the response contains the
+//! records read from the incomplete window.
 
 use std::cmp::Reverse;
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
-use aklight_store::Access;
+use aklight_store::StoreHandle;
 use axum::extract::{ConnectInfo, State};
 use axum::response::Response;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use utoipa::IntoParams;
 
-use super::shown::{Listing, Page};
-use super::{Api, Asked, Moment, Patterns, Visitor, parameters};
-use crate::doors::http::limited::Lease;
+use super::record_json::{Page, RecordList};
+use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
+use crate::doors::http::limits::ConnectionContext;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Records;
 
-/// The maximum number of records in a reply. A request without `limit` gets at most `LIMIT_DEFAULT` records.
+/// The maximum number of records in a response. A request without `limit` gets at most `LIMIT_DEFAULT` records.
 const LIMIT_MAX: usize = 1000;
 const LIMIT_DEFAULT: usize = 100;
 
-/// The log is searched backwards from its end, one time range after another. `PIECE_US` is the length of the first
-/// range in microseconds. Each further range is `LONGER` times as long as the previous one.
-const PIECE_US: u64 = 5 * 1_000_000;
-const LONGER: u64 = 4;
+/// The log is searched backwards from its end, one time range after another. `FIRST_WINDOW_US` is the length of the
+/// first range in microseconds. Each further range is `WINDOW_GROWTH` times as long as the previous one.
+const FIRST_WINDOW_US: u64 = 5 * 1_000_000;
+const WINDOW_GROWTH: u64 = 4;
 
 /// How far back a request without `from` reads, in microseconds: one day.
-const BACK_US: u64 = 24 * 3600 * 1_000_000;
+const DEFAULT_LOOKBACK_US: u64 = 24 * 3600 * 1_000_000;
 
 /// The maximum number of bytes of the log that one request may read in each partition. This takes about a quarter of a
 /// second.
@@ -55,14 +55,14 @@ pub(crate) struct RecordsQuery {
     r#match: Patterns,
     /// The beginning, in Unix milliseconds. The default is a day before the end.
     #[param(value_type = Option<u64>)]
-    from: Option<Moment>,
+    from: Option<UnixMillis>,
     /// The end, in Unix milliseconds. The default is now.
     #[param(value_type = Option<u64>)]
-    to: Option<Moment>,
+    to: Option<UnixMillis>,
     /// The maximum number of records.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<usize>,
-    /// Only records that are older than this position, which is the value of `next` in another answer.
+    /// Only records that are older than this position, which is the value of `next` in another response.
     #[param(value_type = Option<String>)]
     before: Option<RecordPosition>,
 }
@@ -88,70 +88,70 @@ impl TryFrom<String> for RecordPosition {
             let offset = numbers.next()??;
             numbers.next().is_none().then_some(Self { time_us, partition, offset })
         };
-        read(&text).ok_or("before must be the value of next from an earlier answer")
+        read(&text).ok_or("before must be the value of next from an earlier response")
     }
 }
 
 /// Returns the records of a time range, the newest first.
 #[utoipa::path(get, path = "/api/records", params(RecordsQuery),
     responses((status = 200, description = "The records", body = Records)))]
-pub(crate) async fn answer(
-    State(api): State<Api>,
-    Visitor(store): Visitor,
-    ConnectInfo(lease): ConnectInfo<Lease>,
-    asked: Asked<RecordsQuery>,
+pub(crate) async fn handler(
+    State(api): State<ApiLimits>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    params: QueryResult<RecordsQuery>,
 ) -> Result<Response, Problem> {
-    let question = parameters(asked)?;
-    if !question.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
-        return Err(Problem::nonsense(format!("limit must be a number from 1 to {LIMIT_MAX}")));
+    let query = parameters(params)?;
+    if !query.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
+        return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
     }
-    api.read(store, &lease, move |store, cancelled| read(store, &question, cancelled)).await
+    api.read(store, &conn, move |store, cancelled| read(store, &query, cancelled)).await
 }
 
 fn read(
-    store: &Access,
-    question: &RecordsQuery,
+    store: &StoreHandle,
+    query: &RecordsQuery,
     cancelled: &CancellationToken,
 ) -> Result<Vec<u8>, Problem> {
     let now_us = store.now_us();
-    let to = question.to.map_or(u64::MAX, |Moment(ms)| ms * 1000);
-    let before = question.before;
+    let to = query.to.map_or(u64::MAX, |UnixMillis(ms)| ms * 1000);
+    let before = query.before;
     let to = before.map_or(to, |before| to.min(before.time_us.saturating_add(1)));
-    let from = question.from.map(|Moment(ms)| ms * 1000);
-    let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(BACK_US));
-    let limit = question.limit.unwrap_or(LIMIT_DEFAULT);
-    let mut spans = store.spans(&question.r#match.0, from, READ_BYTES_MAX)?;
-    let (mut end, mut length) = (to, PIECE_US);
+    let from = query.from.map(|UnixMillis(ms)| ms * 1000);
+    let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US));
+    let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
+    let mut spans = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
+    let (mut end, mut length) = (to, FIRST_WINDOW_US);
     let (mut page, mut found) = (Page::new(limit), 0);
-    let mut whole = true;
-    while end > from && found < limit && whole {
+    let mut is_complete = true;
+    while end > from && found < limit && is_complete {
         let start = end.min(now_us).saturating_sub(length).max(from);
-        let mut in_piece = 0;
+        let mut in_window = 0;
         let mut add = |PartitionId(partition), Offset(offset), record: &Record<'_>| {
-            let place = RecordPosition { time_us: record.time_us, partition, offset };
-            if before.is_none_or(|before| place < before) && !cancelled.is_cancelled() {
-                in_piece += 1;
-                page.add(Reverse(place), record);
+            let position = RecordPosition { time_us: record.time_us, partition, offset };
+            if before.is_none_or(|before| position < before) && !cancelled.is_cancelled() {
+                in_window += 1;
+                page.add(Reverse(position), record);
             }
         };
-        whole &= spans.read(&(start..end), &mut add)?;
-        if !whole && found > 0 {
+        is_complete &= spans.read(&(start..end), &mut add)?;
+        if !is_complete && found > 0 {
             break;
         }
-        found = limit.min(found + in_piece);
-        (end, length) = (start, length.saturating_mul(LONGER));
+        found = limit.min(found + in_window);
+        (end, length) = (start, length.saturating_mul(WINDOW_GROWTH));
     }
-    // The records of an incomplete piece are the oldest ones, and `found` does not count them.
-    let (mut listing, records) = (Listing::default(), page.into_json(found));
-    records.iter().for_each(|(_, json)| listing.push_shown(json));
-    listing.leave_out(found - records.len());
-    let is_more = !whole || found == limit || listing.left_out > 0;
-    let mut answer = listing.into_answer(now_us / 1000);
-    answer.pop();
-    let last = records.last().filter(|_| is_more);
-    let next = last.map_or("null".to_owned(), |(Reverse(place), _)| {
-        format!("\"{}-{}-{}\"", place.time_us, place.partition, place.offset)
+    // The records of an incomplete window are the oldest ones, and `found` does not count them.
+    let (mut listing, records) = (RecordList::default(), page.into_json(found));
+    records.iter().for_each(|(_, json)| listing.push_json(json));
+    listing.add_omitted(found - records.len());
+    let has_more = !is_complete || found == limit || listing.omitted > 0;
+    let mut response = listing.into_response_body(now_us / 1000);
+    response.pop();
+    let last = records.last().filter(|_| has_more);
+    let next = last.map_or("null".to_owned(), |(Reverse(position), _)| {
+        format!("\"{}-{}-{}\"", position.time_us, position.partition, position.offset)
     });
-    answer.extend_from_slice(format!(",\"whole\":{whole},\"next\":{next}}}").as_bytes());
-    Ok(answer)
+    response.extend_from_slice(format!(",\"whole\":{is_complete},\"next\":{next}}}").as_bytes());
+    Ok(response)
 }

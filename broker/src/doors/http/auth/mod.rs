@@ -1,6 +1,6 @@
 //! The routes for logins, accounts and sessions. They translate between JSON and the store, and decide nothing.
 //!
-//! - `POST /auth/login`, `/auth/link`, `/auth/password`: people log in (`login`)
+//! - `POST /auth/login`, `/auth/link`, `/auth/password`: users log in (`login`)
 //! - `POST /oauth/token`: programs exchange a key for a token (`oauth`)
 //! - `/auth/me`, `/auth/logout`, `/auth/sessions`: who is logged in (`sessions`)
 //! - `/auth/register`, `/auth/users`, `/auth/keys`, `/auth/links`: administrators manage accounts (`accounts`)
@@ -12,7 +12,7 @@ pub(super) mod oauth;
 pub(super) mod public_keys;
 pub(super) mod sessions;
 
-use aklight_auth::{ACCESS_SECONDS, Caller, Denial};
+use aklight_auth::{ACCESS_SECONDS, AuthError, Principal};
 use axum::Json;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -31,9 +31,9 @@ struct Token {
     session_secret: Option<String>,
 }
 
-/// Returns a new access token for a caller.
-fn token_for(caller: &Caller) -> Result<Json<Token>, Denial> {
-    let access_token = caller.access_token()?;
+/// Returns a new access token for a principal.
+fn token_for(principal: &Principal) -> Result<Json<Token>, AuthError> {
+    let access_token = principal.access_token()?;
     Ok(Json(Token {
         access_token,
         token_type: "Bearer",

@@ -2,9 +2,9 @@
 //! 6749, section 4.4).
 //!
 //! The key is sent as HTTP Basic, or as `client_id` and `client_secret` in the form. A `scope` is ignored: a token has
-//! the rights of its key. Errors have the form of section 5.2, because OAuth clients parse them.
+//! the permissions of its key. Errors have the form of section 5.2, because OAuth clients parse them.
 
-use aklight_auth::{Attempt, Credential, Denial};
+use aklight_auth::{AuthError, AuthRequest, Credential};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{ConnectInfo, State};
@@ -15,9 +15,9 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{Token, token_for};
-use crate::doors::http::Shared;
+use crate::doors::http::SharedState;
 use crate::doors::http::credential::Authorization;
-use crate::doors::http::limited::Lease;
+use crate::doors::http::limits::ConnectionContext;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::TokenRequest;
 
@@ -39,53 +39,54 @@ struct OAuthError {
         (status = 429, description = "The key has reached a limit", body = OAuthError),
         (status = 503, description = "Try again", body = OAuthError)))]
 pub(crate) async fn token(
-    State(shared): State<Shared>,
-    ConnectInfo(lease): ConnectInfo<Lease>,
+    State(state): State<SharedState>,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     let form = String::from_utf8_lossy(&body);
     let field = |name: &str| {
         let mut all = form.split('&').filter_map(|field| field.split_once('='));
-        all.find(|(found, _)| *found == name).map(|(_, value)| decoded(value))
+        all.find(|(found, _)| *found == name).map(|(_, value)| form_decode(value))
     };
-    let (key, is_basic) = match Authorization::of(&headers) {
+    let (key, is_basic) = match Authorization::from_headers(&headers) {
         // Unlike plain HTTP Basic, OAuth URL-encodes the id and the secret (RFC 6749, section 2.3.1).
         Ok(Some(Authorization::Basic { id, secret })) => {
-            (Some((decoded(&id), decoded(&secret))), true)
+            (Some((form_decode(&id), form_decode(&secret))), true)
         }
         _ => (field("client_id").zip(field("client_secret")), false),
     };
     let credential =
         key.as_ref().map_or(Credential::None, |(id, secret)| Credential::Key { id, secret });
-    let attempt = Attempt { credential, from: lease.from(), action: "POST /oauth/token" };
-    let caller = match shared.admit(&attempt).await {
-        Ok(caller) => caller,
-        Err(denial) => return refusal(denial, is_basic),
+    let auth_request =
+        AuthRequest { credential, from: conn.peer_ip(), action: "POST /oauth/token" };
+    let principal = match state.authenticate(&auth_request).await {
+        Ok(principal) => principal,
+        Err(auth_error) => return auth_error_response(auth_error, is_basic),
     };
-    let wrong = Problem::nonsense("send the form grant_type=client_credentials");
+    let invalid = Problem::bad_request("send the form grant_type=client_credentials");
     match field("grant_type").as_deref() {
         Some("client_credentials") => {}
-        Some(_) => return error("unsupported_grant_type", &wrong),
-        None => return error("invalid_request", &wrong),
+        Some(_) => return error("unsupported_grant_type", &invalid),
+        None => return error("invalid_request", &invalid),
     }
-    match caller.request(body.len() as u64).and_then(|()| token_for(&caller)) {
+    match principal.try_request(body.len() as u64).and_then(|()| token_for(&principal)) {
         Ok(token) => token.into_response(),
-        Err(denial) => refusal(denial, is_basic),
+        Err(auth_error) => auth_error_response(auth_error, is_basic),
     }
 }
 
-fn refusal(denial: Denial, is_basic: bool) -> Response {
-    if !matches!(denial, Denial::Unauthorized(_)) {
-        return error("temporarily_unavailable", &denial.into());
+fn auth_error_response(auth_error: AuthError, is_basic: bool) -> Response {
+    if !matches!(auth_error, AuthError::Unauthorized(_)) {
+        return error("temporarily_unavailable", &auth_error.into());
     }
-    let mut answer = error("invalid_client", &denial.into());
+    let mut response = error("invalid_client", &auth_error.into());
     if is_basic {
         // RFC 6749, section 5.2, requires `WWW-Authenticate` to name the scheme that the client has used.
         let scheme = HeaderValue::from_static("Basic realm=\"aklight\"");
-        answer.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
     }
-    answer
+    response
 }
 
 fn error(code: &'static str, problem: &Problem) -> Response {
@@ -93,6 +94,6 @@ fn error(code: &'static str, problem: &Problem) -> Response {
 }
 
 /// Decodes a value of a form.
-fn decoded(value: &str) -> String {
+fn form_decode(value: &str) -> String {
     percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned()
 }

@@ -1,6 +1,6 @@
-//! Tells a caller who it is, and lists and ends sessions.
+//! Returns the current account, and lists and ends sessions.
 
-use aklight_auth::{Caller, Grant, Session};
+use aklight_auth::{Grant, Principal, Session};
 use axum::Json;
 use axum::extract::{ConnectInfo, Extension, Path, State};
 use axum::http::HeaderMap;
@@ -8,75 +8,80 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::doors::http::body::Done;
+use crate::doors::http::body::DoneResponse;
 use crate::doors::http::credential::set_cookie;
-use crate::doors::http::limited::Lease;
+use crate::doors::http::limits::ConnectionContext;
 use crate::doors::http::problem::Problem;
-use crate::doors::http::{Shared, Visitor, schemas};
+use crate::doors::http::{AuthenticatedStore, SharedState, schemas};
 
 #[derive(Serialize, ToSchema)]
-pub(crate) struct Me {
+pub(crate) struct CurrentAccount {
     name: String,
-    #[schema(value_type = schemas::Rights)]
+    #[schema(value_type = schemas::Permissions)]
     rights: Vec<Grant>,
-    /// True for root, and on an open broker.
+    /// True for root, and when authentication is off.
     unlimited: bool,
     /// Whether the broker serves clients without a login.
     open: bool,
     /// Whether the broker was started with `--insecure`.
     insecure: bool,
-    /// The id of the caller's session, if the caller has one.
+    /// The id of the current session, if any.
     session: Option<String>,
 }
 
-/// Says who the caller is.
+/// Returns the current account.
 #[utoipa::path(get, path = "/auth/me",
-    responses((status = 200, description = "The caller", body = Me)))]
+    responses((status = 200, description = "The current account", body = CurrentAccount)))]
 pub(crate) async fn me(
-    State(shared): State<Shared>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<Me>, Problem> {
-    Ok(Json(Me {
-        name: caller.name().to_owned(),
-        rights: caller.account()?.map(|account| account.rights.clone()).unwrap_or_default(),
-        unlimited: caller.rights()?.is_unlimited(),
-        open: shared.gate.is_open(),
-        insecure: shared.config.is_insecure,
-        session: caller.session().map(str::to_owned),
+    State(state): State<SharedState>,
+    Extension(principal): Extension<Principal>,
+) -> Result<Json<CurrentAccount>, Problem> {
+    Ok(Json(CurrentAccount {
+        name: principal.name().to_owned(),
+        rights: principal.account()?.map(|account| account.grants.clone()).unwrap_or_default(),
+        unlimited: principal.acl()?.is_unlimited(),
+        open: state.authenticator.allows_anonymous(),
+        insecure: state.config.is_insecure,
+        session: principal.session().map(str::to_owned),
     }))
 }
 
-/// Ends the caller's session, and removes its cookie.
+/// Ends the current session, and removes its cookie.
 #[utoipa::path(post, path = "/auth/logout",
-    responses((status = 200, description = "Done", body = Done)))]
+    responses((status = 200, description = "Done", body = DoneResponse)))]
 pub(crate) async fn log_out(
-    State(shared): State<Shared>,
-    ConnectInfo(lease): ConnectInfo<Lease>,
-    Visitor(store): Visitor,
+    State(state): State<SharedState>,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let text = match store.caller().session() {
+    let text = match store.principal().session() {
         Some(id) => store.end_session(id).await.map(|()| "logged out")?,
         None => "there is no session to end: a key or a token stays valid",
     };
-    Ok((set_cookie(shared.store()?, &headers, None, shared.is_https(&lease)), Done::json(text))
+    Ok((
+        set_cookie(state.store()?, &headers, None, state.is_https(&conn)),
+        DoneResponse::json(text),
+    )
         .into_response())
 }
 
-/// Lists the caller's sessions. With the right `admin #`, lists everybody's.
+/// Lists the current account's sessions. With the permission `admin #`, lists all sessions.
 #[utoipa::path(get, path = "/auth/sessions",
     responses((status = 200, description = "The sessions, the oldest first", body = Vec<schemas::Session>)))]
-pub(crate) async fn list(Visitor(store): Visitor) -> Result<Json<Vec<Session>>, Problem> {
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Vec<Session>>, Problem> {
     Ok(Json(store.sessions().await?))
 }
 
 /// Ends a session.
 #[utoipa::path(delete, path = "/auth/sessions/{id}", params(("id" = String, Path)),
-    responses((status = 200, description = "Done", body = Done)))]
+    responses((status = 200, description = "Done", body = DoneResponse)))]
 pub(crate) async fn end(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     store.end_session(&id).await?;
-    Ok(Done::json("the session is ended"))
+    Ok(DoneResponse::json("the session is ended"))
 }

@@ -1,7 +1,7 @@
 //! Marks the series that have received samples out of order.
 //!
 //! Readers assume that a series' records are ordered by the time of their samples. Once that is not so, each further
-//! record of the series begins with `"backfill":"MAX FROM RECEIVED"`, so that the newest record says where to look.
+//! record of the series begins with `"backfill":"MAX FROM RECEIVED"`, so that the newest record shows where to look.
 
 use aklight_common::metrics::field;
 
@@ -21,7 +21,7 @@ pub(crate) struct Backfill {
 
 impl Backfill {
     /// Reads the field from a payload. Returns `None` if it is missing or not valid.
-    pub(crate) fn of(payload: &[u8]) -> Option<Self> {
+    pub(crate) fn from_payload(payload: &[u8]) -> Option<Self> {
         let text = payload.starts_with(b"{\"backfill\"").then(|| field(payload, "backfill"))??;
         let mut times = text.trim_matches('"').split(' ');
         let mut next = || times.next()?.parse::<i64>().ok().filter(|ms| (0..=MS_MAX).contains(ms));

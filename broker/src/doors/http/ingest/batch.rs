@@ -1,4 +1,4 @@
-//! Groups the samples of one request by series, and records which samples were refused.
+//! Groups the samples of one request by series, and records which samples were rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
@@ -6,8 +6,8 @@ use std::{fmt, mem};
 
 use aklight_common::metrics::{field, number};
 use aklight_common::record::Record;
-use aklight_common::series::{self, Family, Kind, Series};
-use aklight_store::Access;
+use aklight_common::series::{self, MetricFamily, MetricType, Series};
+use aklight_store::StoreHandle;
 use foldhash::fast::RandomState;
 
 use super::{Backfill, too_large};
@@ -32,7 +32,7 @@ const DELTA_AHEAD_MS_MAX: u64 = 10_000;
 const INITIAL_ZERO_MS: u64 = 15_000;
 
 /// The sampling interval that is assumed for a new series. It is the default of OpenTelemetry and of Prometheus.
-const INTERVAL_MS_FIRST: u64 = 60_000;
+const INITIAL_INTERVAL_MS: u64 = 60_000;
 
 /// The longest sampling interval. A longer gap between two samples counts as a pause of the sender.
 const INTERVAL_MS_MAX: u64 = 300_000;
@@ -43,44 +43,45 @@ const DELTA_INTERVAL_MS_MIN: u64 = 1_000;
 
 /// The number of recent delta ids that are stored with a total, to detect repeated deltas. The OpenTelemetry collector
 /// has up to ten requests in flight.
-const DELTAS_KEPT: usize = 12;
+const DELTA_IDS_MAX: usize = 12;
 
 /// How many bytes of each partition one request may search for its older samples, besides twice its own size. A sample
 /// that is not found within this limit is stored again. PromQL counts it once.
 const SEARCH_BYTES: usize = 32 << 20;
 
 /// The length of the first period of the log that is searched. Each further period is four times as long.
-const SEARCH_MS_FIRST: u64 = 1_000;
+const INITIAL_SEARCH_MS: u64 = 1_000;
 
 /// The search goes back this much further than the time of the oldest sample, because a sender's clock may be ahead.
 const SEARCH_MARGIN_MS: u64 = 10_000;
 
-/// An answer lists at most `NAMED_MAX` refused metrics per reason. Each name is cut to `NAME_CHARS_MAX` characters.
-const NAMED_MAX: usize = 10;
+/// A response lists at most `LISTED_NAMES_MAX` rejected metrics per reason. Each name is cut to `NAME_CHARS_MAX`
+/// characters.
+const LISTED_NAMES_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 200;
 
 /// The samples of one request.
-pub(super) struct Batch {
-    pub(super) series: Vec<Points>,
-    pub(super) refusals: Refusals,
+pub(super) struct SampleBatch {
+    pub(super) series: Vec<SeriesSamples>,
+    pub(super) rejections: Rejections,
     now_ms: u64,
     bytes: usize,
 }
 
 /// The samples of one series.
-pub(super) struct Points {
+pub(super) struct SeriesSamples {
     pub(super) series: Series,
     samples: Vec<Point>,
     /// Whether the log has no sample of the series.
     pub(super) is_new: bool,
     is_counter: bool,
     /// The newest record of the series.
-    last: Option<Stored>,
+    last: Option<StoredRecord>,
 }
 
 /// The stored samples of a series that a search of the log has found.
 #[derive(Default)]
-struct Found {
+struct StoredSamples {
     /// The value at each time, in Unix milliseconds.
     values: BTreeMap<u64, Option<f64>>,
     deltas: BTreeSet<u32>,
@@ -88,7 +89,7 @@ struct Found {
 
 /// A record of a series.
 #[derive(Clone, Default)]
-struct Stored {
+struct StoredRecord {
     ts_ms: u64,
     received_ms: u64,
     backfill: Option<Backfill>,
@@ -110,44 +111,45 @@ pub(super) struct Point {
     pub(super) delta: Option<u32>,
 }
 
-/// The points of a request that were refused, and the reasons.
+/// The points of a request that were rejected, and the reasons.
 #[derive(Default)]
-pub(super) struct Refusals {
+pub(super) struct Rejections {
     points: HashSet<usize>,
     names_by_reason: BTreeMap<String, Vec<String>>,
 }
 
-impl Batch {
+impl SampleBatch {
     pub(super) fn new(now_ms: u64) -> Self {
-        Self { series: Vec::new(), refusals: Refusals::default(), now_ms, bytes: 0 }
+        Self { series: Vec::new(), rejections: Rejections::default(), now_ms, bytes: 0 }
     }
 
-    /// Adds samples of a series, or notes why they are refused. Fails if the batch is too large.
+    /// Adds samples of a series, or notes why they are rejected. Fails if the batch is too large.
     pub(super) fn add(
         &mut self,
-        family: Family<'_>,
+        family: MetricFamily<'_>,
         labels: Vec<(&str, &str)>,
         mut samples: Vec<Point>,
     ) -> Result<(), Problem> {
         let latest_ms = self.now_ms + AHEAD_MS_MAX;
         for point in samples.extract_if(.., |point| !(1..=latest_ms).contains(&point.ts_ms)) {
             let reason = "their time is missing, or over a day ahead of the broker's clock";
-            self.refusals.add(reason, family.name, [point.number]);
+            self.rejections.add(reason, family.name, [point.number]);
         }
-        // The labels count towards the size limit even if the series is refused, because checking them still costs
+        // The labels count towards the size limit even if the series is rejected, because checking them still costs
         // time.
         self.bytes += labels.len();
         match Series::new(family, labels) {
             Ok(_) if samples.is_empty() => self.bytes += series::DESCRIPTION_BYTES_MAX,
             Ok(series) => {
-                let is_counter = matches!(family.kind, Kind::Counter | Kind::Histogram);
-                let points = Points { series, samples, is_new: true, is_counter, last: None };
+                let is_counter = matches!(family.kind, MetricType::Counter | MetricType::Histogram);
+                let points =
+                    SeriesSamples { series, samples, is_new: true, is_counter, last: None };
                 self.bytes += points.bytes();
                 self.series.push(points);
             }
             Err(error) => {
                 self.bytes += series::DESCRIPTION_BYTES_MAX;
-                self.refusals.add(
+                self.rejections.add(
                     &error.to_string(),
                     family.name,
                     samples.iter().map(|it| it.number),
@@ -158,18 +160,20 @@ impl Batch {
     }
 
     pub(super) fn has_deltas(&self) -> bool {
-        self.series.iter().any(Points::has_deltas)
+        self.series.iter().any(SeriesSamples::has_deltas)
     }
 
-    /// Compares each series with its stored samples. Removes repeats, and refuses conflicts.
-    pub(super) fn compare(&mut self, store: &Access) -> Result<(), Problem> {
-        self.join_equal_series();
+    /// Compares each series with its stored samples. Removes duplicates, and rejects conflicts.
+    pub(super) fn deduplicate(&mut self, store: &StoreHandle) -> Result<(), Problem> {
+        self.merge_duplicate_series();
         if self.series.iter().any(|points| points.bytes() > SERIES_BYTES_MAX) {
             return Err(too_large());
         }
         let topics: Vec<_> = self.series.iter().map(|points| points.series.topic()).collect();
         let mut stored = vec![None; topics.len()];
-        store.last_written(&topics, &mut |at, record| stored[at] = Some(Stored::of(record)))?;
+        store.latest_for_dedup(&topics, &mut |at, record| {
+            stored[at] = Some(StoredRecord::from_record(record))
+        })?;
         for (points, last) in self.series.iter_mut().zip(stored) {
             (points.is_new, points.last) = (last.is_none(), last);
             points.samples.sort_by_key(|point| point.ts_ms);
@@ -177,15 +181,15 @@ impl Batch {
         let mut found = self.search(store)?;
         for (at, points) in self.series.iter_mut().enumerate() {
             let found = found.remove(&at).unwrap_or_default();
-            points.add_deltas(&found, self.now_ms, &mut self.refusals);
-            points.refuse_conflicts(&found, &mut self.refusals);
+            points.add_deltas(&found, self.now_ms, &mut self.rejections);
+            points.reject_conflicts(&found, &mut self.rejections);
         }
         Ok(())
     }
 
     /// Searches the log backwards for the points that may be stored before the newest record of their series. Returns
     /// the stored samples by the index of their series. Reads nothing if all points are in order.
-    fn search(&self, store: &Access) -> Result<BTreeMap<usize, Found>, Problem> {
+    fn search(&self, store: &StoreHandle) -> Result<BTreeMap<usize, StoredSamples>, Problem> {
         let (mut indexes, mut missing, mut bytes) = (HashMap::new(), 0, 0);
         let (mut from_ms, mut end_ms) = (u64::MAX, 0);
         for (at, points) in self.series.iter().enumerate() {
@@ -202,18 +206,19 @@ impl Batch {
                 from_ms.min(oldest_ms.saturating_sub(ahead_ms.saturating_add(SEARCH_MARGIN_MS)));
             end_ms = end_ms.max(last.received_ms + 1);
         }
-        let mut all = BTreeMap::<_, Found>::new();
+        let mut all = BTreeMap::<_, StoredSamples>::new();
         if indexes.is_empty() {
             return Ok(all);
         }
         let topics: Vec<_> = indexes.keys().copied().collect();
-        let mut spans = store.spans_written(&topics, SEARCH_BYTES + 2 * bytes)?;
-        let (mut length_ms, mut is_whole) = (SEARCH_MS_FIRST, true);
-        while is_whole && missing > 0 && end_ms > from_ms {
+        let mut spans = store.time_range_reader_for_dedup(&topics, SEARCH_BYTES + 2 * bytes)?;
+        let (mut length_ms, mut is_complete) = (INITIAL_SEARCH_MS, true);
+        while is_complete && missing > 0 && end_ms > from_ms {
             let start_ms = end_ms.saturating_sub(length_ms).max(from_ms);
-            is_whole = spans.read(&(start_ms * 1000..end_ms * 1000), &mut |_, _, record| {
+            is_complete = spans.read(&(start_ms * 1000..end_ms * 1000), &mut |_, _, record| {
                 let Some(&at) = indexes.get(record.topic) else { return };
-                let (stored, found) = (Stored::of(record), all.entry(at).or_default());
+                let (stored, found) =
+                    (StoredRecord::from_record(record), all.entry(at).or_default());
                 let samples = &self.series[at].samples;
                 let point = samples.binary_search_by_key(&stored.ts_ms, |point| point.ts_ms);
                 let is_new = found.values.insert(stored.ts_ms, stored.value).is_none();
@@ -229,32 +234,32 @@ impl Batch {
     }
 
     /// Moves all samples of a series to its first entry, and removes its other entries.
-    fn join_equal_series(&mut self) {
+    fn merge_duplicate_series(&mut self) {
         let mut firsts =
             HashMap::with_capacity_and_hasher(self.series.len(), RandomState::default());
         let topics = self.series.iter().map(|points| points.series.topic()).enumerate();
-        let places = topics.map(|(at, topic)| (at, *firsts.entry(topic).or_insert(at)));
-        for (at, first) in places.filter(|(at, first)| at != first).collect::<Vec<_>>() {
+        let positions = topics.map(|(at, topic)| (at, *firsts.entry(topic).or_insert(at)));
+        for (at, first) in positions.filter(|(at, first)| at != first).collect::<Vec<_>>() {
             let samples = mem::take(&mut self.series[at].samples);
             self.series[first].samples.extend(samples);
         }
         self.series.retain(|points| !points.samples.is_empty());
     }
 
-    /// Calls `reason` with the topic of each new series. If it returns a text, the series is refused and removed.
-    pub(super) fn refuse_new<'a>(&mut self, mut reason: impl FnMut(&str) -> Option<&'a String>) {
+    /// Calls `reason` with the topic of each new series. If it returns a text, the series is rejected and removed.
+    pub(super) fn reject_new<'a>(&mut self, mut reason: impl FnMut(&str) -> Option<&'a String>) {
         self.series.retain(|points| {
             let topic = points.series.topic();
             let Some(reason) = points.is_new.then(|| reason(topic)).flatten() else { return true };
-            let name = series::in_words(topic).unwrap_or_default();
-            self.refusals.add(reason, &name, points.samples.iter().map(|point| point.number));
+            let name = series::display_name(topic).unwrap_or_default();
+            self.rejections.add(reason, &name, points.samples.iter().map(|point| point.number));
             false
         });
     }
 }
 
-impl Stored {
-    fn of(record: &Record<'_>) -> Self {
+impl StoredRecord {
+    fn from_record(record: &Record<'_>) -> Self {
         let payload = record.payload;
         let ms = |name| number(payload, name).unwrap_or_default() as u64;
         let deltas = payload.starts_with(b"{\"deltas\"").then(|| field(payload, "deltas"));
@@ -262,7 +267,7 @@ impl Stored {
         Self {
             ts_ms: ms("ts"),
             received_ms: record.time_us / 1000,
-            backfill: Backfill::of(payload),
+            backfill: Backfill::from_payload(payload),
             interval_ms: ms("interval_ms"),
             value: series::value(payload).flatten(),
             deltas: deltas.filter_map(|id| u32::from_str_radix(id, 16).ok()).collect(),
@@ -271,7 +276,7 @@ impl Stored {
 
     /// Returns the greatest time of the series' samples up to this record, in Unix milliseconds.
     fn max_ms(&self) -> u64 {
-        self.backfill.map_or(self.ts_ms, |fill| fill.max_ms.cast_unsigned())
+        self.backfill.map_or(self.ts_ms, |marker| marker.max_ms.cast_unsigned())
     }
 
     /// Whether this record alone shows that a point, or another one with its time, is stored.
@@ -280,25 +285,25 @@ impl Stored {
     }
 }
 
-impl Points {
+impl SeriesSamples {
     fn has_deltas(&self) -> bool {
         self.samples.iter().any(|point| point.delta.is_some())
     }
 
     /// Returns the points that may be stored already, given the newest record of the series. The points must be sorted.
-    fn maybe_stored(&self, last: &Stored) -> &[Point] {
+    fn maybe_stored(&self, last: &StoredRecord) -> &[Point] {
         let is_old = |point: &Point| point.ts_ms <= last.max_ms() || last.covers(point);
         &self.samples[..self.samples.iter().rposition(is_old).map_or(0, |at| at + 1)]
     }
 
     /// Turns deltas into running totals, and removes those that were added before. A delta that is not finite is
-    /// refused, because it would ruin the total.
-    fn add_deltas(&mut self, found: &Found, now_ms: u64, refusals: &mut Refusals) {
+    /// rejected, because it would ruin the total.
+    fn add_deltas(&mut self, found: &StoredSamples, now_ms: u64, rejections: &mut Rejections) {
         self.samples.retain(|point| {
             let Some(id) = point.delta else { return true };
             if point.value.is_some_and(|value| !value.is_finite()) {
-                let name = series::in_words(self.series.topic()).unwrap_or_default();
-                refusals.add("a delta must be a finite number", &name, [point.number]);
+                let name = series::display_name(self.series.topic()).unwrap_or_default();
+                rejections.add("a delta must be a finite number", &name, [point.number]);
                 return false;
             }
             let is_added =
@@ -327,21 +332,22 @@ impl Points {
         }
     }
 
-    /// Keeps one sample for each timestamp. A further sample is dropped, and counts as refused if its value differs.
-    fn refuse_conflicts(&mut self, found: &Found, refusals: &mut Refusals) {
-        let (stored, mut kept) = (self.last.as_ref().map(|last| (last.ts_ms, last.value)), None);
+    /// Keeps one sample for each timestamp. A further sample is dropped, and counts as rejected if its value differs.
+    fn reject_conflicts(&mut self, found: &StoredSamples, rejections: &mut Rejections) {
+        let (stored, mut previous) =
+            (self.last.as_ref().map(|last| (last.ts_ms, last.value)), None);
         self.samples.retain(|point| {
             let older = found.values.get(&point.ts_ms).filter(|_| point.delta.is_none());
-            let recent = stored.into_iter().chain(kept).find(|it| it.0 == point.ts_ms);
+            let recent = stored.into_iter().chain(previous).find(|it| it.0 == point.ts_ms);
             let Some(value) = older.copied().or(recent.map(|it| it.1)) else {
-                kept = Some((point.ts_ms, point.value));
+                previous = Some((point.ts_ms, point.value));
                 return true;
             };
             if !is_same(value, point.value) {
                 let reason =
                     "another point has the same name, labels and time (set service.instance.id)";
-                let name = series::in_words(self.series.topic()).unwrap_or_default();
-                refusals.add(reason, &name, [point.number]);
+                let name = series::display_name(self.series.topic()).unwrap_or_default();
+                rejections.add(reason, &name, [point.number]);
             }
             false
         });
@@ -364,9 +370,9 @@ impl Points {
         let mut last = self.last.as_ref().map(|last| (last.ts_ms, last.interval_ms));
         let mut deltas = self.last.as_ref().map(|last| last.deltas.clone()).unwrap_or_default();
         let mut backfill = self.last.as_ref().and_then(|last| last.backfill);
-        let mut max_ms = self.last.as_ref().map_or(0, Stored::max_ms);
+        let mut max_ms = self.last.as_ref().map_or(0, StoredRecord::max_ms);
         self.samples.iter().map(move |point| {
-            let interval_ms = last.map_or(INTERVAL_MS_FIRST, |(last_ms, interval_ms)| {
+            let interval_ms = last.map_or(INITIAL_INTERVAL_MS, |(last_ms, interval_ms)| {
                 point
                     .ts_ms
                     .saturating_sub(last_ms)
@@ -377,12 +383,12 @@ impl Points {
             last = Some((point.ts_ms, interval_ms));
             let start = out.len();
             self.series.put_payload(out, point.ts_ms, point.value, interval_ms);
-            if self.is_new && interval_ms > INTERVAL_MS_FIRST / 2 {
+            if self.is_new && interval_ms > INITIAL_INTERVAL_MS / 2 {
                 series::set_flag(out, start, series::INTERVAL_ASSUMED);
             }
             if let Some(id) = point.delta {
                 deltas.push(id);
-                deltas.drain(..deltas.len().saturating_sub(DELTAS_KEPT));
+                deltas.drain(..deltas.len().saturating_sub(DELTA_IDS_MAX));
                 let ids: Vec<_> = deltas.iter().map(|id| format!("{id:x}")).collect();
                 // `deltas` is inserted as the first field, so that it is not confused with a label of the same name.
                 let field = format!("\"deltas\":\"{}\",", ids.join(" "));
@@ -390,25 +396,25 @@ impl Points {
             } else if backfill.is_some() || point.ts_ms < max_ms {
                 let [ts_ms, now_ms] = [point.ts_ms, now_ms].map(u64::cast_signed);
                 let first = Backfill { max_ms: ts_ms, from_ms: ts_ms, received_ms: now_ms };
-                let fill = backfill.get_or_insert(first);
+                let marker = backfill.get_or_insert(first);
                 if point.ts_ms < max_ms {
-                    (fill.from_ms, fill.received_ms) = (fill.from_ms.min(ts_ms), now_ms);
+                    (marker.from_ms, marker.received_ms) = (marker.from_ms.min(ts_ms), now_ms);
                 }
                 max_ms = max_ms.max(point.ts_ms);
-                fill.max_ms = max_ms.cast_signed();
-                out.splice(start + 1..start + 1, fill.to_field().into_bytes());
+                marker.max_ms = max_ms.cast_signed();
+                out.splice(start + 1..start + 1, marker.to_field().into_bytes());
             }
             start..out.len()
         })
     }
 }
 
-/// Whether two values are equal. All kinds of NaN count as equal, because a payload does not tell them apart.
+/// Whether two values are equal. All kinds of NaN count as equal, because a payload does not distinguish them.
 fn is_same(one: Option<f64>, other: Option<f64>) -> bool {
     one == other || one.is_some_and(f64::is_nan) && other.is_some_and(f64::is_nan)
 }
 
-impl Refusals {
+impl Rejections {
     pub(super) fn add(
         &mut self,
         reason: &str,
@@ -417,27 +423,27 @@ impl Refusals {
     ) {
         self.points.extend(points);
         let names = self.names_by_reason.entry(reason.to_owned()).or_default();
-        if names.len() <= NAMED_MAX {
+        if names.len() <= LISTED_NAMES_MAX {
             let name = name.chars().take(NAME_CHARS_MAX).collect();
             names.extend(Some(name).filter(|name| !names.contains(name)));
         }
     }
 
-    /// Returns the number of refused points.
+    /// Returns the number of rejected points.
     pub(super) fn count(&self) -> usize {
         self.points.len()
     }
 }
 
-impl fmt::Display for Refusals {
+impl fmt::Display for Rejections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} points were refused, and the others are stored.", self.count())?;
         for (reason, names) in &self.names_by_reason {
-            let more = if names.len() > NAMED_MAX { " and others" } else { "" };
+            let more = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
             write!(
                 f,
                 " Refused because {reason}: {}{more}.",
-                names[..names.len().min(NAMED_MAX)].join(", ")
+                names[..names.len().min(LISTED_NAMES_MAX)].join(", ")
             )?;
         }
         Ok(())

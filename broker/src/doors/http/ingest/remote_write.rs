@@ -1,9 +1,9 @@
 //! `POST /api/v1/write`: Prometheus remote write 1.0 (<https://prometheus.io/docs/specs/prw/remote_write_spec/>).
 //!
-//! The sender repeats a request after 5xx, and never after 4xx. So samples that are refused for good get 400, after the
-//! others are stored. Exemplars and metadata are ignored.
+//! The sender retries a request after 5xx, and never after 4xx. So samples that are permanently rejected get 400, after
+//! the others are stored. Exemplars and metadata are ignored.
 
-use aklight_common::series::{Family, Kind};
+use aklight_common::series::{MetricFamily, MetricType};
 use aklight_promql::NAME;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -11,12 +11,12 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use prost::Message;
 
-use super::batch::{Batch, Point};
+use super::batch::{Point, SampleBatch};
 use super::{DECODED_BYTES_MAX, decode, decode_request, header, too_large};
 use crate::doors::http::problem::Problem;
-use crate::doors::http::{Shared, Visitor};
+use crate::doors::http::{AuthenticatedStore, SharedState};
 
-/// The NaN by which Prometheus says that a series has ended.
+/// The NaN by which Prometheus signals that a series has ended.
 const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 #[derive(Message)]
@@ -54,37 +54,37 @@ struct Sample {
 
 /// Stores samples that Prometheus sends by remote write 1.0.
 ///
-/// The body is a `WriteRequest` in Snappy's block format. If some samples are refused, the others are stored, and the
-/// reply is 400 and names them.
+/// The body is a `WriteRequest` in Snappy's block format. If some samples are rejected, the others are stored, and the
+/// response is 400 and names them.
 #[utoipa::path(post, path = "/api/v1/write",
     request_body(content = String, content_type = "application/x-protobuf"),
     responses((status = 204, description = "All samples are stored"),
         (status = 413, description = "The request is too large"),
         (status = 415, description = "The body is not remote write 1.0")))]
 pub(crate) async fn write(
-    State(shared): State<Shared>,
-    Visitor(store): Visitor,
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<StatusCode, Problem> {
-    let kind = header(&headers, &CONTENT_TYPE).replace([' ', '"'], "");
+    let content_type = header(&headers, &CONTENT_TYPE).replace([' ', '"'], "");
     if !["", ";proto=prometheus.WriteRequest"]
         .map(Some)
-        .contains(&kind.strip_prefix("application/x-protobuf"))
+        .contains(&content_type.strip_prefix("application/x-protobuf"))
     {
         let text = "send remote write 1.0, with the header Content-Type: application/x-protobuf";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
-    let refusals = super::store(shared, store, move |batch| add(&body, batch)).await?;
-    if refusals.count() > 0 {
-        return Err(Problem::nonsense(refusals.to_string()));
+    let rejections = super::store(state, store, move |batch| add(&body, batch)).await?;
+    if rejections.count() > 0 {
+        return Err(Problem::bad_request(rejections.to_string()));
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
+fn add(body: &[u8], batch: &mut SampleBatch) -> Result<(), Problem> {
     let invalid =
-        |error| Problem::nonsense(format!("the body is not compressed with Snappy: {error}"));
+        |error| Problem::bad_request(format!("the body is not compressed with Snappy: {error}"));
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
         return Err(too_large());
     }
@@ -96,7 +96,7 @@ fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
         let name = labels.iter().find(|label| label.name == NAME).map_or("", |label| &label.value);
         if !histograms.is_empty() {
             let points = numbers.by_ref().take(histograms.len());
-            batch.refusals.add("native histograms are not supported", name, points);
+            batch.rejections.add("native histograms are not supported", name, points);
         }
         let point = |(sample, number): (&Sample, usize)| {
             let value = Some(sample.value).filter(|value| value.to_bits() != STALE_BITS);
@@ -106,7 +106,7 @@ fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
         let mut names: Vec<_> = labels.iter().map(|label| &label.name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            batch.refusals.add(
+            batch.rejections.add(
                 "two labels have the same name",
                 name,
                 points.iter().map(|it| it.number),
@@ -114,7 +114,11 @@ fn add(body: &[u8], batch: &mut Batch) -> Result<(), Problem> {
         } else if !points.is_empty() {
             let labels =
                 labels.iter().filter(|it| it.name != NAME).map(|it| (&*it.name, &*it.value));
-            batch.add(Family { name, kind: Kind::Unknown, unit: "" }, labels.collect(), points)?;
+            batch.add(
+                MetricFamily { name, kind: MetricType::Unknown, unit: "" },
+                labels.collect(),
+                points,
+            )?;
         }
     }
     Ok(())

@@ -9,9 +9,9 @@ use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::content::object;
-use super::times::{NumberOrText, Since};
-use crate::doors::http::Visitor;
+use super::content::parse_object;
+use super::times::{NumberOrText, StartTime};
+use crate::doors::http::AuthenticatedStore;
 use crate::doors::http::problem::Problem;
 
 #[derive(Serialize, ToSchema)]
@@ -36,34 +36,36 @@ impl From<ConsumerView> for ListedConsumer {
 
 /// Lists the persistent consumers with their lag.
 ///
-/// A caller sees the consumers whose ids it may use. With the right `read #` it sees all.
+/// Only consumers whose ids the account may use are listed. With the permission `read #`, all are.
 #[utoipa::path(get, path = "/messages/consumers",
     responses((status = 200, description = "The consumers, ordered by id", body = Consumers)))]
-pub(crate) async fn list(Visitor(store): Visitor) -> Result<Json<Consumers>, Problem> {
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Consumers>, Problem> {
     let consumers = store.consumers().await?.into_iter().map(Into::into).collect();
     Ok(Json(Consumers { consumers }))
 }
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Rewind {
+struct RewindRequest {
     /// `start`, a duration before now such as `2h`, a time such as `2026-12-24T18:00:00Z`, or Unix milliseconds.
     #[schema(value_type = NumberOrText)]
-    to: Since,
+    to: StartTime,
 }
 
-/// Sets a persistent consumer back, so that it gets the records since a time again.
+/// Rewinds a persistent consumer, so that it receives the records since a given time again.
 ///
-/// The caller needs the right `consumer ID`. An offset never moves forward.
-#[utoipa::path(post, path = "/messages/consumers/{id}/rewind", request_body = Rewind,
+/// Requires the permission `consumer ID`. An offset never moves forward.
+#[utoipa::path(post, path = "/messages/consumers/{id}/rewind", request_body = RewindRequest,
     params(("id" = String, Path, description = "The id of the consumer")),
     responses((status = 200, description = "The consumer with its new offsets", body = ListedConsumer),
         (status = 409, description = "The consumer is connected")))]
 pub(crate) async fn rewind(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
     body: Bytes,
 ) -> Result<Json<ListedConsumer>, Problem> {
-    let Rewind { to } = object(&body)?;
+    let RewindRequest { to } = parse_object(&body)?;
     Ok(Json(store.rewind(&id, to.us(store.now_us())).await?.into()))
 }

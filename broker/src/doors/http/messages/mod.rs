@@ -1,20 +1,20 @@
 //! Topics and queues over plain HTTP and JSON. `docs/http.md` shows how to use them.
 //!
 //! - `/messages/queues`: creates, shows, changes and deletes queues (`queues`)
-//! - `/messages/messages/queue/NAME`: sends, receives and finishes messages (`tasks`)
+//! - `/messages/messages/queue/NAME`: sends, receives and acknowledges messages (`queue_messages`)
 //! - `/messages/topics`, `POST /messages/messages/topic/NAME`: creates, lists and deletes topics, and publishes
 //!   (`topics`)
 //! - `GET /messages/messages/topic/PATTERN`: sends records as server-sent events (`stream`, `events`)
 //! - `/messages/consumers`: shows the lag of persistent consumers, and rewinds them (`consumers`)
 //!
-//! The handlers only translate. The store checks the rights for each topic and queue. `content` reads bodies and keeps
-//! bytes that are not text intact. `times` reads durations and times.
+//! The handlers only translate. The store checks the permissions for each topic and queue. `content` reads bodies and
+//! keeps bytes that are not text intact. `times` reads durations and times.
 
 pub(super) mod consumers;
 mod content;
 mod events;
+pub(super) mod queue_messages;
 pub(super) mod queues;
 pub(super) mod stream;
-pub(super) mod tasks;
 mod times;
 pub(super) mod topics;

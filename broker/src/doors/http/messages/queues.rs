@@ -3,7 +3,7 @@
 //! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read. Its OpenAPI schema is in
 //! `schemas`.
 
-use aklight_common::queue::{QueueName, QueueView, Settings};
+use aklight_common::queue::{QueueName, QueueSettings, QueueView};
 use aklight_store::StoreError;
 use axum::Json;
 use axum::body::Bytes;
@@ -12,9 +12,9 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::content::object;
-use crate::doors::http::Visitor;
-use crate::doors::http::body::Done;
+use super::content::parse_object;
+use crate::doors::http::AuthenticatedStore;
+use crate::doors::http::body::DoneResponse;
 use crate::doors::http::problem::Problem;
 use crate::doors::http::schemas::Queue;
 
@@ -33,38 +33,40 @@ struct QueueChange {
     /// Needed to create a queue. A queue cannot be renamed.
     #[schema(value_type = Option<String>, example = "jobs")]
     name: Option<QueueName>,
-    /// The visibility timeout for workers that name none. The default is 30000.
+    /// The visibility timeout for workers that specify none. The default is 30000.
     #[schema(maximum = 43_200_000)]
     hold_ms: Option<u32>,
-    /// The delay of messages that name none. The default is 0.
+    /// The delay of messages that specify none. The default is 0.
     delay_ms: Option<u32>,
-    /// The time after which a message is deleted, unless a worker holds it. The default is null: never.
-    #[serde(default, deserialize_with = "given")]
+    /// The time after which a message is deleted, unless it is in flight. The default is null: never.
+    #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     ttl_ms: Option<Option<u64>>,
     /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<u32>, minimum = 1)]
     attempts: Option<Option<u32>>,
     /// The queue for dead letters. The default is null: the queue's name with `.dead`.
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, deserialize_with = "deserialize_present")]
     #[schema(value_type = Option<String>)]
     dead: Option<Option<QueueName>>,
 }
 
 /// Deserializes a field that is present as `Some`, so that a null field differs from a missing one.
-fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
+fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    field: D,
+) -> Result<Option<T>, D::Error> {
     T::deserialize(field).map(Some)
 }
 
 impl QueueChange {
-    fn apply(&self, name: &QueueName, settings: &mut Settings) -> Result<(), StoreError> {
-        settings.hold_ms = self.hold_ms.unwrap_or(settings.hold_ms);
+    fn apply(&self, name: &QueueName, settings: &mut QueueSettings) -> Result<(), StoreError> {
+        settings.visibility_timeout_ms = self.hold_ms.unwrap_or(settings.visibility_timeout_ms);
         settings.delay_ms = self.delay_ms.unwrap_or(settings.delay_ms);
         settings.ttl_ms = self.ttl_ms.unwrap_or(settings.ttl_ms);
-        settings.attempts = self.attempts.unwrap_or(settings.attempts);
+        settings.max_attempts = self.attempts.unwrap_or(settings.max_attempts);
         if let Some(dead) = &self.dead {
-            settings.dead.clone_from(dead);
+            settings.dead_letter_queue.clone_from(dead);
         }
         settings.check(name).map_err(|error| StoreError::Invalid(error.0))
     }
@@ -78,28 +80,30 @@ pub(crate) struct Queues {
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Redrive {
+struct RedriveRequest {
     /// The queue that gets the messages. By default, each returns to the queue that it came from.
     #[schema(value_type = Option<String>)]
     to: Option<QueueName>,
 }
 
 #[derive(Serialize, ToSchema)]
-pub(crate) struct Moved {
+pub(crate) struct RedriveResponse {
     /// The number of messages that have begun to move.
     moved: u64,
 }
 
-async fn view(queue: &aklight_store::Queue) -> Result<Json<QueueView>, Problem> {
+async fn view(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
     let name = queue.name();
     let missing = || Problem::new(StatusCode::NOT_FOUND, format!("there is no queue '{name}'"));
     queue.view().await?.map(Json).ok_or_else(missing)
 }
 
-/// Lists the queues that the caller may see.
+/// Lists the queues that the account may see.
 #[utoipa::path(get, path = "/messages/queues",
     responses((status = 200, description = "The queues, ordered by name", body = Queues)))]
-pub(crate) async fn list(Visitor(store): Visitor) -> Result<Json<Queues>, Problem> {
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Queues>, Problem> {
     Ok(Json(Queues { queues: store.queues().await? }))
 }
 
@@ -111,13 +115,13 @@ pub(crate) async fn list(Visitor(store): Visitor) -> Result<Json<Queues>, Proble
         (status = 404, description = "The queue was deleted at once"),
         (status = 409, description = "The queue exists, or a broker runs a release without queues")))]
 pub(crate) async fn create(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
 ) -> Result<(StatusCode, Json<QueueView>), Problem> {
-    let change: QueueChange = object(&body)?;
-    let unnamed = || Problem::nonsense("name the queue, as in {\"name\": \"jobs\"}");
+    let change: QueueChange = parse_object(&body)?;
+    let unnamed = || Problem::bad_request("name the queue, as in {\"name\": \"jobs\"}");
     let name = change.name.as_ref().ok_or_else(unnamed)?;
-    let (queue, mut settings) = (store.queue(name.clone()), Settings::default());
+    let (queue, mut settings) = (store.queue(name.clone()), QueueSettings::default());
     change.apply(name, &mut settings)?;
     if !queue.create(settings).await? {
         let text = format!(
@@ -131,8 +135,8 @@ pub(crate) async fn create(
 /// Shows the settings of a queue and the numbers of its messages.
 #[utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
     responses((status = 200, description = "The queue", body = Queue)))]
-pub(crate) async fn show(
-    Visitor(store): Visitor,
+pub(crate) async fn get(
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
 ) -> Result<Json<QueueView>, Problem> {
     view(&store.queue(name)).await
@@ -141,14 +145,14 @@ pub(crate) async fn show(
 /// Changes the settings of a queue.
 #[utoipa::path(patch, path = "/messages/queues/{name}", params(QueuePath), request_body = QueueChange,
     responses((status = 200, description = "The changed queue", body = Queue)))]
-pub(crate) async fn change(
-    Visitor(store): Visitor,
+pub(crate) async fn update(
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
     body: Bytes,
 ) -> Result<Json<QueueView>, Problem> {
-    let change: QueueChange = object(&body)?;
+    let change: QueueChange = parse_object(&body)?;
     if change.name.as_ref().is_some_and(|new| *new != name) {
-        return Err(Problem::nonsense("a queue cannot be renamed: leave the name out"));
+        return Err(Problem::bad_request("a queue cannot be renamed: leave the name out"));
     }
     let queue = store.queue(name.clone());
     queue.configure(|settings| change.apply(&name, settings)).await?;
@@ -157,35 +161,35 @@ pub(crate) async fn change(
 
 /// Deletes a queue with all its messages.
 #[utoipa::path(delete, path = "/messages/queues/{name}", params(QueuePath),
-    responses((status = 200, description = "Done", body = Done)))]
+    responses((status = 200, description = "Done", body = DoneResponse)))]
 pub(crate) async fn delete(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     store.queue(name.clone()).delete().await?;
-    Ok(Done::json(format!("the queue '{name}' is deleted")))
+    Ok(DoneResponse::json(format!("the queue '{name}' is deleted")))
 }
 
 /// Deletes all messages of a queue.
 #[utoipa::path(post, path = "/messages/queues/{name}/purge", params(QueuePath),
-    responses((status = 200, description = "Done", body = Done)))]
+    responses((status = 200, description = "Done", body = DoneResponse)))]
 pub(crate) async fn purge(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     store.queue(name.clone()).purge().await?;
-    Ok(Done::json(format!("the messages of '{name}' are deleted")))
+    Ok(DoneResponse::json(format!("the messages of '{name}' are deleted")))
 }
 
-/// Moves the waiting messages of a queue of dead letters back, or to another queue.
+/// Moves the ready messages of a dead-letter queue back to their source, or to another queue.
 #[utoipa::path(post, path = "/messages/queues/{name}/redrive", params(QueuePath),
-    request_body = Option<Redrive>,
-    responses((status = 200, description = "The messages are on their way", body = Moved)))]
+    request_body = Option<RedriveRequest>,
+    responses((status = 200, description = "The messages are being moved", body = RedriveResponse)))]
 pub(crate) async fn redrive(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
     body: Bytes,
-) -> Result<Json<Moved>, Problem> {
-    let Redrive { to } = object(&body)?;
-    Ok(Json(Moved { moved: store.queue(name).redrive(to).await? }))
+) -> Result<Json<RedriveResponse>, Problem> {
+    let RedriveRequest { to } = parse_object(&body)?;
+    Ok(Json(RedriveResponse { moved: store.queue(name).redrive(to).await? }))
 }

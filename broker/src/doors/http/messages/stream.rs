@@ -4,14 +4,14 @@
 //! (no name)      a record (`events`)
 //! event: hello   {"now": …}     the stream has begun
 //! event: alive   {"now": …}     nothing was sent for a while
-//! event: gap     {"error": …}   retention has deleted records before they were sent, or they are damaged
+//! event: gap     {"error": …}   retention has deleted records before they were sent, or they are corrupt
 //! event: cut     {"error": …}   the stream ends for this reason
 //! ```
 //!
 //! Every event has an id. A client that sends it as `Last-Event-ID` continues without loss or repeat.
 //!
 //! A stream is a position in the log, like a subscription of the line protocol. It reads only when its earlier events
-//! were sent, so a slow client lags and delays nobody. The stream of the web page (`api/live`) differs: it sends lists
+//! were sent, so a slow client lags and delays nobody. The stream of the web UI (`api/live`) differs: it sends lists
 //! of records, has no ids, and ends when it lags.
 
 use std::convert::Infallible;
@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId};
-use aklight_store::reading::{Batch, Due, Watch};
-use aklight_store::{Start, StoreError};
+use aklight_store::reading::{Batch, PatternWatch, PendingRecords};
+use aklight_store::{StartPosition, StoreError};
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, Extension, Path, Query, State};
 use axum::http::HeaderMap;
@@ -32,33 +32,33 @@ use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use utoipa::IntoParams;
 
-use super::events::Events;
-use super::times::Since;
+use super::events::SseBuffer;
+use super::times::StartTime;
 use super::topics::pattern;
+use crate::doors::fanout_cache::{FanoutCache, SubscriberGuard};
 use crate::doors::http::detached::Detached;
-use crate::doors::http::following::{Following, Woken};
-use crate::doors::http::limited::Lease;
+use crate::doors::http::limits::ConnectionContext;
 use crate::doors::http::problem::Problem;
-use crate::doors::http::{Shared, Visitor};
-use crate::doors::shared::{SharedLines, Subscriber};
+use crate::doors::http::sse_wait::{SseWaiter, WakeReason};
+use crate::doors::http::{AuthenticatedStore, SharedState};
 
 /// How long a stream may be silent before it sends `alive`. Proxies often close a connection after 30 s of silence.
-const ALIVE_EVERY: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The maximum number of streams that may be in tokio's run queue at the same time. One record can wake thousands of
-/// streams, and other tasks must not wait behind all of them. A stream that gets its turn late sends more events with
+/// streams, and other tasks must not wait behind all of them. A stream that is scheduled late sends more events with
 /// one write.
 const READY_MAX: usize = 32;
 
 /// What all event streams share.
-pub(crate) struct Streams {
-    lines: Arc<SharedLines>,
-    turns: Semaphore,
+pub(crate) struct SseState {
+    fanout: Arc<FanoutCache>,
+    run_permits: Semaphore,
 }
 
-impl Default for Streams {
+impl Default for SseState {
     fn default() -> Self {
-        Self { lines: Arc::default(), turns: Semaphore::new(READY_MAX) }
+        Self { fanout: Arc::default(), run_permits: Semaphore::new(READY_MAX) }
     }
 }
 
@@ -69,38 +69,39 @@ pub(crate) struct StreamQuery {
     /// Begins at a time: `start`, a duration before now such as `2h`, a time such as `2026-12-24T18:00:00Z`, or Unix
     /// milliseconds.
     #[param(value_type = Option<String>)]
-    from: Option<Since>,
+    from: Option<StartTime>,
     /// Begins at this offset in every partition, or at those of a list such as `0:46,1:49`. A partition that the list
     /// does not name begins at its end.
     offset: Option<String>,
 }
 
 /// Reads a list of positions, as in the id of an event.
-fn positions(text: &str) -> Option<Start> {
+fn positions(text: &str) -> Option<StartPosition> {
     let read = |pair: &str| {
         let (partition, offset) = pair.split_once(':')?;
         Some((PartitionId(partition.parse().ok()?), Offset(offset.parse().ok()?)))
     };
-    text.split(',').map(read).collect::<Option<_>>().map(Start::Positions)
+    text.split(',').map(read).collect::<Option<_>>().map(StartPosition::Positions)
 }
 
 /// Decides where a stream begins. `Last-Event-ID` takes precedence over the query, because a browser repeats its
 /// original query when it reconnects.
-fn start(asked: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start, Problem> {
+fn start(params: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<StartPosition, Problem> {
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
-        let wrong =
-            || Problem::nonsense("Last-Event-ID must be the id of an event, as in 0:46,1:49");
-        return id.to_str().ok().and_then(positions).ok_or_else(wrong);
+        let invalid =
+            || Problem::bad_request("Last-Event-ID must be the id of an event, as in 0:46,1:49");
+        return id.to_str().ok().and_then(positions).ok_or_else(invalid);
     }
-    match (asked.from, asked.offset.as_deref()) {
-        (None, None) => Ok(Start::End),
-        (Some(since), None) => Ok(Start::Time(since.us(now_us))),
+    match (params.from, params.offset.as_deref()) {
+        (None, None) => Ok(StartPosition::End),
+        (Some(since), None) => Ok(StartPosition::Time(since.us(now_us))),
         (None, Some(text)) => {
-            let all = text.parse().ok().map(|offset| Start::Offset(Offset(offset)));
-            let wrong = || Problem::nonsense("offset must be a number, or a list as in 0:46,1:49");
-            all.or_else(|| positions(text)).ok_or_else(wrong)
+            let all = text.parse().ok().map(|offset| StartPosition::Offset(Offset(offset)));
+            let invalid =
+                || Problem::bad_request("offset must be a number, or a list as in 0:46,1:49");
+            all.or_else(|| positions(text)).ok_or_else(invalid)
         }
-        (Some(_), Some(_)) => Err(Problem::nonsense("give either from or offset")),
+        (Some(_), Some(_)) => Err(Problem::bad_request("give either from or offset")),
     }
 }
 
@@ -108,7 +109,7 @@ fn start(asked: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start,
 ///
 /// By default, the stream begins with the next new record. An event without a name is a record, as JSON: `topic`,
 /// `partition`, `offset`, `time`, `key`, `data`, and sometimes `headers` and `encoding`. The other events are `hello`,
-/// `alive`, `gap` (records were deleted before they were sent) and `cut` (the stream ends).
+/// `alive`, `gap` (records were deleted before they were sent) and `close` (the stream ends).
 #[utoipa::path(get, path = "/messages/messages/topic/{name}",
     params(
         ("name" = String, Path, example = "shop/+",
@@ -118,105 +119,108 @@ fn start(asked: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start,
         StreamQuery),
     responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
 pub(crate) async fn subscribe(
-    State(shared): State<Shared>,
-    Visitor(store): Visitor,
-    ConnectInfo(lease): ConnectInfo<Lease>,
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
     headers: HeaderMap,
     Path(name): Path<String>,
-    Query(asked): Query<StreamQuery>,
+    Query(params): Query<StreamQuery>,
 ) -> Result<Response, Problem> {
     let patterns = [pattern(&name)?];
-    store.check_reading(&patterns)?;
-    let positions = store.positions(start(&asked, &headers, store.now_us())?).await?;
-    let mut streaming = Box::new(Streaming {
+    store.authorize_read(&patterns)?;
+    let positions = store.positions(start(&params, &headers, store.now_us())?).await?;
+    let mut session = Box::new(SseSession {
         watch: store.watch(patterns[0].clone()),
-        following: Following::new(store, &patterns, &positions, ALIVE_EVERY),
-        events: Events::new(positions),
-        _counted: shared.streams.lines.join(),
-        shared,
+        waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL),
+        events: SseBuffer::new(positions),
+        _subscriber: state.streams.fanout.register(),
+        state,
         has_more: true,
         has_ended: false,
     });
-    streaming.say_time("hello");
-    lease.begin_stream();
-    let pieces = stream::unfold(streaming, |mut streaming| async {
-        Some((Ok::<_, Infallible>(streaming.next().await?), streaming))
+    session.push_time_event("hello");
+    conn.begin_stream();
+    let chunks = stream::unfold(session, |mut session| async {
+        Some((Ok::<_, Infallible>(session.next().await?), session))
     });
-    // The last header tells nginx not to buffer the reply.
+    // The last header tells nginx not to buffer the response.
     let head = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    Ok((head, Extension(Detached), Body::from_stream(pieces)).into_response())
+    Ok((head, Extension(Detached), Body::from_stream(chunks)).into_response())
 }
 
-struct Streaming {
-    following: Following,
-    watch: Watch,
-    events: Events,
-    shared: Shared,
-    _counted: Subscriber,
+struct SseSession {
+    waiter: SseWaiter,
+    watch: PatternWatch,
+    events: SseBuffer,
+    state: SharedState,
+    _subscriber: SubscriberGuard,
     /// Whether the log has more records that can be read without waiting.
     has_more: bool,
     has_ended: bool,
 }
 
-impl Streaming {
+impl SseSession {
     /// Returns the next bytes, or `None` when the stream is over.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
-            if let Some(piece) = self.events.pop() {
-                self.following.note_sent();
-                return Some(piece);
+            if let Some(chunk) = self.events.pop() {
+                self.waiter.reset_idle_timer();
+                return Some(chunk);
             }
             if self.has_ended {
                 return None;
             }
-            let turn = async {
+            let ready = async {
                 if !self.has_more {
                     self.watch.changed().await;
                 }
-                let _turn = self.shared.streams.turns.acquire().await;
+                let _permit = self.state.streams.run_permits.acquire().await;
                 yield_now().await;
             };
-            match self.following.wait(turn).await {
-                Woken::Records => self.read(),
-                Woken::Silence => {
+            match self.waiter.wait(ready).await {
+                WakeReason::Records => self.read(),
+                WakeReason::Idle => {
                     // An idle stream reads too, to advance its event id past the records of other topics. Otherwise the
                     // id could point to records that retention has deleted.
                     self.read();
-                    self.say_time("alive");
+                    self.push_time_event("alive");
                 }
-                Woken::End(why) => self.cut(&why),
+                WakeReason::End(reason) => self.close(&reason),
             }
         }
     }
 
     fn read(&mut self) {
-        let Self { following: Following { store, live, .. }, watch, events, shared, .. } = self;
+        let Self { waiter: SseWaiter { store, subscriptions, .. }, watch, events, state, .. } =
+            self;
         events.begin_read();
-        let lines = &shared.streams.lines;
-        let mut take = |due: &Due<'_>, batch: &Batch| events.take(due, batch, store, lines);
-        match store.push_watched(live, std::slice::from_mut(watch), &mut take) {
+        let fanout = &state.streams.fanout;
+        let mut deliver = |pending: &PendingRecords<'_>, batch: &Batch| {
+            events.push_batch(pending, batch, store, fanout)
+        };
+        match store.push_watched(subscriptions, std::slice::from_mut(watch), &mut deliver) {
             Ok(pushed) => {
-                events.end_read(live);
+                events.end_read(subscriptions);
                 for gap in &pushed.gaps {
-                    events.say("gap", &json!({ "error": gap.text }));
+                    events.push_status("gap", &json!({ "error": gap.text }));
                 }
                 self.has_more = pushed.more;
             }
-            // The caller's credential was revoked. The next call of `Following::wait` notices that, ends the stream,
+            // The principal's credential was revoked. The next call of `SseWaiter::wait` notices that, ends the stream,
             // and writes an audit log entry.
             Err(StoreError::Denied(_)) => {}
-            Err(error) => self.cut(&error.to_string()),
+            Err(error) => self.close(&error.to_string()),
         }
     }
 
-    fn say_time(&mut self, name: &str) {
+    fn push_time_event(&mut self, name: &str) {
         if !self.has_ended {
-            self.events.say(name, &json!({ "now": self.following.store.now_us() / 1000 }));
+            self.events.push_status(name, &json!({ "now": self.waiter.store.now_us() / 1000 }));
         }
     }
 
-    fn cut(&mut self, why: &str) {
-        self.events.say("cut", &json!({ "error": why }));
+    fn close(&mut self, reason: &str) {
+        self.events.push_status("cut", &json!({ "error": reason }));
         self.has_ended = true;
     }
 }

@@ -25,30 +25,30 @@ impl NumberOrText {
 /// A duration in milliseconds. It is written as in `20s` or `500ms`. A bare number means seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "NumberOrText")]
-pub(super) struct Span(pub(super) u64);
+pub(super) struct DurationMillis(pub(super) u64);
 
-impl Span {
-    /// Returns the milliseconds as a `u32`, or `u32::MAX` if they do not fit. The store refuses that value with an
+impl DurationMillis {
+    /// Returns the milliseconds as a `u32`, or `u32::MAX` if they do not fit. The store rejects that value with an
     /// error that states the limit.
-    pub(super) fn short_ms(self) -> u32 {
+    pub(super) fn saturating_ms(self) -> u32 {
         u32::try_from(self.0).unwrap_or(u32::MAX)
     }
 
-    fn with_unit(text: &str) -> Option<Self> {
+    fn parse_with_unit(text: &str) -> Option<Self> {
         let text = Some(text).filter(|text| text.len() <= DURATION_BYTES_MAX)?;
         humantime::parse_duration(text).ok()?.as_millis().try_into().ok().map(Self)
     }
 }
 
-impl TryFrom<NumberOrText> for Span {
+impl TryFrom<NumberOrText> for DurationMillis {
     type Error = &'static str;
 
-    fn try_from(given: NumberOrText) -> Result<Self, Self::Error> {
-        let text = given.into_text();
+    fn try_from(input: NumberOrText) -> Result<Self, Self::Error> {
+        let text = input.into_text();
         let span = match text.parse::<f64>() {
             Ok(seconds) => (seconds.is_finite() && seconds >= 0.0)
                 .then(|| Self((seconds * 1000.0).round() as u64)),
-            Err(_) => Self::with_unit(&text),
+            Err(_) => Self::parse_with_unit(&text),
         };
         span.ok_or("write a duration as in 20s, 500ms or 2h, or as a number of seconds")
     }
@@ -57,31 +57,31 @@ impl TryFrom<NumberOrText> for Span {
 /// A time in the past.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "NumberOrText")]
-pub(super) enum Since {
+pub(super) enum StartTime {
     /// Unix milliseconds.
     At(u64),
-    Ago(Span),
+    Ago(DurationMillis),
 }
 
-impl Since {
+impl StartTime {
     /// Returns the time in microseconds since the Unix epoch.
     pub(super) const fn us(self, now_us: u64) -> u64 {
         match self {
             Self::At(ms) => ms.saturating_mul(1000),
-            Self::Ago(Span(ms)) => now_us.saturating_sub(ms.saturating_mul(1000)),
+            Self::Ago(DurationMillis(ms)) => now_us.saturating_sub(ms.saturating_mul(1000)),
         }
     }
 }
 
-impl TryFrom<NumberOrText> for Since {
+impl TryFrom<NumberOrText> for StartTime {
     type Error = &'static str;
 
-    fn try_from(given: NumberOrText) -> Result<Self, Self::Error> {
-        let text = given.into_text();
+    fn try_from(input: NumberOrText) -> Result<Self, Self::Error> {
+        let text = input.into_text();
         let date = || text.parse::<jiff::Timestamp>().ok();
         let at_ms = (text == "start").then_some(0).or_else(|| text.parse().ok());
         let at_ms = at_ms.or_else(|| Some(date()?.as_millisecond().try_into().unwrap_or(0)));
-        at_ms.map(Self::At).or_else(|| Span::with_unit(&text).map(Self::Ago)).ok_or(
+        at_ms.map(Self::At).or_else(|| DurationMillis::parse_with_unit(&text).map(Self::Ago)).ok_or(
             "write a time as start, as in 2h for two hours ago, as in 2026-12-24T18:00:00Z, or as Unix milliseconds",
         )
     }
@@ -95,17 +95,17 @@ mod tests {
 
     #[test]
     fn a_bare_duration_is_seconds() {
-        for (given, ms) in [(json!("20"), 20_000), (json!(0.5), 500), (json!("1m 500ms"), 60_500)] {
-            assert_eq!(from_value::<Span>(given).ok(), Some(Span(ms)));
+        for (input, ms) in [(json!("20"), 20_000), (json!(0.5), 500), (json!("1m 500ms"), 60_500)] {
+            assert_eq!(from_value::<DurationMillis>(input).ok(), Some(DurationMillis(ms)));
         }
-        for wrong in ["", "-1", "NaN", "inf", "soon", "18446744073709551615s1000ms"] {
-            assert!(from_value::<Span>(json!(wrong)).is_err(), "{wrong}");
+        for invalid in ["", "-1", "NaN", "inf", "soon", "18446744073709551615s1000ms"] {
+            assert!(from_value::<DurationMillis>(json!(invalid)).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_bare_time_is_unix_milliseconds() {
-        let us = |given| from_value::<Since>(given).expect("a time").us(5_000_000);
+        let us = |input| from_value::<StartTime>(input).expect("a time").us(5_000_000);
         assert_eq!([us(json!(7)), us(json!("7")), us(json!("start"))], [7000, 7000, 0]);
         assert_eq!([us(json!("2s")), us(json!("1970-01-01T00:00:01Z"))], [3_000_000, 1_000_000]);
     }

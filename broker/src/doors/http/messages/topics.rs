@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
-use super::content::{Content, Encoding, object, one_or_many};
-use crate::doors::http::Visitor;
-use crate::doors::http::body::Done;
+use super::content::{Encoding, MessageContent, one_or_many, parse_object};
+use crate::doors::http::AuthenticatedStore;
+use crate::doors::http::body::DoneResponse;
 use crate::doors::http::problem::Problem;
 
-/// The maximum number of topics in a list. The answer then has at most 16 MiB, like those of `/api`.
+/// The maximum number of topics in a list. The response then has at most 16 MiB, like those of `/api`.
 const LISTED_MAX: usize = 30_000;
 
 #[derive(Deserialize, IntoParams)]
@@ -33,15 +33,15 @@ pub(crate) struct TopicPath {
 /// Checks the name of a topic that a client wants to create, delete or publish to.
 fn topic(name: &str) -> Result<Topic, Problem> {
     if name.starts_with('$') {
-        return Err(Problem::nonsense(
+        return Err(Problem::bad_request(
             "topics that begin with '$' are the broker's own: for a queue, use /messages/messages/queue/NAME",
         ));
     }
-    Topic::new(name).map_err(|error| Problem::nonsense(error.to_string()))
+    Topic::new(name).map_err(|error| Problem::bad_request(error.to_string()))
 }
 
 pub(super) fn pattern(text: &str) -> Result<Pattern, Problem> {
-    Pattern::new(text).map_err(|error| Problem::nonsense(error.to_string()))
+    Pattern::new(text).map_err(|error| Problem::bad_request(error.to_string()))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -56,7 +56,7 @@ pub(crate) struct TopicsQuery {
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Topics {
     topics: Vec<ListedTopic>,
-    /// The number of topics that did not fit into the answer. A narrower pattern shows them.
+    /// The number of topics that did not fit into the response. A narrower pattern shows them.
     left_out: usize,
 }
 
@@ -67,14 +67,14 @@ pub(crate) struct ListedTopic {
     records: u64,
 }
 
-/// Lists the topics that the caller may read.
+/// Lists the topics that the account may read.
 #[utoipa::path(get, path = "/messages/topics", params(TopicsQuery),
     responses((status = 200, description = "The topics, ordered by name", body = Topics)))]
 pub(crate) async fn list(
-    Visitor(store): Visitor,
-    Query(asked): Query<TopicsQuery>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    Query(params): Query<TopicsQuery>,
 ) -> Result<Json<Topics>, Problem> {
-    let all = store.listed_topics(&pattern(asked.r#match.as_deref().unwrap_or("#"))?).await?;
+    let all = store.listed_topics(&pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
     let left_out = all.len().saturating_sub(LISTED_MAX);
     let topics = all.into_iter().map(|(name, records)| ListedTopic { name, records });
     Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), left_out }))
@@ -94,10 +94,10 @@ struct NewTopic {
     responses((status = 201, description = "The new topic", body = ListedTopic),
         (status = 409, description = "The topic exists, or the cluster cannot remember another one")))]
 pub(crate) async fn create(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     body: Bytes,
 ) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
-    let NewTopic { name } = object(&body)?;
+    let NewTopic { name } = parse_object(&body)?;
     if !store.create_topic(&topic(&name)?).await? {
         return Err(Problem::new(
             StatusCode::CONFLICT,
@@ -107,20 +107,20 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(ListedTopic { name, records: 0 })))
 }
 
-/// Removes a topic from the list, and its present records from the event streams of `/messages`.
+/// Removes a topic from the list, and its existing records from the event streams of `/messages`.
 ///
 /// The records are not erased. The line protocol, `/api` and backups have them until retention removes them.
 #[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
-    responses((status = 200, description = "Done", body = Done),
+    responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The cluster cannot remember another deleted topic")))]
 pub(crate) async fn delete(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,
-) -> Result<Json<Done>, Problem> {
+) -> Result<Json<DoneResponse>, Problem> {
     if !store.delete_topic(&topic(&name)?).await? {
         return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no topic '{name}'")));
     }
-    Ok(Done::json(format!(
+    Ok(DoneResponse::json(format!(
         "the topic '{name}' is deleted; its records stay in the log until retention removes them"
     )))
 }
@@ -149,24 +149,26 @@ enum NewRecords {
 }
 
 impl NewRecord {
-    fn into_content(self, topic: &Topic) -> Result<Content, Problem> {
+    fn into_content(self, topic: &Topic) -> Result<MessageContent, Problem> {
         if self.headers.len() > HEADERS_MAX {
-            return Err(Problem::nonsense(format!("a record has at most {HEADERS_MAX} headers")));
+            return Err(Problem::bad_request(format!(
+                "a record has at most {HEADERS_MAX} headers"
+            )));
         }
         let has_key = self.key.is_some();
-        let content = Content::read(self.encoding, self.key, &self.data, self.headers)?;
-        Ok(if has_key { content } else { Content { key: topic.as_str().into(), ..content } })
+        let content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
+        Ok(if has_key { content } else { MessageContent { key: topic.as_str().into(), ..content } })
     }
 }
 
 #[derive(Serialize, ToSchema)]
-pub(crate) struct Published {
+pub(crate) struct PublishResponse {
     /// Where each record is stored, in the order of the request.
-    records: Vec<StoredAt>,
+    records: Vec<RecordLocation>,
 }
 
 #[derive(Serialize, ToSchema)]
-struct StoredAt {
+struct RecordLocation {
     partition: u32,
     offset: u64,
 }
@@ -176,23 +178,23 @@ struct StoredAt {
 /// After status 503, some of the records may be stored.
 #[utoipa::path(post, path = "/messages/messages/topic/{name}", params(TopicPath),
     request_body = NewRecords,
-    responses((status = 200, description = "A majority of the brokers has the records", body = Published),
+    responses((status = 200, description = "A majority of the brokers has the records", body = PublishResponse),
         (status = 409, description = "The cluster has too many topics, or a broker is too old for headers")))]
 pub(crate) async fn publish(
-    Visitor(store): Visitor,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,
     body: Bytes,
-) -> Result<Json<Published>, Problem> {
+) -> Result<Json<PublishResponse>, Problem> {
     let topic = topic(&name)?;
-    store.check_writing(&name)?;
+    store.authorize_write(&name)?;
     let contents = one_or_many(&body, |record: NewRecord| record.into_content(&topic))?;
-    let records = contents.iter().map(|Content { key, payload, extras }| Record {
-        extras: extras.get(),
+    let records = contents.iter().map(|MessageContent { key, payload, attributes }| Record {
+        attributes: attributes.get(),
         ..Record::new(&name, key, payload)
     });
     let records: Vec<_> = records.collect();
     let stored = store.write_all(&records).await?.into_iter();
-    let records =
-        stored.map(|(partition, offset)| StoredAt { partition: partition.0, offset: offset.0 });
-    Ok(Json(Published { records: records.collect() }))
+    let records = stored
+        .map(|(partition, offset)| RecordLocation { partition: partition.0, offset: offset.0 });
+    Ok(Json(PublishResponse { records: records.collect() }))
 }

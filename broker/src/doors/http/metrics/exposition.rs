@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 /// The type of a metric, which says how its value changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MetricType {
     /// The value only rises, except when it starts again at 0.
     Counter,
     /// The value rises and falls.
@@ -16,12 +16,12 @@ pub(super) enum Kind {
 }
 
 /// The name, the type and the help text of a metric family.
-pub(super) type Family = (&'static str, Kind, &'static str);
+pub(super) type Family = (&'static str, MetricType, &'static str);
 
 /// The values of all metrics, grouped by metric family.
 #[derive(Default)]
 pub(super) struct Exposition {
-    families: BTreeMap<&'static str, (Kind, &'static str, String)>,
+    families: BTreeMap<&'static str, (MetricType, &'static str, String)>,
 }
 
 /// The labels of a value, as they are written between the braces.
@@ -30,7 +30,7 @@ pub(super) struct Labels(String);
 
 impl Labels {
     /// Adds a label. If its value is empty, it is left out.
-    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
+    pub(super) fn with_label(mut self, name: &str, value: &str) -> Self {
         if value.is_empty() {
             return self;
         }
@@ -39,12 +39,12 @@ impl Labels {
         }
         self.0 += name;
         self.0 += "=\"";
-        for letter in value.chars() {
-            match letter {
+        for c in value.chars() {
+            match c {
                 '\\' => self.0 += "\\\\",
                 '"' => self.0 += "\\\"",
                 '\n' => self.0 += "\\n",
-                letter => self.0.push(letter),
+                c => self.0.push(c),
             }
         }
         self.0.push('"');
@@ -68,8 +68,8 @@ impl Exposition {
         let mut text = String::new();
         for (name, (kind, help, lines)) in self.families {
             let kind = match kind {
-                Kind::Counter => "counter",
-                Kind::Gauge => "gauge",
+                MetricType::Counter => "counter",
+                MetricType::Gauge => "gauge",
             };
             let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{lines}");
         }
@@ -82,13 +82,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_stands_together_and_labels_are_escaped() {
+    fn families_are_grouped_and_labels_are_escaped() {
         let mut all = Exposition::default();
-        let (a, b) = (("a", Kind::Gauge, "A."), ("b_total", Kind::Counter, "B."));
-        let odd = Labels::default().with("name", "we\\b\n\"1\"").with("none", "");
+        let (a, b) = (("a", MetricType::Gauge, "A."), ("b_total", MetricType::Counter, "B."));
+        let odd = Labels::default().with_label("name", "we\\b\n\"1\"").with_label("none", "");
         all.put(a, &odd, Some(1.5));
-        all.put(b, &Labels::default().with("x", "y").with("z", "w"), Some(2.0));
-        all.put(a, &Labels::default().with("name", "2"), Some(3.0));
+        all.put(b, &Labels::default().with_label("x", "y").with_label("z", "w"), Some(2.0));
+        all.put(a, &Labels::default().with_label("name", "2"), Some(3.0));
         all.put(b, &odd, None);
         assert_eq!(
             all.into_text(),

@@ -5,17 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use aklight_auth::Rights;
+use aklight_auth::Acl;
 use aklight_common::jobs::{JobState, Lease, SERVER, STATUS, Stage, Status};
 use aklight_common::record::Record;
-use aklight_store::{Access, StoreError};
+use aklight_store::{StoreError, StoreHandle};
 
-use super::exposition::Kind::{Counter, Gauge};
+use super::exposition::MetricType::{Counter, Gauge};
 use super::exposition::{Exposition, Family, Labels};
-use crate::doors::http::families::readable;
+use crate::doors::http::container_metrics::readable_pattern;
 
 const STATE: Family = ("aklight_job_state", Gauge, "1 for the state that the job is in.");
-const TASKS: Family = ("aklight_job_tasks", Gauge, "Tasks of the present run, or of the last one.");
+const TASKS: Family = ("aklight_job_tasks", Gauge, "Tasks of the current run, or of the last one.");
 const FINISHED: Family = ("aklight_job_finished_tasks", Gauge, "Finished tasks of that run.");
 const RUNS: Family = ("aklight_job_runs_total", Counter, "Runs whose output is published.");
 const ROWS: Family = ("aklight_job_rows_total", Counter, "Rows that the job has published.");
@@ -26,7 +26,7 @@ const RETRIES: Family = (
 );
 const DEAD: Family =
     ("aklight_job_dead_letters", Gauge, "Inputs for which a program has failed in every attempt.");
-const ANSWER: Family = (
+const RESULT_TIMESTAMP: Family = (
     "aklight_job_answer_timestamp_seconds",
     Gauge,
     "When the input of the last published run was frozen, in Unix time.",
@@ -46,24 +46,26 @@ const DONE: Family =
 const FAILED: Family =
     ("aklight_jobs_worker_tasks_failed_total", Counter, "Tasks that have failed.");
 
-/// Whether the rights allow reading the status of any job, or the job server's lease.
-pub(super) fn may_see_any(rights: &Rights) -> bool {
-    [&format!("{STATUS}/+"), SERVER].into_iter().any(|pattern| readable(rights, pattern).is_some())
+/// Whether the permissions allow reading the status of any job, or the job server's lease.
+pub(super) fn can_read_any(acl: &Acl) -> bool {
+    [&format!("{STATUS}/+"), SERVER]
+        .into_iter()
+        .any(|pattern| readable_pattern(acl, pattern).is_some())
 }
 
-/// Returns the metrics of the jobs whose status the caller may read, and of the job server if it may read the lease.
-pub(super) fn text(store: &Access) -> Result<String, StoreError> {
-    let rights = store.caller().rights()?;
+/// Returns the metrics of the jobs whose status the principal may read, and of the job server if it may read the lease.
+pub(super) fn text(store: &StoreHandle) -> Result<String, StoreError> {
+    let acl = store.principal().acl()?;
     let mut all = Exposition::default();
     let mut has_jobs = false;
-    if let Some(pattern) = readable(&rights, &format!("{STATUS}/+")) {
-        let found = store.newest(&[pattern])?;
+    if let Some(pattern) = readable_pattern(&acl, &format!("{STATUS}/+")) {
+        let found = store.latest(&[pattern])?;
         has_jobs = !found.is_empty();
-        store.show(&found, &mut |_, _, record: &Record<'_>| put_job(&mut all, record))?;
+        store.read_latest(&found, &mut |_, _, record: &Record<'_>| put_job(&mut all, record))?;
     }
-    if let Some(pattern) = readable(&rights, SERVER) {
+    if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
-        store.show(&store.newest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
+        store.read_latest(&store.latest(&[pattern])?, &mut |_, _, record: &Record<'_>| {
             lease = serde_json::from_slice::<Lease>(record.payload).ok();
         })?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
@@ -78,20 +80,21 @@ fn put_job(all: &mut Exposition, record: &Record<'_>) {
     let status = serde_json::from_slice::<Status>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
-    let labels = Labels::default().with("job_name", name);
+    let labels = Labels::default().with_label("job_name", name);
     for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
-        all.put(STATE, &labels.clone().with("state", state.as_str()), Some(value));
+        all.put(STATE, &labels.clone().with_label("state", state.as_str()), Some(value));
     }
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
-    let sum = |of: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + of(it) as f64);
+    let sum =
+        |count: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64);
     all.put(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     all.put(FINISHED, &labels, Some(sum(|stage| stage.done)));
     let Status { runs, rows, retries, dead, .. } = status;
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         all.put(family, &labels, Some(count as f64));
     }
-    all.put(ANSWER, &labels, status.answer_ts.map(|ms| ms as f64 / 1000.0));
+    all.put(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
 }
 
 fn put_server(all: &mut Exposition, lease: Option<Lease>) {
@@ -101,7 +104,7 @@ fn put_server(all: &mut Exposition, lease: Option<Lease>) {
     // A series must not appear twice, so only the last worker is reported if several have the same name.
     let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
     for (name, worker) in workers {
-        let labels = Labels::default().with("worker", name);
+        let labels = Labels::default().with_label("worker", name);
         all.put(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
         all.put(SLOTS, &labels, Some(worker.slots.into()));
         all.put(BUSY, &labels, Some(worker.busy.into()));

@@ -3,15 +3,17 @@
 //! The numbers of a queue come from its leader, so all brokers report the same values. The numbers of a worker come
 //! from its newest report. A worker is left out if it has ended or has not reported lately.
 
-use aklight_auth::{Permission, Rights};
-use aklight_common::queue::{Counts, QueueView};
+use aklight_auth::{Acl, Permission};
+use aklight_common::queue::{QueueCounts, QueueView};
 use aklight_common::record::Record;
-use aklight_common::worker::{BreakerState, REPORTS, Report, SHOWN_MS, names_in};
-use aklight_store::{Access, StoreError};
+use aklight_common::worker::{
+    BreakerState, REPORT_TTL_MS, REPORTS_PATTERN, WorkerReport, parse_topic,
+};
+use aklight_store::{StoreError, StoreHandle};
 
-use super::exposition::Kind::{Counter, Gauge};
+use super::exposition::MetricType::{Counter, Gauge};
 use super::exposition::{Exposition, Family, Labels};
-use crate::doors::http::families::readable;
+use crate::doors::http::container_metrics::readable_pattern;
 
 const MESSAGES: Family = ("aklight_queue_messages", Gauge, "Unfinished messages, by state.");
 const SENT: Family = ("aklight_queue_sent_total", Counter, "Messages that the queue has accepted.");
@@ -30,32 +32,35 @@ const RUNNING: Family = ("aklight_worker_running", Gauge, "Commands that the wor
 const SUCCEEDED: Family = ("aklight_worker_done_total", Counter, "Commands that have succeeded.");
 const FAILED: Family = ("aklight_worker_failed_total", Counter, "Commands that have failed.");
 
-/// Whether the rights cover at least one queue or worker.
-pub(super) fn may_see_any(rights: &Rights) -> bool {
-    rights.has_some(Permission::Work)
-        || ["$queue/+", REPORTS].into_iter().any(|pattern| readable(rights, pattern).is_some())
+/// Whether the permissions cover at least one queue or worker.
+pub(super) fn can_read_any(acl: &Acl) -> bool {
+    acl.has_any(Permission::Consume)
+        || ["$queue/+", REPORTS_PATTERN]
+            .into_iter()
+            .any(|pattern| readable_pattern(acl, pattern).is_some())
 }
 
-/// Returns the metrics of these queues, and of the workers whose reports the caller may read.
-pub(super) fn text(store: &Access, queues: &[QueueView]) -> Result<String, StoreError> {
+/// Returns the metrics of these queues, and of the workers whose reports the principal may read.
+pub(super) fn text(store: &StoreHandle, queues: &[QueueView]) -> Result<String, StoreError> {
     let now_ms = store.now_us() / 1000;
     let mut all = Exposition::default();
     queues.iter().for_each(|queue| put_queue(&mut all, queue, now_ms));
-    if let Some(pattern) = readable(&store.caller().rights()?, REPORTS) {
-        let mut reports = store.newest(&[pattern])?;
-        reports.retain(|newest| newest.time_us / 1000 + SHOWN_MS > now_ms);
-        store.show(&reports, &mut |_, _, record: &Record<'_>| put_worker(&mut all, record))?;
+    if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
+        let mut reports = store.latest(&[pattern])?;
+        reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);
+        store
+            .read_latest(&reports, &mut |_, _, record: &Record<'_>| put_worker(&mut all, record))?;
     }
     Ok(all.into_text())
 }
 
 fn put_queue(all: &mut Exposition, queue: &QueueView, now_ms: u64) {
-    let labels = Labels::default().with("queue", queue.name.as_str());
-    let Counts { sent, waiting, delayed, in_hand, moving, done } = queue.counts;
+    let labels = Labels::default().with_label("queue", queue.name.as_str());
+    let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = queue.counts;
     let states =
-        [("waiting", waiting), ("delayed", delayed), ("in_hand", in_hand), ("moving", moving)];
+        [("waiting", waiting), ("delayed", delayed), ("in_hand", in_flight), ("moving", moving)];
     for (state, count) in states {
-        all.put(MESSAGES, &labels.clone().with("state", state), Some(count as f64));
+        all.put(MESSAGES, &labels.clone().with_label("state", state), Some(count as f64));
     }
     for (family, count) in [(SENT, sent), (DONE, done), (SIZE, queue.bytes)] {
         all.put(family, &labels, Some(count as f64));
@@ -65,12 +70,12 @@ fn put_queue(all: &mut Exposition, queue: &QueueView, now_ms: u64) {
 }
 
 fn put_worker(all: &mut Exposition, record: &Record<'_>) {
-    let report = serde_json::from_slice::<Report>(record.payload).ok().filter(|it| !it.ended);
-    let Some((report, (queue, worker))) = report.zip(names_in(record.topic)) else { return };
-    let labels = Labels::default().with("queue", queue).with("worker", worker);
+    let report = serde_json::from_slice::<WorkerReport>(record.payload).ok().filter(|it| !it.ended);
+    let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else { return };
+    let labels = Labels::default().with_label("queue", queue).with_label("worker", worker);
     for state in BreakerState::ALL {
         let value = f64::from(u8::from(state == report.breaker));
-        all.put(BREAKER, &labels.clone().with("state", state.as_str()), Some(value));
+        all.put(BREAKER, &labels.clone().with_label("state", state.as_str()), Some(value));
     }
     all.put(JOBS, &labels, Some(report.jobs.into()));
     all.put(RUNNING, &labels, Some(report.running.into()));

@@ -5,29 +5,30 @@
 use std::collections::BTreeMap;
 
 use aklight_promql::Error;
-use aklight_store::Access;
+use aklight_store::StoreHandle;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::catalog::{ALERTS, BYTES_MAX, alert_labels};
-use super::fields::{Fields, Rules};
-use super::{Deadline, of_store, put};
-use crate::doors::http::families::{parse, readable};
+use super::params::{QueryParams, RulesParams};
+use super::{Deadline, put, store_error};
+use crate::doors::http::container_metrics::{parse_payload, readable_pattern};
 
 endpoint!(
     /// Returns the rules of all consumers, each with its alerts that are pending or firing.
-    rules, rules_form, "/api/v1/rules", Rules, all_rules
+    rules, rules_form, "/api/v1/rules", RulesParams, all_rules
 );
 
-/// Returns the newest payload of each topic of a pattern that the caller may read.
-fn newest(store: &Access, pattern: &str) -> Result<Vec<Value>, Error> {
+/// Returns the newest payload of each topic of a pattern that the principal may read.
+fn newest(store: &StoreHandle, pattern: &str) -> Result<Vec<Value>, Error> {
     let (mut payloads, mut bytes) = (Vec::new(), 0);
-    if let Some(pattern) = readable(&store.caller().rights().map_err(of_store)?, pattern) {
-        let topics = store.newest(&[pattern]).map_err(of_store)?;
-        let read = store.show(&topics, &mut |_, _, it| {
-            payloads.extend((bytes <= BYTES_MAX).then(|| parse(it.payload, &mut bytes)))
+    if let Some(pattern) = readable_pattern(&store.principal().acl().map_err(store_error)?, pattern)
+    {
+        let topics = store.latest(&[pattern]).map_err(store_error)?;
+        let read = store.read_latest(&topics, &mut |_, _, it| {
+            payloads.extend((bytes <= BYTES_MAX).then(|| parse_payload(it.payload, &mut bytes)))
         });
-        read.map_err(of_store)?;
+        read.map_err(store_error)?;
     }
     if bytes > BYTES_MAX {
         return Err(Error::Failed(format!(
@@ -37,11 +38,11 @@ fn newest(store: &Access, pattern: &str) -> Result<Vec<Value>, Error> {
     Ok(payloads)
 }
 
-fn all_rules(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_rules(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
     let store = deadline.store;
     let (consumers, alerts) = (newest(store, "consumers/+")?, newest(store, "alerts/#")?);
-    let working = consumers.iter().filter(|consumer| consumer["state"] == "working");
-    let names = working.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();
+    let active = consumers.iter().filter(|consumer| consumer["state"] == "working");
+    let names = active.filter_map(|consumer| consumer["rule_names"].as_array()).flatten();
     let mut by_rule: BTreeMap<_, _> =
         names.filter_map(|name| Some((name.as_str()?, Vec::new()))).collect();
     for alert in alerts.iter().filter(|it| it["state"] == "firing" || it["state"] == "pending") {
@@ -52,8 +53,8 @@ fn all_rules(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Resu
     let group = json!({
         "name": "AKLight", "file": "AKLight", "rules": rules, "interval": 1, "evaluationTime": 0, "lastEvaluation": now,
     });
-    let is_wanted = fields.all("type").all(|kind| kind != "record");
-    put(out, &json!({ "groups": Vec::from_iter(is_wanted.then_some(group)) }));
+    let is_selected = params.all("type").all(|kind| kind != "record");
+    put(out, &json!({ "groups": Vec::from_iter(is_selected.then_some(group)) }));
     Ok(())
 }
 

@@ -7,43 +7,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use aklight_promql::{Error, Labels, NAME};
 use serde_json::json;
 
-use super::catalog::{Catalog, Wanted, check_size, labels_bytes};
-use super::fields::{Fields, Named, Search, required};
+use super::catalog::{Catalog, SeriesFilter, check_size, labels_bytes};
+use super::params::{MetadataParams, QueryParams, SeriesParams, required};
 use super::{Deadline, put};
 
 endpoint!(
     /// Returns the labels of each matching series.
-    series, series_form, "/api/v1/series", Search, all_series
+    series, series_form, "/api/v1/series", SeriesParams, all_series
 );
 
 endpoint!(
     /// Returns the names of labels.
-    names, names_form, "/api/v1/labels", Search, all_names
+    names, names_form, "/api/v1/labels", SeriesParams, all_names
 );
 
 endpoint!(
     /// Returns the values of a label. Those of `__name__` are the names of the metrics.
-    values, values_form, "/api/v1/label/{name}/values", Search, all_values, "name"
+    values, values_form, "/api/v1/label/{name}/values", SeriesParams, all_values, "name"
 );
 
 endpoint!(
     /// Returns the type and the unit of each metric. Only the metrics of containers have a help text.
-    metadata, metadata_form, "/api/v1/metadata", Named, all_metadata
+    metadata, metadata_form, "/api/v1/metadata", MetadataParams, all_metadata
 );
 
 /// Returns the labels of the series that `match[]` and `start` select.
-fn found(
+fn matching_labels(
     deadline: Deadline<'_>,
-    fields: &Fields,
+    params: &QueryParams,
     only_names: bool,
 ) -> Result<BTreeSet<Labels>, Error> {
-    let (from_ms, mut selectors) = (fields.time("start")?.unwrap_or_default(), fields.selectors()?);
+    let (from_ms, mut selectors) = (params.time("start")?.unwrap_or_default(), params.selectors()?);
     let is_one_per_name = only_names && selectors.is_empty();
     selectors.resize_with(selectors.len().max(1), Vec::new);
     let (mut all, mut bytes) = (BTreeSet::new(), 0);
     for matchers in &selectors {
-        let catalog =
-            Catalog::find(deadline.store, Wanted { matchers, from_ms, is_one_per_name, deadline })?;
+        let catalog = Catalog::find(
+            deadline.store,
+            SeriesFilter { matchers, from_ms, is_one_per_name, deadline },
+        )?;
         for found in catalog {
             let size = labels_bytes(&found.labels);
             bytes += if all.insert(found.labels) { size } else { 0 };
@@ -56,40 +58,52 @@ fn found(
 fn put_sorted<T: Ord + serde::Serialize>(
     out: &mut Vec<u8>,
     items: impl IntoIterator<Item = T>,
-    fields: &Fields,
+    params: &QueryParams,
 ) -> Result<(), Error> {
-    let sorted = BTreeSet::from_iter(items).into_iter().take(fields.limit()?);
+    let sorted = BTreeSet::from_iter(items).into_iter().take(params.limit()?);
     put(out, &sorted.collect::<Vec<_>>());
     Ok(())
 }
 
-fn all_series(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    required("match[]", fields.all("match[]").next())?;
-    put_sorted(out, found(deadline, fields, false)?, fields)
+fn all_series(
+    deadline: Deadline<'_>,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    required("match[]", params.all("match[]").next())?;
+    put_sorted(out, matching_labels(deadline, params, false)?, params)
 }
 
-fn all_names(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    put_sorted(out, found(deadline, fields, false)?.iter().flat_map(Labels::keys), fields)
+fn all_names(deadline: Deadline<'_>, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+    put_sorted(out, matching_labels(deadline, params, false)?.iter().flat_map(Labels::keys), params)
 }
 
-fn all_values(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    let name = fields.all("name").next().unwrap_or_default();
+fn all_values(
+    deadline: Deadline<'_>,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    let name = params.all("name").next().unwrap_or_default();
     put_sorted(
         out,
-        found(deadline, fields, name == NAME)?.iter().filter_map(|it| it.get(name)),
-        fields,
+        matching_labels(deadline, params, name == NAME)?.iter().filter_map(|it| it.get(name)),
+        params,
     )
 }
 
-fn all_metadata(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
+fn all_metadata(
+    deadline: Deadline<'_>,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
     let catalog = Catalog::find(
         deadline.store,
-        Wanted { matchers: &[], from_ms: 0, is_one_per_name: true, deadline },
+        SeriesFilter { matchers: &[], from_ms: 0, is_one_per_name: true, deadline },
     )?;
-    let (wanted, limit, mut all) = (fields.all("metric").next(), fields.limit()?, BTreeMap::new());
+    let (metric, limit, mut all) = (params.all("metric").next(), params.limit()?, BTreeMap::new());
     for found in &catalog {
         let name = found.family();
-        if wanted.is_none_or(|wanted| wanted == name) && all.len() < limit {
+        if metric.is_none_or(|metric| metric == name) && all.len() < limit {
             all.insert(
                 name,
                 json!([{"type": found.kind, "unit": found.unit, "help": found.help()}]),

@@ -7,47 +7,47 @@
 //! alerts ─▶ the newest records of alerts and consumers
 //! ```
 //!
-//! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A caller sees
-//! the series whose topics it may read.
+//! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A principal
+//! sees the series whose topics it may read.
 
 /// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
-/// call `$answer`, which writes the field `data` of the JSON reply.
+/// call the given function, which writes the field `data` of the JSON response.
 macro_rules! endpoint {
     ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $answer:ident $(, $name:literal)?) => {
         $(#[$doc])*
         #[utoipa::path(get, path = $path,
             params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
-            responses((status = 200, description = "The answer", body = super::Success),
+            responses((status = 200, description = "The result", body = super::Success),
                 (status = 400, description = "The request is not valid", body = super::Failure),
                 (status = 422, description = "The query cannot be computed", body = super::Failure)))]
         pub(crate) async fn $get(request: super::Request) -> axum::response::Response {
-            request.answer($answer).await
+            request.respond($answer).await
         }
 
         $(#[$doc])*
         #[utoipa::path(post, path = $path,
             params($(($name = String, Path, description = "The name of a label", example = "job"))?),
             request_body(content = inline($fields), content_type = "application/x-www-form-urlencoded"),
-            responses((status = 200, description = "The answer", body = super::Success),
+            responses((status = 200, description = "The result", body = super::Success),
                 (status = 400, description = "The request is not valid", body = super::Failure),
                 (status = 422, description = "The query cannot be computed", body = super::Failure)))]
         pub(crate) async fn $post(request: super::Request) -> axum::response::Response {
-            request.answer($answer).await
+            request.respond($answer).await
         }
     };
 }
 
 pub(super) mod alerts;
 mod catalog;
-mod fields;
 pub(super) mod labels;
+mod params;
 pub(super) mod query;
 mod samples;
 
 use std::io::{self, Write};
 
 use aklight_promql::Error;
-use aklight_store::Access;
+use aklight_store::StoreHandle;
 use axum::Json;
 use axum::extract::{ConnectInfo, FromRef, FromRequest, FromRequestParts, RawPathParams};
 use axum::http::StatusCode;
@@ -57,11 +57,11 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
-use super::api::Api;
-use super::limited::Lease;
+use super::api::ApiLimits;
+use super::limits::ConnectionContext;
 use super::problem::Problem;
-use super::{Shared, Visitor, body};
-use fields::Fields;
+use super::{AuthenticatedStore, SharedState, body};
+use params::QueryParams;
 
 /// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only a few
 /// requests may read the log at a time.
@@ -77,13 +77,13 @@ const ERROR_CHARS_MAX: usize = 4096;
 /// Ends a request when its time is over, or its client has left.
 #[derive(Clone, Copy)]
 struct Deadline<'a> {
-    store: &'a Access,
+    store: &'a StoreHandle,
     at_us: u64,
     cancelled: &'a CancellationToken,
 }
 
 impl<'a> Deadline<'a> {
-    fn new(store: &'a Access, cancelled: &'a CancellationToken) -> Self {
+    fn new(store: &'a StoreHandle, cancelled: &'a CancellationToken) -> Self {
         Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000, cancelled }
     }
 
@@ -101,7 +101,7 @@ impl<'a> Deadline<'a> {
     }
 }
 
-/// An answer of the Prometheus API.
+/// A response of the Prometheus API.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "it describes JSON that is written by hand")]
 struct Success {
@@ -109,7 +109,7 @@ struct Success {
     status: String,
     /// As in Prometheus.
     data: Value,
-    /// Remarks, such as that only some samples were read.
+    /// Notes, such as that only some samples were read.
     #[schema(nullable = false)]
     infos: Option<Vec<String>>,
 }
@@ -128,45 +128,51 @@ struct Failure {
 
 /// A request with its parameters, collected from the path, the query string and the form in the body.
 pub(crate) struct Request {
-    api: Api,
-    store: Access,
-    lease: Lease,
-    fields: Fields,
+    api: ApiLimits,
+    store: StoreHandle,
+    conn: ConnectionContext,
+    params: QueryParams,
 }
 
-impl FromRequest<Shared> for Request {
+impl FromRequest<SharedState> for Request {
     type Rejection = Problem;
 
     async fn from_request(
         request: axum::extract::Request,
-        shared: &Shared,
+        state: &SharedState,
     ) -> Result<Self, Problem> {
         let (mut head, mut content) = request.into_parts();
-        let Visitor(store) = Visitor::from_request_parts(&mut head, shared).await?;
-        let lease = ConnectInfo::<Lease>::from_request_parts(&mut head, shared).await;
-        let ConnectInfo(lease) =
-            lease.map_err(|error| Problem::new(error.status(), error.body_text()))?;
-        let path = RawPathParams::from_request_parts(&mut head, shared).await;
-        let path = path.map_err(|error| Problem::nonsense(error.body_text()))?;
+        let AuthenticatedStore(store) =
+            AuthenticatedStore::from_request_parts(&mut head, state).await?;
+        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(&mut head, state).await;
+        let ConnectInfo(conn) =
+            conn.map_err(|error| Problem::new(error.status(), error.body_text()))?;
+        let path = RawPathParams::from_request_parts(&mut head, state).await;
+        let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
         let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
         let texts = [&form[..], head.uri.query().unwrap_or_default().as_bytes()];
-        let given = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
+        let decoded = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
         let pairs =
-            path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(given);
-        Ok(Self { api: Api::from_ref(shared), store, lease, fields: Fields(pairs.collect()) })
+            path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(decoded);
+        Ok(Self {
+            api: ApiLimits::from_ref(state),
+            store,
+            conn,
+            params: QueryParams(pairs.collect()),
+        })
     }
 }
 
 impl Request {
-    /// Replies with a success object whose field `data` is written by the function `data`, or with an error.
-    async fn answer(
+    /// Responds with a success object whose field `data` is written by the function `data`, or with an error.
+    async fn respond(
         self,
-        data: fn(Deadline<'_>, &Fields, &mut Vec<u8>) -> Result<(), Error>,
+        data: fn(Deadline<'_>, &QueryParams, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Response {
-        let Self { api, store, lease, fields } = self;
-        let read = api.read(store, &lease, move |store, cancelled| {
+        let Self { api, store, conn, params } = self;
+        let read = api.read(store, &conn, move |store, cancelled| {
             let mut out = br#"{"status":"success","data":"#.to_vec();
-            data(Deadline::new(store, cancelled), &fields, &mut out).map_err(problem)?;
+            data(Deadline::new(store, cancelled), &params, &mut out).map_err(problem)?;
             if is_too_large(&out) {
                 return Err(problem(Error::Failed(format!(
                     "the response has over {} MiB: select fewer series, or use a longer step",
@@ -190,12 +196,12 @@ impl Request {
 
 fn problem(error: Error) -> Problem {
     match error {
-        Error::Invalid(text) => Problem::nonsense(text),
+        Error::Invalid(text) => Problem::bad_request(text),
         Error::Failed(text) => {
             let text: String = text.chars().take(ERROR_CHARS_MAX).collect();
             Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text)
         }
-        Error::Source(error) => match error.downcast::<aklight_store::StoreError>() {
+        Error::Querier(error) => match error.downcast::<aklight_store::StoreError>() {
             Ok(error) => (*error).into(),
             Err(error) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
         },
@@ -203,8 +209,8 @@ fn problem(error: Error) -> Problem {
 }
 
 /// Wraps an error of the store in the error type of the PromQL evaluator.
-fn of_store(error: impl Into<aklight_store::StoreError>) -> Error {
-    Error::Source(Box::new(error.into()))
+fn store_error(error: impl Into<aklight_store::StoreError>) -> Error {
+    Error::Querier(Box::new(error.into()))
 }
 
 /// Whether a response has passed the size limit. Writers then stop, and the client gets an error instead.

@@ -2,48 +2,52 @@
 
 use std::io::Write;
 
-use aklight_promql::{Error, Labels, Line, QueryResult, Steps};
+use aklight_promql::{Error, Labels, QueryResult, ResultSeries, Steps};
 use axum::Json;
 use serde_json::{Value, json};
 
-use super::fields::{Fields, Instant, Range, required};
-use super::samples::Log;
+use super::params::{InstantParams, QueryParams, RangeParams, required};
+use super::samples::LogQuerier;
 use super::{Deadline, is_too_large, put};
 
 /// The Prometheus version that AKLight reports and imitates. Grafana uses it to decide which requests to send.
 const PROMETHEUS: &str = "2.42.0";
 
-const THINNED: &str = "This range has many samples or is older than the retention, so it was computed from some of the samples or from hourly values.";
+const DOWNSAMPLED_INFO: &str = "This range has many samples or is older than the retention, so it was computed from some of the samples or from hourly values.";
 
 endpoint!(
     /// Computes PromQL at one time.
-    instant, instant_form, "/api/v1/query", Instant, at_one_time
+    instant, instant_form, "/api/v1/query", InstantParams, instant_query
 );
 
 endpoint!(
     /// Computes PromQL at evenly spaced times.
-    range, range_form, "/api/v1/query_range", Range, over_time
+    range, range_form, "/api/v1/query_range", RangeParams, range_query
 );
 
-/// Says which release of Prometheus this API follows.
+/// Returns the Prometheus version that this API is compatible with.
 #[utoipa::path(get, path = "/api/v1/status/buildinfo",
-    responses((status = 200, description = "The answer", body = super::Success)))]
-pub(crate) async fn build() -> Json<Value> {
+    responses((status = 200, description = "The result", body = super::Success)))]
+pub(crate) async fn build_info() -> Json<Value> {
     let revision = concat!("AKLight ", env!("CARGO_PKG_VERSION"));
     Json(json!({"status": "success", "data": {"version": PROMETHEUS, "revision": revision}}))
 }
 
-fn at_one_time(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    let ms = fields.time("time")?.unwrap_or((deadline.store.now_us() / 1000).cast_signed());
-    let mut log = Log::new(deadline);
-    let only = |line: &Line| line.values[0].unwrap_or(f64::NAN);
-    match fields.query()?.at(ms, &mut log)? {
+fn instant_query(
+    deadline: Deadline<'_>,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    let ms = params.time("time")?.unwrap_or((deadline.store.now_us() / 1000).cast_signed());
+    let mut querier = LogQuerier::new(deadline);
+    let only = |line: &ResultSeries| line.values[0].unwrap_or(f64::NAN);
+    match params.query()?.instant_query(ms, &mut querier)? {
         QueryResult::Scalar(line) => result(out, "scalar", |out| point(out, ms, only(&line))),
         QueryResult::Text(text) => {
             result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text)))
         }
-        QueryResult::Vector(lines) => result(out, "vector", |out| {
-            list(out, &lines, |out, it| {
+        QueryResult::Vector(series_list) => result(out, "vector", |out| {
+            list(out, &series_list, |out, it| {
                 labelled(out, &it.labels, "value", |out| point(out, ms, only(it)))
             });
         }),
@@ -54,28 +58,34 @@ fn at_one_time(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Re
             );
         }
     }
-    remark(out, &log);
+    write_infos(out, &querier);
     Ok(())
 }
 
-fn over_time(deadline: Deadline<'_>, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, fields.time(name)?));
-    let steps = Steps::new(start_ms?, end_ms?, required("step", fields.step()?)?)?;
-    let mut log = Log::new(deadline);
-    let lines = fields.query()?.over(steps, &mut log)?;
+fn range_query(
+    deadline: Deadline<'_>,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
+    let steps = Steps::new(start_ms?, end_ms?, required("step", params.step()?)?)?;
+    let mut querier = LogQuerier::new(deadline);
+    let series_list = params.query()?.range_query(steps, &mut querier)?;
     let present = |(ms, value): (i64, &Option<f64>)| Some((ms, (*value)?));
     matrix(
         out,
-        lines.iter().map(|it| (&it.labels, steps.times().zip(&it.values).filter_map(present))),
+        series_list
+            .iter()
+            .map(|it| (&it.labels, steps.times().zip(&it.values).filter_map(present))),
     );
-    remark(out, &log);
+    write_infos(out, &querier);
     Ok(())
 }
 
-fn remark(out: &mut Vec<u8>, log: &Log<'_>) {
-    if log.is_thinned {
+fn write_infos(out: &mut Vec<u8>, querier: &LogQuerier<'_>) {
+    if querier.is_downsampled {
         out.extend_from_slice(b",\"infos\":");
-        put(out, &[THINNED]);
+        put(out, &[DOWNSAMPLED_INFO]);
     }
 }
 

@@ -1,11 +1,11 @@
 //! `GET /openapi.json`: describes all routes in OpenAPI 3.1.
 //!
 //! The description of a route has two sources. The `#[utoipa::path]` of its handler gives the summary, the parameters,
-//! the body and the handler's own replies. Its row in the table of routes gives the parts that many routes share: the
-//! credentials, the right, and the common errors.
+//! the body and the handler's own responses. Its row in the table of routes gives the parts that many routes share: the
+//! credentials, the permission, and the common errors.
 //!
-//! The document is built for the first request, so a broker that is never asked for it spends no time or memory on it.
-//! `.ci/openapi` checks that a broker replies as the document says.
+//! The document is built for the first request, so a broker that never serves it spends no time or memory on it.
+//! `.ci/openapi` checks that a broker responds as documented.
 
 use std::sync::LazyLock;
 
@@ -15,17 +15,17 @@ use serde_json::{Value, json};
 use utoipa::PartialSchema;
 
 use super::{Route, routes};
-use crate::doors::http::admission::Needs;
+use crate::doors::http::auth_layer::RoutePolicy;
 use crate::doors::http::credential::SESSION_HEADER;
-use crate::doors::http::problem::{self, Details};
+use crate::doors::http::problem::{self, ProblemDetails};
 
-const ABOUT: &str = "The HTTP interface of an AKLight broker. MONITORING.md describes the topics and payloads.
+const API_DESCRIPTION: &str = "The HTTP interface of an AKLight broker. MONITORING.md describes the topics and payloads.
 
-A closed broker needs a credential for every route whose security is not empty. An open broker ignores credentials.
+When authentication is required, every route whose security is not empty needs a credential. Otherwise credentials are ignored.
 
-Requests from pages of other sites, and requests to names that an open broker does not know (`--http-hosts`, \
+Cross-site requests, and, with authentication off, requests to unknown host names (`--http-hosts`, \
 `--public-url`), are refused with 403. Only `/livez`, `/readyz`, the public keys, this description and the files of \
-the page are available under every name.
+the web UI are available under every name.
 
 Errors have the form of RFC 9457, unless a route implements a protocol that has its own form.";
 
@@ -38,29 +38,29 @@ const SECTIONS: [(&str, &[&str]); 5] = [
     ("Cluster", &["cluster", "fault", "debug", "livez", "readyz"]),
     (OTHER_SECTION, &[]),
 ];
-const OTHER_SECTION: &str = "SQS and pages";
+const OTHER_SECTION: &str = "SQS and web UI";
 
 /// Returns this description.
 #[utoipa::path(get, path = "/openapi.json",
     responses((status = 200, description = "An OpenAPI document", body = Object)))]
-pub(super) async fn answer() -> impl IntoResponse {
+pub(super) async fn handler() -> impl IntoResponse {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| document().to_string());
     ([(CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
 }
 
 fn document() -> Value {
-    let (mut paths, mut schemas) = (json!({}), json!({ "Problem": Details::schema() }));
+    let (mut paths, mut schemas) = (json!({}), json!({ "Problem": ProblemDetails::schema() }));
     for route in routes() {
         let (method, path) = (route.method.to_lowercase(), route.path.replace("{*", "{"));
-        let mut own = json!((route.describe)());
-        let mut operation = own["paths"][&path][&method].take();
+        let mut route_doc = json!((route.describe)());
+        let mut operation = route_doc["paths"][&path][&method].take();
         debug_assert!(operation.is_object(), "the handler of {method} {path} names another route");
         complete(&mut operation, &route);
         paths[path][method] = operation;
-        for (name, schema) in own["components"]["schemas"].as_object().into_iter().flatten() {
-            let known = &mut schemas[name];
-            debug_assert!(known.is_null() || known == schema, "two schemas are named {name}");
-            *known = schema.clone();
+        for (name, schema) in route_doc["components"]["schemas"].as_object().into_iter().flatten() {
+            let existing = &mut schemas[name];
+            debug_assert!(existing.is_null() || existing == schema, "two schemas are named {name}");
+            *existing = schema.clone();
         }
     }
     let schemes = security_schemes();
@@ -70,7 +70,7 @@ fn document() -> Value {
         "info": {
             "title": "AKLight broker",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": ABOUT,
+            "description": API_DESCRIPTION,
             "license": { "name": env!("CARGO_PKG_LICENSE") },
         },
         "security": names.map(|name| json!({ name: [] })).collect::<Value>(),
@@ -90,39 +90,45 @@ fn complete(operation: &mut Value, route: &Route) {
     operation["tags"] = json!([section.map_or(OTHER_SECTION, |(heading, _)| heading)]);
     // A summary is plain text, but a doc comment is Markdown.
     operation["summary"] = operation["summary"].as_str().map(|text| text.replace('`', "")).into();
-    if matches!(route.needs, Needs::Nothing | Needs::Login) {
+    if matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login) {
         operation["security"] = json!([]);
     }
     let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
     for (status, meaning) in common_errors(operation, route) {
-        let reply = &mut operation["responses"][status];
-        if reply.is_null() {
-            reply["description"] = meaning.into();
+        let response = &mut operation["responses"][status];
+        if response.is_null() {
+            response["description"] = meaning.into();
         }
-        reply["content"][problem::KIND] = problem.clone();
+        response["content"][problem::PROBLEM_JSON] = problem.clone();
     }
-    for (status, reply) in operation["responses"].as_object_mut().into_iter().flatten() {
-        if status.starts_with(['4', '5']) && reply["content"].is_null() {
-            reply["content"][problem::KIND] = problem.clone();
+    for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
+        if status.starts_with(['4', '5']) && response["content"].is_null() {
+            response["content"][problem::PROBLEM_JSON] = problem.clone();
         }
     }
 }
 
 /// Returns the status and the meaning of each error that a route can return independently of its handler.
 fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)> {
-    let forbidden = match route.needs {
-        Needs::Nothing => None,
-        Needs::Login | Needs::Account => Some("The request is not allowed".to_owned()),
-        Needs::SomeRight(permission) => {
-            Some(format!("The request is not allowed. It needs a right `{permission} PATTERN`"))
+    let forbidden = match route.policy {
+        RoutePolicy::Public => None,
+        RoutePolicy::Login | RoutePolicy::Authenticated => {
+            Some("The request is not allowed".to_owned())
         }
-        Needs::SomeRightOf(permissions) => {
-            let rights: Vec<_> = permissions.iter().map(|one| format!("`{one} PATTERN`")).collect();
-            Some(format!("The request is not allowed. It needs a right {}", rights.join(" or ")))
+        RoutePolicy::AnyTopic(permission) => Some(format!(
+            "The request is not allowed. It needs the permission `{permission} PATTERN`"
+        )),
+        RoutePolicy::AnyPermission(permissions) => {
+            let names: Vec<_> =
+                permissions.iter().map(|permission| format!("`{permission} PATTERN`")).collect();
+            Some(format!(
+                "The request is not allowed. It needs the permission {}",
+                names.join(" or ")
+            ))
         }
-        Needs::Right(permission, topics) => {
-            Some(format!("The request is not allowed. It needs the right `{permission} {topics}`"))
-        }
+        RoutePolicy::AllTopics(permission, topics) => Some(format!(
+            "The request is not allowed. It needs the permission `{permission} {topics}`"
+        )),
     };
     let (is_checked, has_name) = (forbidden.is_some(), route.path.contains('{'));
     // The routes for topics and queues read JSON whatever the body's type is.
@@ -131,10 +137,14 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
     let errors = [
         ("400", is_checked || has_name, "The request is not valid"),
         ("401", is_checked, "The credential is missing or not valid"),
-        ("404", has_name, "Nothing has this name"),
+        ("404", has_name, "Not found"),
         ("415", takes_json, "The body is not declared as `application/json`"),
-        ("429", is_checked, "The caller has reached a limit. `Retry-After` says how long to wait"),
-        ("500", is_checked, "This broker is damaged"),
+        (
+            "429",
+            is_checked,
+            "A rate or connection limit was reached. Retry after the time in `Retry-After`",
+        ),
+        ("500", is_checked, "Internal error or corrupt data"),
         ("503", is_checked, "The request cannot be served now: try again"),
     ];
     let errors = errors.into_iter().filter(|(_, can_occur, _)| *can_occur);

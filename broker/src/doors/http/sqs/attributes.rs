@@ -9,14 +9,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use aklight_common::limits::HEADER_NAME_BYTES_MAX;
-use aklight_common::record::{Extras, ExtrasBuf};
+use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::fault::Fault;
+use super::error::SqsError;
 
 /// The header that stores the `MessageGroupId` of a message in a standard queue. The record's key is not used for this,
 /// because messages with the same key are delivered in order.
@@ -38,7 +38,7 @@ const TYPE_BYTES_MAX: usize = 256;
 /// An attribute as a client sends it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Given {
+pub(super) struct MessageAttributeValue {
     data_type: String,
     string_value: Option<String>,
     binary_value: Option<String>,
@@ -57,28 +57,34 @@ struct Attribute<'a> {
 
 impl<'a> Attributes<'a> {
     /// Checks the attributes that a client has sent.
-    pub(super) fn check(given: &'a BTreeMap<String, Given>) -> Result<Self, Fault> {
-        if given.len() > ATTRIBUTES_MAX {
-            return Err(Fault::invalid(format!(
+    pub(super) fn check(
+        input: &'a BTreeMap<String, MessageAttributeValue>,
+    ) -> Result<Self, SqsError> {
+        if input.len() > ATTRIBUTES_MAX {
+            return Err(SqsError::invalid(format!(
                 "A message has at most {ATTRIBUTES_MAX} attributes."
             )));
         }
         let mut all = BTreeMap::new();
-        for (name, given) in given {
+        for (name, input) in input {
             check_name(name)?;
-            all.insert(name.as_str(), given.check(name)?);
+            all.insert(name.as_str(), input.check(name)?);
         }
         Ok(Self(all))
     }
 
-    /// Returns the attributes that these headers store, if their names are `wanted`. If a name occurs twice, the last
-    /// header wins.
-    pub(super) fn read(extras: Extras<'a>, wanted: impl Fn(&str) -> bool) -> Self {
-        let types = extras.headers().find(|(name, _)| *name == TYPES);
+    /// Returns the attributes that these headers store, if their names pass `is_selected`. If a name occurs twice, the
+    /// last header wins.
+    pub(super) fn read(
+        record_attributes: RecordAttributes<'a>,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Self {
+        let types = record_attributes.headers().find(|(name, _)| *name == TYPES);
         let types = types.and_then(|(_, json)| serde_json::from_slice(json).ok());
         let types: BTreeMap<String, String> = types.unwrap_or_default();
         let is_attribute = |name: &str| !name.starts_with('$') && !name.starts_with(OWN_PREFIX);
-        let headers = extras.headers().filter(|(name, _)| is_attribute(name) && wanted(name));
+        let headers =
+            record_attributes.headers().filter(|(name, _)| is_attribute(name) && is_selected(name));
         let attributes = headers.map(|(name, value)| {
             let kind = types.get(name).map_or(STRING.into(), |kind| kind.clone().into());
             let mut attribute = Attribute { kind, value: value.into() };
@@ -91,16 +97,16 @@ impl<'a> Attributes<'a> {
     }
 
     /// Adds the headers that store these attributes.
-    pub(super) fn write(&self, extras: &mut ExtrasBuf) {
+    pub(super) fn write(&self, record_attributes: &mut RecordAttributesBuf) {
         let mut types = serde_json::Map::new();
         for (name, Attribute { kind, value }) in &self.0 {
-            extras.push(name, value);
+            record_attributes.push(name, value);
             if kind != STRING {
                 types.insert((*name).to_owned(), kind.as_ref().into());
             }
         }
         if !types.is_empty() {
-            extras.push(TYPES, serde_json::Value::Object(types).to_string().as_bytes());
+            record_attributes.push(TYPES, serde_json::Value::Object(types).to_string().as_bytes());
         }
     }
 
@@ -120,7 +126,10 @@ impl<'a> Attributes<'a> {
 
     /// Returns the bytes that count towards the size of the message.
     pub(super) fn bytes(&self) -> usize {
-        self.0.iter().map(|(name, own)| name.len() + own.kind.len() + own.value.len()).sum()
+        self.0
+            .iter()
+            .map(|(name, attribute)| name.len() + attribute.kind.len() + attribute.value.len())
+            .sum()
     }
 
     /// Returns the checksum that SDKs verify, if there are attributes. Its input is described in "Calculating the MD5
@@ -152,7 +161,7 @@ impl Serialize for Attributes<'_> {
 
 impl Attribute<'_> {
     fn is_binary(&self) -> bool {
-        family(&self.kind) == BINARY
+        base_type(&self.kind) == BINARY
     }
 }
 
@@ -169,13 +178,13 @@ impl Serialize for Attribute<'_> {
     }
 }
 
-impl Given {
-    fn check(&self, name: &str) -> Result<Attribute<'_>, Fault> {
-        let invalid = |what| Fault::invalid(format!("The message attribute '{name}' {what}."));
+impl MessageAttributeValue {
+    fn check(&self, name: &str) -> Result<Attribute<'_>, SqsError> {
+        let invalid = |what| SqsError::invalid(format!("The message attribute '{name}' {what}."));
         let kind = self.data_type.as_str();
         let text = self.string_value.as_deref().filter(|text| is_allowed_text(text));
         let is_number = |text: &&str| text.parse::<f64>().is_ok_and(f64::is_finite);
-        let (value, needs): (Option<Cow<'_, [u8]>>, _) = match family(kind) {
+        let (value, requirement): (Option<Cow<'_, [u8]>>, _) = match base_type(kind) {
             _ if kind.len() > TYPE_BYTES_MAX => return Err(invalid("has too long a type")),
             STRING => (
                 text.map(|text| text.as_bytes().into()),
@@ -197,17 +206,17 @@ impl Given {
                 "has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and String",
             ),
         };
-        let value = value.filter(|value| !value.is_empty()).ok_or_else(|| invalid(needs))?;
+        let value = value.filter(|value| !value.is_empty()).ok_or_else(|| invalid(requirement))?;
         Ok(Attribute { kind: kind.into(), value })
     }
 }
 
 /// Returns a type without its custom label: `Number` for `Number.float`.
-fn family(kind: &str) -> &str {
-    kind.split_once('.').map_or(kind, |(family, _)| family)
+fn base_type(kind: &str) -> &str {
+    kind.split_once('.').map_or(kind, |(base_type, _)| base_type)
 }
 
-fn check_name(name: &str) -> Result<(), Fault> {
+fn check_name(name: &str) -> Result<(), SqsError> {
     let is_reserved = name.split_once('.').is_some_and(|(first, _)| {
         first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon")
     });
@@ -220,7 +229,7 @@ fn check_name(name: &str) -> Result<(), Fault> {
     } else {
         return Ok(());
     };
-    Err(Fault::invalid(format!("The message attribute name '{name}' is invalid. {rule}")))
+    Err(SqsError::invalid(format!("The message attribute name '{name}' is invalid. {rule}")))
 }
 
 /// Whether SQS allows a text in a message. It allows the characters of XML 1.0.
@@ -233,7 +242,7 @@ pub(super) fn is_allowed_text(text: &str) -> bool {
 pub(super) struct Checksum([u8; 16]);
 
 impl Checksum {
-    pub(super) fn of(bytes: &[u8]) -> Self {
+    pub(super) fn compute(bytes: &[u8]) -> Self {
         Self(Md5::digest(bytes).into())
     }
 }
@@ -250,11 +259,11 @@ mod tests {
 
     use super::*;
 
-    fn given(json: &Value) -> BTreeMap<String, Given> {
+    fn parse_attributes(json: &Value) -> BTreeMap<String, MessageAttributeValue> {
         serde_json::from_value(json.clone()).expect("attributes")
     }
 
-    fn of_all_types() -> Value {
+    fn all_types() -> Value {
         json!({
             "size": {"DataType": "Number.int", "StringValue": "17"},
             "Icon": {"DataType": "Binary", "BinaryValue": "AP8Q"},
@@ -264,36 +273,39 @@ mod tests {
 
     #[test]
     fn the_checksums_are_those_that_sdks_compute() {
-        let given = given(&of_all_types());
-        let md5 = Attributes::check(&given).expect("valid").md5();
+        let input = parse_attributes(&all_types());
+        let md5 = Attributes::check(&input).expect("valid").md5();
         assert_eq!(json!(md5), "1c44ddea726929239c4168744e05dfdd");
-        assert_eq!(json!(Checksum::of(b"a")), "0cc175b9c0f1b6a831c399e269772661");
+        assert_eq!(json!(Checksum::compute(b"a")), "0cc175b9c0f1b6a831c399e269772661");
     }
 
     #[test]
     fn attributes_are_received_as_they_were_sent_and_are_plain_headers() {
-        let (given, mut extras) = (given(&of_all_types()), ExtrasBuf::default());
-        Attributes::check(&given).expect("valid").write(&mut extras);
-        assert_eq!(json!(Attributes::read(extras.get(), |_| true)), of_all_types());
-        assert!(extras.get().headers().any(|header| header == ("name", "Zoë".as_bytes())));
+        let (input, mut record_attributes) =
+            (parse_attributes(&all_types()), RecordAttributesBuf::default());
+        Attributes::check(&input).expect("valid").write(&mut record_attributes);
+        assert_eq!(json!(Attributes::read(record_attributes.get(), |_| true)), all_types());
+        assert!(
+            record_attributes.get().headers().any(|header| header == ("name", "Zoë".as_bytes()))
+        );
     }
 
     #[test]
-    fn the_headers_of_other_doors_are_attributes() {
-        let mut extras = ExtrasBuf::default();
-        extras.push("$delay", b"5");
-        extras.push("text", b"a");
-        extras.push("bytes", b"\xff");
-        extras.push(TYPES, br#"{"bytes": "Number"}"#);
+    fn headers_of_other_protocols_are_attributes() {
+        let mut record_attributes = RecordAttributesBuf::default();
+        record_attributes.push("$delay", b"5");
+        record_attributes.push("text", b"a");
+        record_attributes.push("bytes", b"\xff");
+        record_attributes.push(TYPES, br#"{"bytes": "Number"}"#);
         let expected = json!({
             "text": {"DataType": "String", "StringValue": "a"},
             "bytes": {"DataType": "Binary", "BinaryValue": "/w=="},
         });
-        assert_eq!(json!(Attributes::read(extras.get(), |_| true)), expected);
+        assert_eq!(json!(Attributes::read(record_attributes.get(), |_| true)), expected);
     }
 
     #[test]
-    fn invalid_attributes_are_refused() {
+    fn invalid_attributes_are_rejected() {
         for (name, kind, value) in [
             ("$delay", "String", "1"),
             ("sqs:types", "String", "1"),
@@ -306,8 +318,8 @@ mod tests {
             ("a", "Number", "NaN"),
             ("a", "Binary", "AP8Q"),
         ] {
-            let given = given(&json!({name: {"DataType": kind, "StringValue": value}}));
-            assert!(Attributes::check(&given).is_err(), "{name} {kind} {value}");
+            let input = parse_attributes(&json!({name: {"DataType": kind, "StringValue": value}}));
+            assert!(Attributes::check(&input).is_err(), "{name} {kind} {value}");
         }
     }
 }

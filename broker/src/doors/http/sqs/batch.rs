@@ -1,21 +1,21 @@
-//! The code that the three batch actions share: the rules for entry ids, and an answer with a result for each entry.
+//! The code that the three batch actions share: the rules for entry ids, and a response with a result for each entry.
 
 use std::fmt;
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::call::{SqsResult, reply};
-use super::fault::{Code, Fault};
+use super::error::{SqsError, SqsErrorCode};
 use super::names;
+use super::request::{SqsResult, json_response};
 
-/// The maximum number of entries of a batch, and of messages in an answer. Amazon SQS has the same limit.
+/// The maximum number of entries of a batch, and of messages in a response. Amazon SQS has the same limit.
 pub(super) const ENTRIES_MAX: u32 = 10;
 
 /// The parameters of a batch action.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", bound = "T: Deserialize<'de>")]
-pub(super) struct Batch<T> {
+pub(super) struct BatchRequest<T> {
     pub(super) queue_url: String,
     #[serde(default = "Vec::new", deserialize_with = "entries")]
     pub(super) entries: Vec<T>,
@@ -49,29 +49,29 @@ fn entries<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Ve
     from.deserialize_seq(Entries(Vec::new()))
 }
 
-impl<T> Batch<T> {
+impl<T> BatchRequest<T> {
     /// Checks the number and the ids of the entries. `action` is the name of the action, for the error.
-    pub(super) fn check(&self, action: &str, id: impl Fn(&T) -> &str) -> Result<(), Fault> {
+    pub(super) fn check(&self, action: &str, id: impl Fn(&T) -> &str) -> Result<(), SqsError> {
         let count = self.entries.len();
         if count == 0 {
             let text = format!("There should be at least one {action}RequestEntry in the request.");
-            return Err(Fault::new(Code::EmptyBatchRequest, text));
+            return Err(SqsError::new(SqsErrorCode::EmptyBatchRequest, text));
         }
         if count > ENTRIES_MAX as usize {
             let text = format!(
                 "Maximum number of entries per request are {ENTRIES_MAX}. You have sent {count}."
             );
-            return Err(Fault::new(Code::TooManyEntriesInBatchRequest, text));
+            return Err(SqsError::new(SqsErrorCode::TooManyEntriesInBatchRequest, text));
         }
-        for (index, own) in self.entries.iter().map(&id).enumerate() {
-            if !names::is_word(own) {
+        for (index, entry_id) in self.entries.iter().map(&id).enumerate() {
+            if !names::is_identifier(entry_id) {
                 let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 letters long.";
-                return Err(Fault::new(Code::InvalidBatchEntryId, text));
+                return Err(SqsError::new(SqsErrorCode::InvalidBatchEntryId, text));
             }
-            if self.entries[..index].iter().any(|earlier| id(earlier) == own) {
-                return Err(Fault::new(
-                    Code::BatchEntryIdsNotDistinct,
-                    format!("Id {own} repeated."),
+            if self.entries[..index].iter().any(|earlier| id(earlier) == entry_id) {
+                return Err(SqsError::new(
+                    SqsErrorCode::BatchEntryIdsNotDistinct,
+                    format!("Id {entry_id} repeated."),
                 ));
             }
         }
@@ -79,24 +79,24 @@ impl<T> Batch<T> {
     }
 }
 
-/// The answer to a batch action. `T` is the result of one entry, with its id.
+/// The response to a batch action. `T` is the result of one entry, with its id.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Results<'a, T> {
+pub(super) struct BatchResults<'a, T> {
     successful: Vec<T>,
-    failed: Vec<Failed<'a>>,
+    failed: Vec<BatchErrorEntry<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Failed<'a> {
+struct BatchErrorEntry<'a> {
     id: &'a str,
     sender_fault: bool,
     code: String,
     message: String,
 }
 
-impl<'a, T: Serialize> Results<'a, T> {
+impl<'a, T: Serialize> BatchResults<'a, T> {
     pub(super) fn new() -> Self {
         Self { successful: Vec::with_capacity(ENTRIES_MAX as usize), failed: Vec::new() }
     }
@@ -107,12 +107,12 @@ impl<'a, T: Serialize> Results<'a, T> {
 
     /// Reports that the client's entry is invalid. This is not used for errors of the broker. Those fail the whole
     /// request, so that SDKs retry it.
-    pub(super) fn fail(&mut self, id: &'a str, fault: Fault) {
-        let (code, message) = (fault.code.query_name(), fault.text);
-        self.failed.push(Failed { id, sender_fault: true, code, message });
+    pub(super) fn fail(&mut self, id: &'a str, error: SqsError) {
+        let (code, message) = (error.code.query_name(), error.text);
+        self.failed.push(BatchErrorEntry { id, sender_fault: true, code, message });
     }
 
-    pub(super) fn reply(&self) -> SqsResult {
-        reply(self)
+    pub(super) fn to_response(&self) -> SqsResult {
+        json_response(self)
     }
 }

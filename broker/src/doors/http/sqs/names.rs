@@ -14,7 +14,7 @@ use std::fmt;
 use aklight_common::queue::{NAME_BYTES_MAX, QueueName, Receipt};
 use serde::{Serialize, Serializer};
 
-use super::fault::{Code, Fault};
+use super::error::{SqsError, SqsErrorCode};
 
 /// The account in every URL and ARN. The documentation of AWS uses this number in its examples.
 pub(super) const ACCOUNT: &str = "123456789012";
@@ -26,28 +26,29 @@ pub(super) fn is_fifo(name: &QueueName) -> bool {
 }
 
 /// Whether a text has only letters, digits, `-` and `_`, and has a length that is valid for a queue's name.
-pub(super) fn is_word(text: &str) -> bool {
+pub(super) fn is_identifier(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// Checks the name for a new queue. SQS allows a dot only in the ending `.fifo`.
-pub(super) fn for_new_queue(name: &str) -> Result<QueueName, Fault> {
-    let checked = name.parse().ok().filter(|_| is_word(name.strip_suffix(FIFO).unwrap_or(name)));
+pub(super) fn for_new_queue(name: &str) -> Result<QueueName, SqsError> {
+    let checked =
+        name.parse().ok().filter(|_| is_identifier(name.strip_suffix(FIFO).unwrap_or(name)));
     checked.ok_or_else(|| {
-        Fault::invalid(
+        SqsError::invalid(
             "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
         )
     })
 }
 
 /// Returns the name in a queue's URL. A name alone is accepted too.
-pub(super) fn in_url(url: &str) -> Option<QueueName> {
+pub(super) fn parse_queue_url(url: &str) -> Option<QueueName> {
     url.trim_end_matches('/').rsplit('/').next()?.parse().ok()
 }
 
 /// Returns the name in a queue's ARN.
-pub(super) fn in_arn(arn: &str) -> Option<QueueName> {
+pub(super) fn parse_queue_arn(arn: &str) -> Option<QueueName> {
     arn.strip_prefix("arn:")?.rsplit_once(':')?.1.parse().ok()
 }
 
@@ -68,24 +69,24 @@ impl Serialize for MessageId<'_> {
     }
 }
 
-/// A receipt with the name of its queue. Without the name, it could delete a message of another queue by mistake.
-pub(super) struct Handle<'a>(pub(super) &'a QueueName, pub(super) Receipt);
+/// A receipt with the name of its queue. Without the name, it could delete a message of another queue by accident.
+pub(super) struct ReceiptHandle<'a>(pub(super) &'a QueueName, pub(super) Receipt);
 
-impl Serialize for Handle<'_> {
+impl Serialize for ReceiptHandle<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{}/{}", self.0, self.1))
     }
 }
 
 /// Returns the receipt in a handle, if the handle is for one message of this queue.
-pub(super) fn in_handle(queue: &QueueName, handle: &str) -> Option<Receipt> {
+pub(super) fn parse_receipt_handle(queue: &QueueName, handle: &str) -> Option<Receipt> {
     let receipt = handle.strip_prefix(queue.as_str())?.strip_prefix('/')?;
     receipt.parse::<Receipt>().ok().filter(|receipt| receipt.count == 1)
 }
 
 /// Returns the error for a receipt handle that is not valid.
-pub(super) fn invalid_handle() -> Fault {
-    Fault::new(Code::ReceiptHandleIsInvalid, "The input receipt handle is invalid.")
+pub(super) fn invalid_handle() -> SqsError {
+    SqsError::new(SqsErrorCode::ReceiptHandleIsInvalid, "The input receipt handle is invalid.")
 }
 
 /// Returns the sequence number of a message. All have the same length, so they can be compared as texts too.
@@ -104,24 +105,24 @@ mod tests {
     #[test]
     fn a_handle_is_valid_for_one_message_of_its_own_queue() {
         let (jobs, receipt) = (name("jobs"), Receipt::new(17, 2));
-        let handle = serde_json::to_value(Handle(&jobs, receipt)).expect("JSON");
-        assert_eq!(in_handle(&jobs, handle.as_str().expect("a text")), Some(receipt));
-        for wrong in ["17.2", "job/17.2", "jobs2/17.2", "jobs/17-26.2", "jobs/"] {
-            assert_eq!(in_handle(&jobs, wrong), None, "{wrong}");
+        let handle = serde_json::to_value(ReceiptHandle(&jobs, receipt)).expect("JSON");
+        assert_eq!(parse_receipt_handle(&jobs, handle.as_str().expect("a text")), Some(receipt));
+        for invalid in ["17.2", "job/17.2", "jobs2/17.2", "jobs/17-26.2", "jobs/"] {
+            assert_eq!(parse_receipt_handle(&jobs, invalid), None, "{invalid}");
         }
     }
 
     #[test]
     fn the_id_of_a_message_differs_between_queues_and_can_name_a_batch_entry() {
         let [one, other] = ["a", "b"].map(|queue| MessageId(&name(queue), u64::MAX).to_string());
-        assert!(one != other && one.len() == 36 && is_word(&one), "{one} {other}");
+        assert!(one != other && one.len() == 36 && is_identifier(&one), "{one} {other}");
     }
 
     #[test]
     fn a_new_queue_has_a_dot_only_in_the_ending_fifo() {
         assert!(for_new_queue("a-b_c.fifo").is_ok() && for_new_queue(&"x".repeat(80)).is_ok());
-        for wrong in ["", ".fifo", "a.b", "a.dead", "a/b", &format!("{}.fifo", "x".repeat(76))] {
-            assert!(for_new_queue(wrong).is_err(), "{wrong}");
+        for invalid in ["", ".fifo", "a.b", "a.dead", "a/b", &format!("{}.fifo", "x".repeat(76))] {
+            assert!(for_new_queue(invalid).is_err(), "{invalid}");
         }
     }
 }

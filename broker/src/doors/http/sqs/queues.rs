@@ -1,32 +1,32 @@
 //! The actions that create, find, list, describe, change, purge and delete queues.
 //!
-//! They ask the leader of the queue's partition, so a client sees its own changes through every broker.
+//! They query the leader of the queue's partition, so a client sees its own changes through every broker.
 
 use std::collections::HashMap;
 
-use aklight_common::queue::{QueueName, QueueView, Settings};
+use aklight_common::queue::{QueueName, QueueSettings, QueueView};
 use aklight_store::StoreError;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Call, OfQueue, SqsResult, nothing, reply};
-use super::fault::{Code, Fault, within};
+use super::error::{SqsError, SqsErrorCode, check_range};
+use super::request::{QueueParams, SqsRequest, SqsResult, empty_response, json_response};
 use super::settings::{self, Pairs};
 use super::{names, tags};
 
-/// The maximum number of queues in one answer. Amazon SQS has the same limit.
+/// The maximum number of queues in one response. Amazon SQS has the same limit.
 const PAGE_MAX: u32 = 1000;
 
-/// How long a second purge of a queue is refused, as in Amazon SQS. A request that an SDK repeats therefore does not
+/// How long a second purge of a queue is rejected, as in Amazon SQS. A request that an SDK repeats therefore does not
 /// delete the messages that were sent in between.
 const PURGE_SECONDS: u64 = 60;
 
 /// The queues that were purged through this broker in the last [`PURGE_SECONDS`], with the time in Unix microseconds.
 #[derive(Default)]
-pub(super) struct Purges(Mutex<HashMap<QueueName, u64>>);
+pub(super) struct RecentPurges(Mutex<HashMap<QueueName, u64>>);
 
-impl Purges {
+impl RecentPurges {
     fn is_recent(&self, name: &QueueName, now_us: u64) -> bool {
         let mut all = self.0.lock();
         all.retain(|_, at_us| at_us.abs_diff(now_us) < PURGE_SECONDS * 1_000_000);
@@ -36,7 +36,7 @@ impl Purges {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Create {
+struct CreateQueueRequest {
     queue_name: String,
     #[serde(default)]
     attributes: Pairs,
@@ -44,42 +44,50 @@ struct Create {
     tags: Pairs,
 }
 
-/// Answers `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
-pub(super) async fn create(call: &Call<'_>) -> SqsResult {
-    let Create { queue_name, attributes, tags } = call.read()?;
-    let queue = call.access.queue(names::for_new_queue(&queue_name)?);
+/// Handles `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
+pub(super) async fn create(call: &SqsRequest<'_>) -> SqsResult {
+    let CreateQueueRequest { queue_name, attributes, tags } = call.read()?;
+    let queue = call.store.queue(names::for_new_queue(&queue_name)?);
     let name = queue.name();
     if attributes.get("FifoQueue").is_some_and(|is| settings::is_true(is)) != names::is_fifo(name) {
-        return Err(Fault::invalid(
+        return Err(SqsError::invalid(
             "A FIFO queue needs both a name that ends with .fifo and the attribute FifoQueue=true.",
         ));
     }
-    let mut new = checked(call, name, &attributes).await?;
+    let mut new = validated_settings(call, name, &attributes).await?;
     tags::apply(name, &tags, &mut new)?;
     if !queue.create(new).await? {
         let mut view = queue.view().await?.ok_or_else(|| {
-            Fault::new(Code::ServiceUnavailable, "The queue was deleted just now. Try again.")
+            SqsError::new(
+                SqsErrorCode::ServiceUnavailable,
+                "The queue was deleted just now. Try again.",
+            )
         })?;
-        let present = settings::describe(&view, str::to_owned);
+        let current = settings::describe(&view, str::to_owned);
         settings::apply(name, &attributes, &mut view.settings)?;
-        let wanted = settings::describe(&view, str::to_owned);
-        if let Some(other) = attributes.keys().find(|key| present.get(*key) != wanted.get(*key)) {
+        let requested = settings::describe(&view, str::to_owned);
+        if let Some(other) = attributes.keys().find(|key| current.get(*key) != requested.get(*key))
+        {
             let text =
                 format!("The queue exists, and has another value for the attribute {other}.");
-            return Err(Fault::new(Code::QueueNameExists, text));
+            return Err(SqsError::new(SqsErrorCode::QueueNameExists, text));
         }
     }
-    reply(&json!({"QueueUrl": call.url(name)}))
+    json_response(&json!({"QueueUrl": call.url(name)}))
 }
 
 /// Returns the settings of a new queue with these attributes. A dead-letter queue that they name must exist.
-async fn checked(call: &Call<'_>, name: &QueueName, attributes: &Pairs) -> Result<Settings, Fault> {
+async fn validated_settings(
+    call: &SqsRequest<'_>,
+    name: &QueueName,
+    attributes: &Pairs,
+) -> Result<QueueSettings, SqsError> {
     let mut new = settings::initial();
     settings::apply(name, attributes, &mut new)?;
-    if let Some(dead) = &new.dead
-        && call.access.queue(dead.clone()).settings().await?.is_none()
+    if let Some(dead) = &new.dead_letter_queue
+        && call.store.queue(dead.clone()).settings().await?.is_none()
     {
-        return Err(Fault::invalid(format!(
+        return Err(SqsError::invalid(format!(
             "The dead-letter queue {dead} does not exist. Create it."
         )));
     }
@@ -88,88 +96,88 @@ async fn checked(call: &Call<'_>, name: &QueueName, attributes: &Pairs) -> Resul
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Change {
+struct SetAttributesRequest {
     queue_url: String,
     attributes: Pairs,
 }
 
-/// Answers `SetQueueAttributes`, which changes a queue's settings.
-pub(super) async fn change(call: &Call<'_>) -> SqsResult {
-    let Change { queue_url, attributes } = call.read()?;
-    let (queue, _) = call.existing(&queue_url).await?;
-    checked(call, queue.name(), &attributes).await?;
-    let change = |settings: &mut Settings| {
+/// Handles `SetQueueAttributes`, which changes a queue's settings.
+pub(super) async fn change(call: &SqsRequest<'_>) -> SqsResult {
+    let SetAttributesRequest { queue_url, attributes } = call.read()?;
+    let (queue, _) = call.existing_queue(&queue_url).await?;
+    validated_settings(call, queue.name(), &attributes).await?;
+    let change = |settings: &mut QueueSettings| {
         let applied = settings::apply(queue.name(), &attributes, settings);
-        applied.map_err(|fault| StoreError::Invalid(fault.text))
+        applied.map_err(|error| StoreError::Invalid(error.text))
     };
     queue.configure(change).await?;
-    nothing()
+    empty_response()
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Describe {
+struct GetAttributesRequest {
     queue_url: String,
     #[serde(default)]
     attribute_names: Vec<String>,
 }
 
-/// Answers `GetQueueAttributes`, which returns a queue's settings and its numbers of messages.
-pub(super) async fn describe(call: &Call<'_>) -> SqsResult {
-    let Describe { queue_url, attribute_names: wanted } = call.read()?;
+/// Handles `GetQueueAttributes`, which returns a queue's settings and its numbers of messages.
+pub(super) async fn describe(call: &SqsRequest<'_>) -> SqsResult {
+    let GetAttributesRequest { queue_url, attribute_names: requested } = call.read()?;
     let mut all = settings::describe(&call.view(&queue_url).await?, |name| call.arn(name));
     let is_known =
         |name: &str| name == "All" || all.contains_key(name) || settings::OPTIONAL.contains(&name);
-    if let Some(unknown) = wanted.iter().find(|name| !is_known(name)) {
+    if let Some(unknown) = requested.iter().find(|name| !is_known(name)) {
         return Err(settings::unknown(unknown));
     }
-    all.retain(|name, _| wanted.iter().any(|wanted| wanted == "All" || wanted == name));
-    if all.is_empty() { nothing() } else { reply(&json!({ "Attributes": all })) }
+    all.retain(|name, _| requested.iter().any(|requested| requested == "All" || requested == name));
+    if all.is_empty() { empty_response() } else { json_response(&json!({ "Attributes": all })) }
 }
 
 #[derive(Deserialize)]
-struct Find {
+struct GetQueueUrlRequest {
     #[serde(rename = "QueueName")]
     name: String,
     #[serde(rename = "QueueOwnerAWSAccountId")]
     owner: Option<String>,
 }
 
-/// Answers `GetQueueUrl`, which looks up a queue by its name.
-pub(super) async fn find(call: &Call<'_>) -> SqsResult {
-    let Find { name, owner } = call.read()?;
+/// Handles `GetQueueUrl`, which looks up a queue by its name.
+pub(super) async fn find(call: &SqsRequest<'_>) -> SqsResult {
+    let GetQueueUrlRequest { name, owner } = call.read()?;
     if owner.is_some_and(|owner| owner != names::ACCOUNT) {
-        return Err(Fault::permissions());
+        return Err(SqsError::policies_unsupported());
     }
-    reply(&json!({"QueueUrl": call.url(&call.view(&name).await?.name)}))
+    json_response(&json!({"QueueUrl": call.url(&call.view(&name).await?.name)}))
 }
 
-/// Answers `DeleteQueue`, which deletes a queue with all its messages.
-pub(super) async fn delete(call: &Call<'_>, purges: &Purges) -> SqsResult {
-    let queue = call.queue(&call.read::<OfQueue>()?.queue_url)?;
+/// Handles `DeleteQueue`, which deletes a queue with all its messages.
+pub(super) async fn delete(call: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
+    let queue = call.queue(&call.read::<QueueParams>()?.queue_url)?;
     queue.delete().await?;
     purges.0.lock().remove(queue.name());
-    nothing()
+    empty_response()
 }
 
-/// Answers `PurgeQueue`, which deletes all messages of a queue.
-pub(super) async fn purge(call: &Call<'_>, purges: &Purges) -> SqsResult {
-    let (queue, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
-    let (name, now_us) = (queue.name(), call.access.now_us());
+/// Handles `PurgeQueue`, which deletes all messages of a queue.
+pub(super) async fn purge(call: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
+    let (queue, _) = call.existing_queue(&call.read::<QueueParams>()?.queue_url).await?;
+    let (name, now_us) = (queue.name(), call.store.now_us());
     if purges.is_recent(name, now_us) {
         let text = format!(
             "Only one PurgeQueue operation on {name} is allowed every {PURGE_SECONDS} seconds."
         );
-        return Err(Fault::new(Code::PurgeQueueInProgress, text));
+        return Err(SqsError::new(SqsErrorCode::PurgeQueueInProgress, text));
     }
     queue.purge().await?;
     purges.0.lock().insert(name.clone(), now_us);
-    nothing()
+    empty_response()
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct List {
+struct ListQueuesRequest {
     #[serde(default)]
     queue_name_prefix: String,
     max_results: Option<i64>,
@@ -178,42 +186,47 @@ struct List {
     next_token: String,
 }
 
-/// Answers `ListQueues`, which returns one page of the URLs of the queues.
-pub(super) async fn list(call: &Call<'_>) -> SqsResult {
+/// Handles `ListQueues`, which returns one page of the URLs of the queues.
+pub(super) async fn list(call: &SqsRequest<'_>) -> SqsResult {
     let (urls, next) = page(call, |_| true).await?;
     // Amazon SQS leaves an empty list out.
-    if urls.is_empty() { nothing() } else { reply_with_token(json!({"QueueUrls": urls}), next) }
+    if urls.is_empty() {
+        empty_response()
+    } else {
+        reply_with_token(json!({"QueueUrls": urls}), next)
+    }
 }
 
-/// Answers `ListDeadLetterSourceQueues`, which lists the queues that send their dead letters to a given queue.
-pub(super) async fn list_sources(call: &Call<'_>) -> SqsResult {
-    let (dead, _) = call.existing(&call.read::<OfQueue>()?.queue_url).await?;
-    let is_source =
-        |view: &QueueView| view.settings.dead_of(&view.name).as_ref() == Some(dead.name());
+/// Handles `ListDeadLetterSourceQueues`, which lists the queues that send their dead letters to a given queue.
+pub(super) async fn list_sources(call: &SqsRequest<'_>) -> SqsResult {
+    let (dead, _) = call.existing_queue(&call.read::<QueueParams>()?.queue_url).await?;
+    let is_source = |view: &QueueView| {
+        view.settings.dead_letter_queue_for(&view.name).as_ref() == Some(dead.name())
+    };
     let (urls, next) = page(call, is_source).await?;
     reply_with_token(json!({"queueUrls": urls}), next)
 }
 
-/// Returns one page of the URLs of the `wanted` queues, and the token for the next page.
+/// Returns one page of the URLs of the matching queues, and the token for the next page.
 async fn page(
-    call: &Call<'_>,
-    wanted: impl Fn(&QueueView) -> bool,
-) -> Result<(Vec<String>, Option<QueueName>), Fault> {
-    let List { queue_name_prefix: prefix, max_results, next_token } = call.read()?;
-    let max = within("MaxResults", max_results.unwrap_or(PAGE_MAX.into()), 1..=PAGE_MAX)?;
-    let mut all = call.access.queues().await?;
+    call: &SqsRequest<'_>,
+    include: impl Fn(&QueueView) -> bool,
+) -> Result<(Vec<String>, Option<QueueName>), SqsError> {
+    let ListQueuesRequest { queue_name_prefix: prefix, max_results, next_token } = call.read()?;
+    let max = check_range("MaxResults", max_results.unwrap_or(PAGE_MAX.into()), 1..=PAGE_MAX)?;
+    let mut all = call.store.queues().await?;
     all.retain(|view| {
         let name = view.name.as_str();
-        name.starts_with(&prefix) && name > next_token.as_str() && wanted(view)
+        name.starts_with(&prefix) && name > next_token.as_str() && include(view)
     });
     let (page, rest) = all.split_at(all.len().min(max as usize));
     let last = page.last().filter(|_| max_results.is_some() && !rest.is_empty());
     Ok((page.iter().map(|view| call.url(&view.name)).collect(), last.map(|view| view.name.clone())))
 }
 
-fn reply_with_token(mut answer: Value, next: Option<QueueName>) -> SqsResult {
+fn reply_with_token(mut response: Value, next: Option<QueueName>) -> SqsResult {
     if let Some(next) = next {
-        answer["NextToken"] = next.as_str().into();
+        response["NextToken"] = next.as_str().into();
     }
-    reply(&answer)
+    json_response(&response)
 }

@@ -1,23 +1,23 @@
-//! Answers the SQS action `ReceiveMessage`, which hands messages of a queue to a worker.
+//! The SQS action `ReceiveMessage`, which delivers messages of a queue to a worker.
 //!
-//! The body of an SQS message is text, but other doors accept any bytes. A payload that is not UTF-8 is sent in Base64,
-//! and the message then has the attribute `aklight.encoding`, whether or not the client asked for it.
+//! The body of an SQS message is text, but other protocols accept any bytes. A payload that is not UTF-8 is sent in
+//! Base64, and the message then has the attribute `aklight.encoding`, whether or not the client requested it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use aklight_common::queue::{QueueName, header};
-use aklight_store::{Task, Wanted};
+use aklight_store::{DeliveredMessage, ReceiveRequest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::attributes::{self, Attributes, Checksum, TRACE_NAME};
 use super::batch::ENTRIES_MAX;
-use super::call::{Call, SqsResult, nothing, reply};
-use super::fault::{Fault, within};
-use super::names::{self, Handle, MessageId};
-use super::settings::{self, HOLD_SECONDS, WAIT_SECONDS};
+use super::error::{SqsError, check_range};
+use super::names::{self, MessageId, ReceiptHandle};
+use super::request::{SqsRequest, SqsResult, empty_response, json_response};
+use super::settings::{self, VISIBILITY_TIMEOUT_SECONDS, WAIT_SECONDS};
 
 /// The maximum number of attribute names in a request. The names stay in memory while the request waits, and each is
 /// compared with the attributes of every message.
@@ -25,7 +25,7 @@ const NAMES_MAX: usize = 100;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Receive<'a> {
+struct ReceiveMessageRequest<'a> {
     #[serde(borrow)]
     queue_url: Cow<'a, str>,
     max_number_of_messages: Option<i64>,
@@ -42,7 +42,7 @@ struct Receive<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Received<'a> {
+struct ReceiveMessageResponse<'a> {
     messages: Vec<Message<'a>>,
 }
 
@@ -50,7 +50,7 @@ struct Received<'a> {
 #[serde(rename_all = "PascalCase")]
 struct Message<'a> {
     message_id: MessageId<'a>,
-    receipt_handle: Handle<'a>,
+    receipt_handle: ReceiptHandle<'a>,
     #[serde(rename = "MD5OfBody")]
     body_md5: Checksum,
     body: Cow<'a, str>,
@@ -62,90 +62,101 @@ struct Message<'a> {
     message_attributes: Attributes<'a>,
 }
 
-pub(super) async fn answer(call: &Call<'_>) -> SqsResult {
-    let mut request: Receive<'_> = call.read()?;
+pub(super) async fn handler(call: &SqsRequest<'_>) -> SqsResult {
+    let mut request: ReceiveMessageRequest<'_> = call.read()?;
     request.attribute_names.append(&mut request.message_system_attribute_names);
     if request.attribute_names.len() + request.message_attribute_names.len() > NAMES_MAX {
-        return Err(Fault::invalid(format!("Name at most {NAMES_MAX} attributes, or All.")));
+        return Err(SqsError::invalid(format!("Name at most {NAMES_MAX} attributes, or All.")));
     }
-    let (queue, settings) = call.existing(&request.queue_url).await?;
+    let (queue, settings) = call.existing_queue(&request.queue_url).await?;
     let max = request.max_number_of_messages.unwrap_or(1);
     let wait =
         request.wait_time_seconds.unwrap_or_else(|| settings::wait_seconds(&settings).into());
-    let hold =
-        request.visibility_timeout.map(|hold| within("VisibilityTimeout", hold, HOLD_SECONDS));
-    let wanted = Wanted {
-        max: within("MaxNumberOfMessages", max, 1..=ENTRIES_MAX)?,
-        wait_ms: within("WaitTimeSeconds", wait, WAIT_SECONDS)? * 1000,
-        hold_ms: hold.transpose()?.map(|seconds| seconds * 1000),
+    let timeout = request
+        .visibility_timeout
+        .map(|timeout| check_range("VisibilityTimeout", timeout, VISIBILITY_TIMEOUT_SECONDS));
+    let receive_request = ReceiveRequest {
+        max: check_range("MaxNumberOfMessages", max, 1..=ENTRIES_MAX)?,
+        wait_ms: check_range("WaitTimeSeconds", wait, WAIT_SECONDS)? * 1000,
+        visibility_timeout_ms: timeout.transpose()?.map(|seconds| seconds * 1000),
         whole_groups: names::is_fifo(queue.name()),
     };
-    let (tasks, share) = call.unread.receive(&queue, wanted, call.lease.place()).await?;
-    if tasks.is_empty() {
-        return nothing();
+    let (deliveries, budget_permit) =
+        call.response_budget.receive(&queue, receive_request, call.conn.permit()).await?;
+    if deliveries.is_empty() {
+        return empty_response();
     }
-    let messages = tasks.iter().map(|task| request.message(call, queue.name(), &task)).collect();
-    Ok(share.attach(reply(&Received { messages })?))
+    let messages =
+        deliveries.iter().map(|delivery| request.message(call, queue.name(), &delivery)).collect();
+    Ok(budget_permit.attach(json_response(&ReceiveMessageResponse { messages })?))
 }
 
-impl Receive<'_> {
-    fn message<'a>(&self, call: &Call<'_>, queue: &'a QueueName, task: &Task<'a>) -> Message<'a> {
-        let mut own = match self.message_attribute_names.as_slice() {
+impl ReceiveMessageRequest<'_> {
+    fn message<'a>(
+        &self,
+        call: &SqsRequest<'_>,
+        queue: &'a QueueName,
+        delivery: &DeliveredMessage<'a>,
+    ) -> Message<'a> {
+        let mut user_attributes = match self.message_attribute_names.as_slice() {
             [] => Attributes::default(),
-            all => Attributes::read(task.extras, |name| all.iter().any(|one| selects(one, name))),
+            all => Attributes::read(delivery.attributes, |name| {
+                all.iter().any(|one| selects(one, name))
+            }),
         };
-        let body = std::str::from_utf8(task.payload).map(Cow::from).unwrap_or_else(|_| {
-            own.add("aklight.encoding", "base64");
-            STANDARD.encode(task.payload).into()
+        let body = std::str::from_utf8(delivery.payload).map(Cow::from).unwrap_or_else(|_| {
+            user_attributes.add("aklight.encoding", "base64");
+            STANDARD.encode(delivery.payload).into()
         });
         let mut system = BTreeMap::new();
         if !self.attribute_names.is_empty() {
-            system = system_attributes(call, queue, task);
+            system = system_attributes(call, queue, delivery);
             system.retain(|name, _| self.attribute_names.iter().any(|one| selects(one, name)));
         }
         Message {
-            message_id: MessageId(queue, task.receipt.id),
-            receipt_handle: Handle(queue, task.receipt),
-            body_md5: Checksum::of(body.as_bytes()),
+            message_id: MessageId(queue, delivery.receipt.id),
+            receipt_handle: ReceiptHandle(queue, delivery.receipt),
+            body_md5: Checksum::compute(body.as_bytes()),
             body,
             attributes: system,
-            attributes_md5: own.md5(),
-            message_attributes: own,
+            attributes_md5: user_attributes.md5(),
+            message_attributes: user_attributes,
         }
     }
 }
 
-/// Whether `wanted` selects an attribute. `wanted` is `All`, a name, or a prefix followed by `.*`.
-fn selects(wanted: &str, name: &str) -> bool {
-    wanted == name
-        || matches!(wanted, "All" | "*")
-        || wanted.strip_suffix(".*").is_some_and(|prefix| name.starts_with(prefix))
+/// Whether a selector matches an attribute. A selector is `Complete`, a name, or a prefix followed by `.*`.
+fn selects(selector: &str, name: &str) -> bool {
+    selector == name
+        || matches!(selector, "All" | "*")
+        || selector.strip_suffix(".*").is_some_and(|prefix| name.starts_with(prefix))
 }
 
 fn system_attributes<'a>(
-    call: &Call<'_>,
+    call: &SqsRequest<'_>,
     queue: &QueueName,
-    task: &Task<'a>,
+    delivery: &DeliveredMessage<'a>,
 ) -> BTreeMap<&'static str, Cow<'a, str>> {
     let mut all = BTreeMap::new();
-    all.insert("ApproximateFirstReceiveTimestamp", task.first_taken_ms.to_string().into());
-    all.insert("ApproximateReceiveCount", task.receipt.attempt.to_string().into());
+    all.insert("ApproximateFirstReceiveTimestamp", delivery.first_received_ms.to_string().into());
+    all.insert("ApproximateReceiveCount", delivery.receipt.attempt.to_string().into());
     all.insert("SenderId", names::ACCOUNT.into());
-    all.insert("SentTimestamp", task.sent_ms.to_string().into());
+    all.insert("SentTimestamp", delivery.sent_ms.to_string().into());
     if names::is_fifo(queue) {
-        all.insert("SequenceNumber", names::sequence_number(task.receipt.id).into());
+        all.insert("SequenceNumber", names::sequence_number(delivery.receipt.id).into());
     }
     let text = String::from_utf8_lossy;
-    if !task.group.is_empty() {
-        all.insert("MessageGroupId", text(task.group));
+    if !delivery.group.is_empty() {
+        all.insert("MessageGroupId", text(delivery.group));
     }
-    for (name, value) in task.extras.headers() {
+    for (name, value) in delivery.attributes.headers() {
         match name {
             attributes::GROUP => all.insert("MessageGroupId", text(value)),
             attributes::TRACE => all.insert(TRACE_NAME, text(value)),
             header::FROM => all.insert("DeadLetterQueueSourceArn", call.arn(&text(value)).into()),
             header::DEDUP => {
-                let in_group = value.strip_prefix(task.group).and_then(|id| id.strip_prefix(b" "));
+                let in_group =
+                    value.strip_prefix(delivery.group).and_then(|id| id.strip_prefix(b" "));
                 all.insert("MessageDeduplicationId", text(in_group.unwrap_or(value)))
             }
             _ => None,

@@ -12,17 +12,17 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use aklight_common::queue::{QueueName, Settings, header};
-use aklight_common::record::ExtrasBuf;
-use aklight_store::{Message, Queue};
+use aklight_common::queue::{QueueName, QueueSettings, header};
+use aklight_common::record::RecordAttributesBuf;
+use aklight_store::{OutgoingMessage, QueueHandle};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::attributes::{self, Attributes, Checksum, Given, TRACE_NAME};
-use super::batch::{Batch, Results};
-use super::call::{Call, SqsResult, reply};
-use super::fault::{Code, Fault, within};
+use super::attributes::{self, Attributes, Checksum, MessageAttributeValue, TRACE_NAME};
+use super::batch::{BatchRequest, BatchResults};
+use super::error::{SqsError, SqsErrorCode, check_range};
 use super::names::{self, MessageId};
+use super::request::{SqsRequest, SqsResult, json_response};
 use super::settings::{self, DELAY_SECONDS, MESSAGE_BYTES_MAX};
 
 /// The maximum length of the id of a group, and of a deduplication id. Amazon SQS has the same limit.
@@ -34,7 +34,7 @@ const TRACE_BYTES_MAX: usize = 4096;
 /// A message as a client sends it. `SendMessage` sets `queue_url`, and an entry of `SendMessageBatch` sets `id`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Draft<'a> {
+struct SendEntry<'a> {
     #[serde(borrow)]
     queue_url: Cow<'a, str>,
     #[serde(borrow)]
@@ -44,22 +44,22 @@ struct Draft<'a> {
     delay_seconds: Option<i64>,
     message_group_id: Option<String>,
     message_deduplication_id: Option<String>,
-    message_attributes: BTreeMap<String, Given>,
-    message_system_attributes: BTreeMap<String, Given>,
+    message_attributes: BTreeMap<String, MessageAttributeValue>,
+    message_system_attributes: BTreeMap<String, MessageAttributeValue>,
 }
 
 /// A message that was checked.
-struct Ready<'a> {
-    draft: &'a Draft<'a>,
+struct ValidatedMessage<'a> {
+    entry: &'a SendEntry<'a>,
     group: &'a str,
-    extras: ExtrasBuf,
+    record_attributes: RecordAttributesBuf,
     attributes_md5: Option<Checksum>,
     system_md5: Option<Checksum>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Sent<'a> {
+struct SendResult<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     id: &'a str,
     message_id: MessageId<'a>,
@@ -73,78 +73,82 @@ struct Sent<'a> {
     sequence_number: Option<String>,
 }
 
-/// Answers `SendMessage`, which adds one message to a queue.
-pub(super) async fn one(call: &Call<'_>) -> SqsResult {
-    let draft: Draft<'_> = call.read()?;
-    if draft.queue_url.is_empty() {
-        return Err(Fault::missing("QueueUrl"));
+/// Handles `SendMessage`, which adds one message to a queue.
+pub(super) async fn single(call: &SqsRequest<'_>) -> SqsResult {
+    let entry: SendEntry<'_> = call.read()?;
+    if entry.queue_url.is_empty() {
+        return Err(SqsError::missing("QueueUrl"));
     }
-    let (queue, settings) = call.writable(&draft.queue_url).await?;
-    draft.check_kind(queue.name(), &settings)?;
-    let ready = draft.prepare(queue.name(), &settings, &mut 0)?;
-    reply(&store(&queue, &[ready]).await?.next())
+    let (queue, settings) = call.writable_queue(&entry.queue_url).await?;
+    entry.check_fifo_params(queue.name(), &settings)?;
+    let validated = entry.prepare(queue.name(), &settings, &mut 0)?;
+    json_response(&store(&queue, &[validated]).await?.next())
 }
 
-/// Answers `SendMessageBatch`, which adds several messages to a queue and reports a result for each.
-pub(super) async fn batch(call: &Call<'_>) -> SqsResult {
-    let batch: Batch<Draft<'_>> = call.read()?;
-    batch.check("SendMessageBatch", |draft| &draft.id)?;
-    let (queue, settings) = call.writable(&batch.queue_url).await?;
-    let (mut results, mut bytes) = (Results::new(), 0);
+/// Handles `SendMessageBatch`, which adds several messages to a queue and reports a result for each.
+pub(super) async fn batch(call: &SqsRequest<'_>) -> SqsResult {
+    let batch: BatchRequest<SendEntry<'_>> = call.read()?;
+    batch.check("SendMessageBatch", |entry| &entry.id)?;
+    let (queue, settings) = call.writable_queue(&batch.queue_url).await?;
+    let (mut results, mut bytes) = (BatchResults::new(), 0);
     let mut valid = Vec::with_capacity(batch.entries.len());
-    for draft in &batch.entries {
-        draft.check_kind(queue.name(), &settings)?;
-        match draft.prepare(queue.name(), &settings, &mut bytes) {
-            Ok(ready) => valid.push(ready),
-            Err(fault) => results.fail(&draft.id, fault),
+    for entry in &batch.entries {
+        entry.check_fifo_params(queue.name(), &settings)?;
+        match entry.prepare(queue.name(), &settings, &mut bytes) {
+            Ok(validated) => valid.push(validated),
+            Err(error) => results.fail(&entry.id, error),
         }
     }
     if bytes > MESSAGE_BYTES_MAX as usize {
         let text = format!(
             "Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes. You have sent {bytes} bytes."
         );
-        return Err(Fault::new(Code::BatchRequestTooLong, text));
+        return Err(SqsError::new(SqsErrorCode::BatchRequestTooLong, text));
     }
     if !valid.is_empty() {
         store(&queue, &valid).await?.for_each(|sent| results.succeed(sent));
     }
-    results.reply()
+    results.to_response()
 }
 
 async fn store<'a>(
-    queue: &'a Queue,
-    all: &'a [Ready<'a>],
-) -> Result<impl Iterator<Item = Sent<'a>>, Fault> {
-    let messages: Vec<_> = all.iter().map(Ready::message).collect();
+    queue: &'a QueueHandle,
+    all: &'a [ValidatedMessage<'a>],
+) -> Result<impl Iterator<Item = SendResult<'a>>, SqsError> {
+    let messages: Vec<_> = all.iter().map(ValidatedMessage::message).collect();
     let (ids, name) = (queue.send(&messages).await?, queue.name());
-    Ok(all.iter().zip(ids).map(move |(ready, id)| Sent {
-        id: &ready.draft.id,
+    Ok(all.iter().zip(ids).map(move |(validated, id)| SendResult {
+        id: &validated.entry.id,
         message_id: MessageId(name, id),
-        body_md5: Checksum::of(ready.draft.message_body.as_bytes()),
-        attributes_md5: ready.attributes_md5,
-        system_md5: ready.system_md5,
+        body_md5: Checksum::compute(validated.entry.message_body.as_bytes()),
+        attributes_md5: validated.attributes_md5,
+        system_md5: validated.system_md5,
         sequence_number: names::is_fifo(name).then(|| names::sequence_number(id)),
     }))
 }
 
-impl Ready<'_> {
-    fn message(&self) -> Message<'_> {
-        let (group, payload) = (self.group.as_bytes(), self.draft.message_body.as_bytes());
-        Message { group, payload, extras: self.extras.get() }
+impl ValidatedMessage<'_> {
+    fn message(&self) -> OutgoingMessage<'_> {
+        let (group, payload) = (self.group.as_bytes(), self.entry.message_body.as_bytes());
+        OutgoingMessage { group, payload, attributes: self.record_attributes.get() }
     }
 }
 
-impl Draft<'_> {
+impl SendEntry<'_> {
     /// Checks that the message has the parameters that a FIFO queue requires. An error here fails a whole batch.
-    fn check_kind(&self, queue: &QueueName, settings: &Settings) -> Result<(), Fault> {
+    fn check_fifo_params(
+        &self,
+        queue: &QueueName,
+        settings: &QueueSettings,
+    ) -> Result<(), SqsError> {
         if !names::is_fifo(queue) {
             Ok(())
         } else if self.message_group_id.is_none() {
-            Err(Fault::missing("MessageGroupId"))
+            Err(SqsError::missing("MessageGroupId"))
         } else if self.message_deduplication_id.is_none()
             && !settings::deduplicates_by_content(settings)
         {
-            Err(Fault::invalid(
+            Err(SqsError::invalid(
                 "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly",
             ))
         } else {
@@ -156,51 +160,60 @@ impl Draft<'_> {
     fn prepare(
         &self,
         queue: &QueueName,
-        settings: &Settings,
+        settings: &QueueSettings,
         bytes: &mut usize,
-    ) -> Result<Ready<'_>, Fault> {
-        let own = Attributes::check(&self.message_attributes)?;
-        *bytes += self.message_body.len() + own.bytes();
-        self.check_body(own.bytes(), settings::message_bytes_max(settings))?;
-        let mut extras = ExtrasBuf::default();
-        own.write(&mut extras);
-        let system_md5 = self.write_trace(&mut extras)?;
+    ) -> Result<ValidatedMessage<'_>, SqsError> {
+        let user_attributes = Attributes::check(&self.message_attributes)?;
+        *bytes += self.message_body.len() + user_attributes.bytes();
+        self.check_body(user_attributes.bytes(), settings::message_bytes_max(settings))?;
+        let mut record_attributes = RecordAttributesBuf::default();
+        user_attributes.write(&mut record_attributes);
+        let system_md5 = self.write_trace(&mut record_attributes)?;
         let is_fifo = names::is_fifo(queue);
-        self.write_delay(is_fifo, &mut extras)?;
+        self.write_delay(is_fifo, &mut record_attributes)?;
         let group = checked_id("MessageGroupId", self.message_group_id.as_deref())?;
         if let Some(group) = group.filter(|_| !is_fifo) {
-            extras.push(attributes::GROUP, group.as_bytes());
+            record_attributes.push(attributes::GROUP, group.as_bytes());
         }
         let group = group.filter(|_| is_fifo).unwrap_or_default();
-        self.write_deduplication_id(group, settings, &mut extras)?;
-        Ok(Ready { draft: self, group, extras, attributes_md5: own.md5(), system_md5 })
+        self.write_deduplication_id(group, settings, &mut record_attributes)?;
+        Ok(ValidatedMessage {
+            entry: self,
+            group,
+            record_attributes,
+            attributes_md5: user_attributes.md5(),
+            system_md5,
+        })
     }
 
-    fn check_body(&self, attributes_bytes: usize, max: u32) -> Result<(), Fault> {
+    fn check_body(&self, attributes_bytes: usize, max: u32) -> Result<(), SqsError> {
         if self.message_body.is_empty() {
-            Err(Fault::missing("MessageBody"))
+            Err(SqsError::missing("MessageBody"))
         } else if self.message_body.len() + attributes_bytes > max as usize {
-            Err(Fault::invalid(format!(
+            Err(SqsError::invalid(format!(
                 "One or more parameters are invalid. Reason: Message must be shorter than {max} bytes."
             )))
         } else if !attributes::is_allowed_text(&self.message_body) {
             let text = "The body has a control character that SQS does not allow. Encode it, for example in Base64.";
-            Err(Fault::new(Code::InvalidMessageContents, text))
+            Err(SqsError::new(SqsErrorCode::InvalidMessageContents, text))
         } else {
             Ok(())
         }
     }
 
     /// Adds the message's trace header to `extras`, if it has one. Returns the checksum of the system attributes.
-    fn write_trace(&self, extras: &mut ExtrasBuf) -> Result<Option<Checksum>, Fault> {
+    fn write_trace(
+        &self,
+        record_attributes: &mut RecordAttributesBuf,
+    ) -> Result<Option<Checksum>, SqsError> {
         let system = Attributes::check(&self.message_system_attributes)?;
         match (self.message_system_attributes.len(), system.text(TRACE_NAME)) {
             (0, _) => {}
             (1, Some(trace)) if trace.len() <= TRACE_BYTES_MAX => {
-                extras.push(attributes::TRACE, trace)
+                record_attributes.push(attributes::TRACE, trace)
             }
             _ => {
-                return Err(Fault::invalid(format!(
+                return Err(SqsError::invalid(format!(
                     "The only system attribute is {TRACE_NAME}, a String of at most {TRACE_BYTES_MAX} bytes."
                 )));
             }
@@ -208,18 +221,22 @@ impl Draft<'_> {
         Ok(system.md5())
     }
 
-    fn write_delay(&self, is_fifo: bool, extras: &mut ExtrasBuf) -> Result<(), Fault> {
+    fn write_delay(
+        &self,
+        is_fifo: bool,
+        record_attributes: &mut RecordAttributesBuf,
+    ) -> Result<(), SqsError> {
         match self.delay_seconds {
             None => {}
             // Some SDKs send a zero for a parameter that is not set. The delay of the FIFO queue then applies.
             Some(0) if is_fifo => {}
             Some(seconds) if is_fifo => {
                 let reason = "The request include parameter that is not valid for this queue type";
-                return Err(Fault::value("DelaySeconds", seconds, reason));
+                return Err(SqsError::invalid_value("DelaySeconds", seconds, reason));
             }
             Some(seconds) => {
-                let delay_ms = within("DelaySeconds", seconds, DELAY_SECONDS)? * 1000;
-                extras.push(header::DELAY, delay_ms.to_string().as_bytes());
+                let delay_ms = check_range("DelaySeconds", seconds, DELAY_SECONDS)? * 1000;
+                record_attributes.push(header::DELAY, delay_ms.to_string().as_bytes());
             }
         }
         Ok(())
@@ -228,11 +245,12 @@ impl Draft<'_> {
     fn write_deduplication_id(
         &self,
         group: &str,
-        settings: &Settings,
-        extras: &mut ExtrasBuf,
-    ) -> Result<(), Fault> {
-        let given = checked_id("MessageDeduplicationId", self.message_deduplication_id.as_deref())?;
-        let mut id = match given {
+        settings: &QueueSettings,
+        record_attributes: &mut RecordAttributesBuf,
+    ) -> Result<(), SqsError> {
+        let explicit =
+            checked_id("MessageDeduplicationId", self.message_deduplication_id.as_deref())?;
+        let mut id = match explicit {
             Some(id) => id.to_owned(),
             None if settings::deduplicates_by_content(settings) => sha256(&self.message_body),
             None => return Ok(()),
@@ -240,19 +258,19 @@ impl Draft<'_> {
         if settings::deduplicates_by_group(settings) {
             id = format!("{group} {id}");
         }
-        extras.push(header::DEDUP, id.as_bytes());
+        record_attributes.push(header::DEDUP, id.as_bytes());
         Ok(())
     }
 }
 
-fn checked_id<'a>(parameter: &str, id: Option<&'a str>) -> Result<Option<&'a str>, Fault> {
+fn checked_id<'a>(parameter: &str, id: Option<&'a str>) -> Result<Option<&'a str>, SqsError> {
     let is_valid = |id: &str| {
         (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
     };
     if id.is_none_or(is_valid) {
         return Ok(id);
     }
-    Err(Fault::invalid(format!(
+    Err(SqsError::invalid(format!(
         "{parameter} has 1 to {ID_BYTES_MAX} letters, digits and punctuation marks."
     )))
 }
@@ -273,14 +291,14 @@ mod tests {
     /// Returns the key and the headers of the record for a message.
     fn record(queue: &str, attribute: Option<(&str, &str)>, json: &str) -> (String, Vec<String>) {
         let (queue, mut settings) = (queue.parse().expect("a name"), settings::initial());
-        let given =
+        let explicit =
             attribute.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
-        settings::apply(&queue, &given, &mut settings).expect("valid");
-        let draft: Draft<'_> = serde_json::from_str(json).expect("a message");
-        let ready = draft.prepare(&queue, &settings, &mut 0).expect("valid");
-        let headers = ready.extras.get().headers();
+        settings::apply(&queue, &explicit, &mut settings).expect("valid");
+        let entry: SendEntry<'_> = serde_json::from_str(json).expect("a message");
+        let validated = entry.prepare(&queue, &settings, &mut 0).expect("valid");
+        let headers = validated.record_attributes.get().headers();
         let headers = headers.map(|(name, value)| format!("{name}={}", value.escape_ascii()));
-        (ready.group.to_owned(), headers.collect())
+        (validated.group.to_owned(), headers.collect())
     }
 
     #[test]

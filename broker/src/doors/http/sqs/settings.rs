@@ -11,15 +11,16 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use aklight_common::queue::{HOLD_MS_MAX, QueueName, QueueView, Settings};
+use aklight_common::queue::{QueueName, QueueSettings, QueueView, VISIBILITY_TIMEOUT_MS_MAX};
 use serde_json::{Value, json};
 
-use super::fault::{Code, Fault};
+use super::error::{SqsError, SqsErrorCode};
 use super::names;
 
 // These limits and defaults are those of Amazon SQS.
 pub(super) const MESSAGE_BYTES_MAX: u32 = 1 << 20;
-pub(super) const HOLD_SECONDS: RangeInclusive<u32> = 0..=HOLD_MS_MAX / 1000;
+pub(super) const VISIBILITY_TIMEOUT_SECONDS: RangeInclusive<u32> =
+    0..=VISIBILITY_TIMEOUT_MS_MAX / 1000;
 pub(super) const DELAY_SECONDS: RangeInclusive<u32> = 0..=900;
 pub(super) const WAIT_SECONDS: RangeInclusive<u32> = 0..=20;
 const MESSAGE_BYTES: RangeInclusive<u32> = 1024..=MESSAGE_BYTES_MAX;
@@ -50,29 +51,29 @@ pub(super) const OPTIONAL: [&str; 9] = [
 pub(super) type Pairs = BTreeMap<String, String>;
 
 /// Returns the settings of a queue that is created without attributes.
-pub(super) fn initial() -> Settings {
-    Settings { attempts: None, ..Settings::default() }
+pub(super) fn initial() -> QueueSettings {
+    QueueSettings { max_attempts: None, ..QueueSettings::default() }
 }
 
 /// Returns the maximum size of a message in bytes.
-pub(super) fn message_bytes_max(settings: &Settings) -> u32 {
+pub(super) fn message_bytes_max(settings: &QueueSettings) -> u32 {
     number(settings, "sqs:MaximumMessageSize").unwrap_or(MESSAGE_BYTES_MAX)
 }
 
 /// Returns how long `ReceiveMessage` waits for a message if the request does not set `WaitTimeSeconds`.
-pub(super) fn wait_seconds(settings: &Settings) -> u32 {
+pub(super) fn wait_seconds(settings: &QueueSettings) -> u32 {
     number(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
 }
 
-pub(super) fn deduplicates_by_content(settings: &Settings) -> bool {
+pub(super) fn deduplicates_by_content(settings: &QueueSettings) -> bool {
     settings.labels.get("sqs:ContentBasedDeduplication").is_some_and(|value| value == "true")
 }
 
-pub(super) fn deduplicates_by_group(settings: &Settings) -> bool {
+pub(super) fn deduplicates_by_group(settings: &QueueSettings) -> bool {
     settings.labels.get("sqs:DeduplicationScope").is_some_and(|value| value == "messageGroup")
 }
 
-fn number(settings: &Settings, label: &str) -> Option<u32> {
+fn number(settings: &QueueSettings, label: &str) -> Option<u32> {
     settings.labels.get(label)?.parse().ok()
 }
 
@@ -84,16 +85,21 @@ pub(super) fn is_true(value: &str) -> bool {
 /// Checks attributes, and writes them to the settings of `queue`.
 pub(super) fn apply(
     queue: &QueueName,
-    given: &Pairs,
-    settings: &mut Settings,
-) -> Result<(), Fault> {
-    given.iter().try_for_each(|(name, value)| apply_one(queue, name, value, settings))
+    attributes: &Pairs,
+    settings: &mut QueueSettings,
+) -> Result<(), SqsError> {
+    attributes.iter().try_for_each(|(name, value)| apply_one(queue, name, value, settings))
 }
 
-fn apply_one(queue: &QueueName, name: &str, value: &str, to: &mut Settings) -> Result<(), Fault> {
+fn apply_one(
+    queue: &QueueName,
+    name: &str,
+    value: &str,
+    to: &mut QueueSettings,
+) -> Result<(), SqsError> {
     let invalid = |allowed: &str| {
         let text = format!("Invalid value for the parameter {name}. It must be {allowed}.");
-        Fault::new(Code::InvalidAttributeValue, text)
+        SqsError::new(SqsErrorCode::InvalidAttributeValue, text)
     };
     let number = |range: RangeInclusive<u32>| {
         let number = value.parse().ok().filter(|number| range.contains(number));
@@ -111,10 +117,14 @@ fn apply_one(queue: &QueueName, name: &str, value: &str, to: &mut Settings) -> R
     };
     let is_fifo = names::is_fifo(queue);
     match name {
-        "VisibilityTimeout" => to.hold_ms = number(HOLD_SECONDS)? * 1000,
+        "VisibilityTimeout" => {
+            to.visibility_timeout_ms = number(VISIBILITY_TIMEOUT_SECONDS)? * 1000
+        }
         "DelaySeconds" => to.delay_ms = number(DELAY_SECONDS)? * 1000,
         "MessageRetentionPeriod" => to.ttl_ms = Some(u64::from(number(RETENTION_SECONDS)?) * 1000),
-        "RedrivePolicy" => (to.dead, to.attempts) = redrive_policy(queue, value)?.unzip(),
+        "RedrivePolicy" => {
+            (to.dead_letter_queue, to.max_attempts) = redrive_policy(queue, value)?.unzip()
+        }
         "MaximumMessageSize" => label(number(MESSAGE_BYTES)?.to_string()),
         "ReceiveMessageWaitTimeSeconds" => label(number(WAIT_SECONDS)?.to_string()),
         "KmsDataKeyReusePeriodSeconds" => label(number(KEY_REUSE_SECONDS)?.to_string()),
@@ -125,27 +135,27 @@ fn apply_one(queue: &QueueName, name: &str, value: &str, to: &mut Settings) -> R
         "FifoThroughputLimit" if is_fifo => label(one_of(["perQueue", "perMessageGroupId"])?),
         "FifoQueue" if is_true(value) == is_fifo => {}
         "FifoQueue" => return Err(invalid("true if the name ends with .fifo, and only then")),
-        // A policy is refused unless it is empty. The broker does not enforce policies, so a stored one would only seem
-        // to protect the queue.
+        // A policy is rejected unless it is empty. The broker does not enforce policies, so a stored one would only
+        // seem to protect the queue.
         "Policy" | "RedriveAllowPolicy" if value.is_empty() => {}
-        "Policy" | "RedriveAllowPolicy" => return Err(Fault::permissions()),
+        "Policy" | "RedriveAllowPolicy" => return Err(SqsError::policies_unsupported()),
         _ => return Err(unknown(name)),
     }
     Ok(())
 }
 
-pub(super) fn unknown(attribute: &str) -> Fault {
-    Fault::new(Code::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
+pub(super) fn unknown(attribute: &str) -> SqsError {
+    SqsError::new(SqsErrorCode::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
 }
 
 /// Returns the dead-letter queue and the number of attempts, or `None` if the policy is empty.
-fn redrive_policy(queue: &QueueName, text: &str) -> Result<Option<(QueueName, u32)>, Fault> {
-    let invalid = |reason: &str| Fault::value("RedrivePolicy", text, reason);
+fn redrive_policy(queue: &QueueName, text: &str) -> Result<Option<(QueueName, u32)>, SqsError> {
+    let invalid = |reason: &str| SqsError::invalid_value("RedrivePolicy", text, reason);
     let policy: Value = serde_json::from_str(text).unwrap_or_default();
     if text.is_empty() || policy == json!({}) {
         return Ok(None);
     }
-    let dead = policy["deadLetterTargetArn"].as_str().and_then(names::in_arn);
+    let dead = policy["deadLetterTargetArn"].as_str().and_then(names::parse_queue_arn);
     let dead = dead.ok_or_else(|| invalid("deadLetterTargetArn must be the ARN of a queue"))?;
     let count = &policy["maxReceiveCount"];
     let count = count.as_str().map_or_else(|| count.to_string(), str::to_owned).parse().ok();
@@ -163,13 +173,13 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs 
     let QueueView { name, settings, counts, .. } = view;
     let retention = settings.ttl_ms.map_or(RETENTION_SECONDS_DEFAULT, |ms| ms.div_ceil(1000));
     let numbers = [
-        ("ApproximateNumberOfMessages", counts.waiting),
+        ("ApproximateNumberOfMessages", counts.ready),
         ("ApproximateNumberOfMessagesDelayed", counts.delayed),
-        ("ApproximateNumberOfMessagesNotVisible", counts.in_hand + counts.moving),
+        ("ApproximateNumberOfMessagesNotVisible", counts.in_flight + counts.moving),
         ("CreatedTimestamp", view.created_ms / 1000),
         ("LastModifiedTimestamp", view.changed_ms / 1000),
         ("DelaySeconds", settings.delay_ms.div_ceil(1000).into()),
-        ("VisibilityTimeout", settings.hold_ms.div_ceil(1000).into()),
+        ("VisibilityTimeout", settings.visibility_timeout_ms.div_ceil(1000).into()),
         ("MessageRetentionPeriod", retention),
         ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
         ("ReceiveMessageWaitTimeSeconds", 0),
@@ -184,7 +194,8 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs 
         set("DeduplicationScope", "queue");
         set("FifoThroughputLimit", "perQueue");
     }
-    if let (Some(dead), Some(count)) = (settings.dead_of(name), settings.attempts) {
+    if let (Some(dead), Some(count)) = (settings.dead_letter_queue_for(name), settings.max_attempts)
+    {
         let dead = json!(arn(dead.as_str()));
         set(
             "RedrivePolicy",
@@ -203,18 +214,24 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> Pairs 
 mod tests {
     use super::*;
 
-    fn applied(queue: &str, name: &str, value: &str) -> Result<Settings, Code> {
+    fn applied(queue: &str, name: &str, value: &str) -> Result<QueueSettings, SqsErrorCode> {
         let (queue, mut settings) = (queue.parse().expect("a name"), initial());
-        apply_one(&queue, name, value, &mut settings).map(|()| settings).map_err(|fault| fault.code)
+        apply_one(&queue, name, value, &mut settings).map(|()| settings).map_err(|error| error.code)
     }
 
     #[test]
-    fn a_queue_loses_no_message_unless_an_attribute_says_so() {
-        assert_eq!((initial().attempts, initial().ttl_ms), (None, None));
+    fn a_queue_drops_no_message_by_default() {
+        assert_eq!((initial().max_attempts, initial().ttl_ms), (None, None));
         let policy = r#"{"deadLetterTargetArn": "arn:aws:sqs:r:1:dead", "maxReceiveCount": "3"}"#;
         let settings = applied("jobs", "RedrivePolicy", policy).expect("valid");
-        assert_eq!((settings.attempts, settings.dead), (Some(3), "dead".parse().ok()));
-        assert_eq!(applied("jobs.fifo", "RedrivePolicy", policy), Err(Code::InvalidParameterValue));
+        assert_eq!(
+            (settings.max_attempts, settings.dead_letter_queue),
+            (Some(3), "dead".parse().ok())
+        );
+        assert_eq!(
+            applied("jobs.fifo", "RedrivePolicy", policy),
+            Err(SqsErrorCode::InvalidParameterValue)
+        );
         assert_eq!(applied("jobs", "RedrivePolicy", ""), Ok(initial()));
     }
 
@@ -228,15 +245,15 @@ mod tests {
     }
 
     #[test]
-    fn invalid_attributes_are_refused() {
+    fn invalid_attributes_are_rejected() {
         for (name, value, code) in [
-            ("VisibilityTimeout", "43201", Code::InvalidAttributeValue),
-            ("DelaySeconds", "-1", Code::InvalidAttributeValue),
-            ("FifoQueue", "true", Code::InvalidAttributeValue),
-            ("ContentBasedDeduplication", "true", Code::InvalidAttributeName),
-            ("QueueArn", "arn:x", Code::InvalidAttributeName),
-            ("RedrivePolicy", "[", Code::InvalidParameterValue),
-            ("Policy", "{}", Code::UnsupportedOperation),
+            ("VisibilityTimeout", "43201", SqsErrorCode::InvalidAttributeValue),
+            ("DelaySeconds", "-1", SqsErrorCode::InvalidAttributeValue),
+            ("FifoQueue", "true", SqsErrorCode::InvalidAttributeValue),
+            ("ContentBasedDeduplication", "true", SqsErrorCode::InvalidAttributeName),
+            ("QueueArn", "arn:x", SqsErrorCode::InvalidAttributeName),
+            ("RedrivePolicy", "[", SqsErrorCode::InvalidParameterValue),
+            ("Policy", "{}", SqsErrorCode::UnsupportedOperation),
         ] {
             assert_eq!(applied("jobs", name, value), Err(code), "{name}");
         }

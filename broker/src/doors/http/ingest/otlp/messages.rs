@@ -323,7 +323,7 @@ fn base64<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Vec<u8>>, D::Erro
     bytes.transpose().map_err(|_| D::Error::custom("expected bytes in Base64"))
 }
 
-/// The unparsed text of a JSON object. Other JSON values are refused at once, because they could bypass `FIELDS_MAX`,
+/// The unparsed text of a JSON object. Other JSON values are rejected at once, because they could bypass `FIELDS_MAX`,
 /// which counts only objects and arrays.
 struct Object(Bytes);
 

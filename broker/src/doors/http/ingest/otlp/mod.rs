@@ -1,7 +1,7 @@
 //! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
 //!
 //! `messages` defines the message types, `names` converts metric names to those of Prometheus, and `series` turns
-//! points into samples. The answer has the encoding of the request.
+//! points into samples. The response has the encoding of the request.
 
 mod messages;
 mod names;
@@ -22,14 +22,14 @@ use serde::de::DeserializeOwned;
 
 use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, header, too_large};
 use crate::doors::http::problem::Problem;
-use crate::doors::http::{Shared, Visitor};
+use crate::doors::http::{AuthenticatedStore, SharedState};
 use messages::{ExportRequest, ExportResponse, PartialSuccess, Status};
 
 const PROTOBUF: &str = "application/x-protobuf";
 
 /// Stores metrics that OpenTelemetry sends by OTLP/HTTP.
 ///
-/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are refused, the
+/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are rejected, the
 /// others are stored, and `partialSuccess` names them.
 #[utoipa::path(post, path = "/v1/metrics",
     request_body(content((Object = "application/json", example = json!({"resourceMetrics": []})),
@@ -42,8 +42,8 @@ const PROTOBUF: &str = "application/x-protobuf";
         (status = 413, description = "The request is too large",
             content((Object = "application/json"), (String = "application/x-protobuf")))))]
 pub(crate) async fn export(
-    State(shared): State<Shared>,
-    Visitor(store): Visitor,
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
@@ -62,17 +62,17 @@ pub(crate) async fn export(
     let metric =
         move |bytes: &[u8]| if is_json { from_json(bytes, "a metric") } else { decode(bytes) };
     let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, metric, batch);
-    Ok(match super::store(shared, store, add).await {
-        Ok(refusals) => {
-            let partial_success = (refusals.count() > 0).then(|| PartialSuccess {
-                rejected_data_points: refusals.count() as i64,
-                error_message: refusals.to_string(),
+    Ok(match super::store(state, store, add).await {
+        Ok(rejections) => {
+            let partial_success = (rejections.count() > 0).then(|| PartialSuccess {
+                rejected_data_points: rejections.count() as i64,
+                error_message: rejections.to_string(),
             });
-            encoded(&ExportResponse { partial_success }, is_json)
+            encode_response(&ExportResponse { partial_success }, is_json)
         }
         Err(problem) => {
             let status = Status { message: problem.text.clone() };
-            problem.with_body(encoded(&status, is_json))
+            problem.with_body(encode_response(&status, is_json))
         }
     })
 }
@@ -83,7 +83,7 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
         let read = MultiGzDecoder::new(&body[..])
             .take(DECODED_BYTES_MAX as u64 + 1)
             .read_to_end(&mut plain);
-        read.map_err(|error| Problem::nonsense(format!("the body is not gzip: {error}")))?;
+        read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
         body = plain.into();
     }
     // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
@@ -99,16 +99,17 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     // Unknown fields are ignored, so such a request would succeed and store nothing.
     let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
     if request.resource_metrics.is_empty() && has_snake_case() {
-        return Err(Problem::nonsense("write the names of fields as in resourceMetrics"));
+        return Err(Problem::bad_request("write the names of fields as in resourceMetrics"));
     }
     Ok(request)
 }
 
-fn from_json<M: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<M, Problem> {
-    serde_json::from_slice(bytes).map_err(|error| Problem::nonsense(format!("{error} of {what}")))
+fn from_json<M: DeserializeOwned>(bytes: &[u8], subject: &str) -> Result<M, Problem> {
+    serde_json::from_slice(bytes)
+        .map_err(|error| Problem::bad_request(format!("{error} of {subject}")))
 }
 
-fn encoded(message: &(impl Message + Serialize), is_json: bool) -> Response {
+fn encode_response(message: &(impl Message + Serialize), is_json: bool) -> Response {
     match is_json {
         true => Json(message).into_response(),
         false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),

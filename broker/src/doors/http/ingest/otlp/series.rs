@@ -13,7 +13,9 @@
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-use aklight_common::series::{DESCRIPTION_BYTES_MAX, Family, Kind, SeriesError, sanitized};
+use aklight_common::series::{
+    DESCRIPTION_BYTES_MAX, MetricFamily, MetricType, SeriesError, sanitized,
+};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
@@ -21,7 +23,7 @@ use super::messages::{
     AnyValue, DELTA, ExponentialPoint, ExportRequest, KeyValue, Metric, NO_RECORDED_VALUE, Numbers,
 };
 use super::names;
-use crate::doors::http::ingest::batch::{Batch, Point};
+use crate::doors::http::ingest::batch::{Point, SampleBatch};
 use crate::doors::http::problem::Problem;
 
 /// The attributes of a resource that become `job` and `instance`.
@@ -29,7 +31,7 @@ const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.insta
 
 /// The attributes that make up the label `instance` if the resource has no `service.instance.id`. The host name alone
 /// is not enough, because an OpenTelemetry collector reports on many containers of one host.
-const PLACE: [&str; 6] = [
+const INSTANCE_ATTRIBUTES: [&str; 6] = [
     "host.name",
     "k8s.namespace.name",
     "k8s.pod.name",
@@ -45,8 +47,8 @@ const POWERS: RangeInclusive<i32> = -10..=30;
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// Adds the data points of one OTLP resource, such as a service instance, to the batch.
-struct Writer<'a> {
-    batch: &'a mut Batch,
+struct ResourceConverter<'a> {
+    batch: &'a mut SampleBatch,
     job: String,
     instance: String,
     /// The number of the current point in the request.
@@ -55,8 +57,8 @@ struct Writer<'a> {
 }
 
 /// The data that all samples of one point share.
-struct Origin<'a> {
-    family: Family<'a>,
+struct PointContext<'a> {
+    family: MetricFamily<'a>,
     labels: Labels<'a>,
     ts_ms: u64,
     has_ended: bool,
@@ -67,22 +69,23 @@ struct Origin<'a> {
 pub fn add(
     request: &ExportRequest,
     decode: impl Fn(&[u8]) -> Result<Metric, Problem>,
-    batch: &mut Batch,
+    batch: &mut SampleBatch,
 ) -> Result<(), Problem> {
     let mut number = 0;
-    for of_resource in &request.resource_metrics {
-        let attributes = of_resource.resource.as_ref().map_or(&[][..], |it| &it.attributes);
+    for resource_metrics in &request.resource_metrics {
+        let attributes = resource_metrics.resource.as_ref().map_or(&[][..], |it| &it.attributes);
         let find =
             |key| attributes.iter().find(|it| it.key == key).map(text).filter(|it| !it.is_empty());
         let [namespace, name, instance] = IDENTITY.map(find);
         let job = [namespace, name].into_iter().flatten().collect::<Vec<_>>().join("/");
-        let place = || PLACE.into_iter().filter_map(find).collect::<Vec<_>>().join(":");
-        let instance = instance.map_or_else(place, Cow::into_owned);
-        let mut writer = Writer { batch, job, instance, number, newest_ms: 0 };
-        let mut metrics = of_resource.scope_metrics.iter().flat_map(|scope| &scope.metrics);
-        metrics.try_for_each(|metric| writer.metric(&decode(metric)?))?;
-        writer.target_info(attributes)?;
-        number = writer.number;
+        let fallback_instance =
+            || INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect::<Vec<_>>().join(":");
+        let instance = instance.map_or_else(fallback_instance, Cow::into_owned);
+        let mut converter = ResourceConverter { batch, job, instance, number, newest_ms: 0 };
+        let mut metrics = resource_metrics.scope_metrics.iter().flat_map(|scope| &scope.metrics);
+        metrics.try_for_each(|metric| converter.metric(&decode(metric)?))?;
+        converter.target_info(attributes)?;
+        number = converter.number;
     }
     Ok(())
 }
@@ -90,9 +93,9 @@ pub fn add(
 /// Converts attributes to labels. If several keys become one name, as `a.b` and `a_b` do, their values are joined with
 /// `;` in the order of the keys, as OpenTelemetry's specification of Prometheus compatibility requires.
 fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
-    let mut named: Vec<_> = attributes.into_iter().map(|it| (sanitized(&it.key), it)).collect();
-    named.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
-    let mut labels: Labels<'a> = named.into_iter().map(|(name, it)| (name, text(it))).collect();
+    let mut pairs: Vec<_> = attributes.into_iter().map(|it| (sanitized(&it.key), it)).collect();
+    pairs.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
+    let mut labels: Labels<'a> = pairs.into_iter().map(|(name, it)| (name, text(it))).collect();
     labels.dedup_by(|(name, value), (first, values)| {
         if name == first {
             values.to_mut().extend([";", value]);
@@ -144,61 +147,62 @@ fn powers_of_two(point: &ExponentialPoint) -> Vec<(f64, f64)> {
     buckets
 }
 
-impl Writer<'_> {
+impl ResourceConverter<'_> {
     fn metric(&mut self, metric: &Metric) -> Result<(), Problem> {
         let kind = match metric {
-            Metric { sum: Some(Numbers { is_monotonic: true, .. }), .. } => Kind::Counter,
+            Metric { sum: Some(Numbers { is_monotonic: true, .. }), .. } => MetricType::Counter,
             Metric { histogram: Some(_), .. } | Metric { exponential_histogram: Some(_), .. } => {
-                Kind::Histogram
+                MetricType::Histogram
             }
-            Metric { summary: Some(_), .. } => Kind::Summary,
-            _ => Kind::Gauge,
+            Metric { summary: Some(_), .. } => MetricType::Summary,
+            _ => MetricType::Gauge,
         };
         // The unit "1" is dropped from sums. A sum that can decrease becomes a gauge, and a gauge with that unit would
         // wrongly get the suffix `_ratio`.
         let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
-        let (name, unit) = names::of(&metric.name, unit, kind);
-        let family = Family { name: &name, kind, unit: &unit };
-        let origin = |attributes, (start, nanos): (u64, u64), flags: u32, temporality| Origin {
-            family,
-            labels: labels(attributes),
-            ts_ms: nanos / 1_000_000,
-            has_ended: flags & NO_RECORDED_VALUE != 0,
-            delta_ns: (temporality == DELTA).then_some((start, nanos)),
-        };
+        let (name, unit) = names::prometheus_name(&metric.name, unit, kind);
+        let family = MetricFamily { name: &name, kind, unit: &unit };
+        let context =
+            |attributes, (start, nanos): (u64, u64), flags: u32, temporality| PointContext {
+                family,
+                labels: labels(attributes),
+                ts_ms: nanos / 1_000_000,
+                has_ended: flags & NO_RECORDED_VALUE != 0,
+                delta_ns: (temporality == DELTA).then_some((start, nanos)),
+            };
         for numbers in metric.gauge.iter().chain(&metric.sum) {
             for it in &numbers.data_points {
-                let origin = origin(
+                let context = context(
                     &it.attributes,
                     (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     numbers.aggregation_temporality,
                 );
                 let value = it.as_double.or(it.as_int.map(|number| number as f64));
-                match value.or(origin.has_ended.then_some(f64::NAN)) {
-                    Some(value) if value < 0.0 && kind == Kind::Counter => {
-                        self.refuse(&origin, "a monotonic sum cannot be negative");
+                match value.or(context.has_ended.then_some(f64::NAN)) {
+                    Some(value) if value < 0.0 && kind == MetricType::Counter => {
+                        self.reject(&context, "a monotonic sum cannot be negative");
                     }
-                    Some(value) => self.point(&origin, [("", None, value)])?,
-                    None => self.refuse(&origin, "a point needs asDouble or asInt"),
+                    Some(value) => self.point(&context, [("", None, value)])?,
+                    None => self.reject(&context, "a point needs asDouble or asInt"),
                 }
             }
         }
         if let Some(histogram) = &metric.histogram {
             for it in &histogram.data_points {
-                let origin = origin(
+                let context = context(
                     &it.attributes,
                     (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     histogram.aggregation_temporality,
                 );
                 if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
-                    self.refuse(&origin, "a histogram needs one bucket count more than bounds");
+                    self.reject(&context, "a histogram needs one bucket count more than bounds");
                     continue;
                 }
                 let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
                 self.histogram(
-                    &origin,
+                    &context,
                     buckets.map(|(bound, n)| (*bound, *n as f64)),
                     it.count,
                     it.sum,
@@ -207,13 +211,13 @@ impl Writer<'_> {
         }
         if let Some(histogram) = &metric.exponential_histogram {
             for it in &histogram.data_points {
-                let origin = origin(
+                let context = context(
                     &it.attributes,
                     (it.start_time_unix_nano, it.time_unix_nano),
                     it.flags,
                     histogram.aggregation_temporality,
                 );
-                self.histogram(&origin, powers_of_two(it).into_iter(), it.count, it.sum)?;
+                self.histogram(&context, powers_of_two(it).into_iter(), it.count, it.sum)?;
             }
         }
         for it in metric.summary.iter().flat_map(|summary| &summary.data_points) {
@@ -221,22 +225,22 @@ impl Writer<'_> {
                 it.quantile_values.iter().map(|it| ("", Some(("quantile", it.quantile)), it.value));
             let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
             self.point(
-                &origin(&it.attributes, (0, it.time_unix_nano), it.flags, 0),
+                &context(&it.attributes, (0, it.time_unix_nano), it.flags, 0),
                 quantiles.chain(totals),
             )?;
         }
         Ok(())
     }
 
-    fn refuse(&mut self, origin: &Origin<'_>, reason: &str) {
+    fn reject(&mut self, context: &PointContext<'_>, reason: &str) {
         self.number += 1;
-        self.batch.refusals.add(reason, origin.family.name, [self.number]);
+        self.batch.rejections.add(reason, context.family.name, [self.number]);
     }
 
     /// Adds a histogram. Each bucket is given as its upper bound and its count, which is not cumulative.
     fn histogram(
         &mut self,
-        origin: &Origin<'_>,
+        context: &PointContext<'_>,
         buckets: impl Iterator<Item = (f64, f64)>,
         count: u64,
         sum: Option<f64>,
@@ -250,41 +254,41 @@ impl Writer<'_> {
         let buckets = buckets.map(|(bound, count)| ("_bucket", Some(("le", bound)), count));
         let totals =
             [("_count", None, count as f64)].into_iter().chain(sum.map(|sum| ("_sum", None, sum)));
-        self.point(origin, buckets.chain(totals))
+        self.point(context, buckets.chain(totals))
     }
 
     /// Adds the samples of one point. Each sample is given as a suffix for the metric's name, an optional extra label,
     /// and a value.
     fn point(
         &mut self,
-        origin: &Origin<'_>,
+        context: &PointContext<'_>,
         samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, f64)>,
     ) -> Result<(), Problem> {
-        let Origin { family, ts_ms, .. } = *origin;
+        let PointContext { family, ts_ms, .. } = *context;
         (self.number, self.newest_ms) = (self.number + 1, self.newest_ms.max(ts_ms));
         // The name is checked before it is copied for each sample.
         if !(1..DESCRIPTION_BYTES_MAX).contains(&family.name.len()) {
             let error =
                 if family.name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
-            self.batch.refusals.add(&error.to_string(), family.name, [self.number]);
+            self.batch.rejections.add(&error.to_string(), family.name, [self.number]);
             return Ok(());
         }
-        for (ending, further, value) in samples {
-            let name = Cow::from(family.name) + ending;
-            let further =
-                further.map(|(name, number)| (name, number.to_string().replace("inf", "+Inf")));
-            let mut labels = Vec::with_capacity(origin.labels.len() + 3);
-            labels.extend(origin.labels.iter().map(|(name, value)| (&**name, &**value)));
+        for (suffix, extra_label, value) in samples {
+            let name = Cow::from(family.name) + suffix;
+            let extra_label =
+                extra_label.map(|(name, number)| (name, number.to_string().replace("inf", "+Inf")));
+            let mut labels = Vec::with_capacity(context.labels.len() + 3);
+            labels.extend(context.labels.iter().map(|(name, value)| (&**name, &**value)));
             let source = [("job", self.job.as_str()), ("instance", &self.instance)];
             labels.extend(source.into_iter().filter(|(_, value)| !value.is_empty()));
-            labels.extend(further.iter().map(|(name, value)| (*name, value.as_str())));
-            let unit = if matches!(ending, "_bucket" | "_count") { "" } else { family.unit };
-            let delta = origin.delta_ns.map(|(start, end)| {
+            labels.extend(extra_label.iter().map(|(name, value)| (*name, value.as_str())));
+            let unit = if matches!(suffix, "_bucket" | "_count") { "" } else { family.unit };
+            let delta = context.delta_ns.map(|(start, end)| {
                 crc32c::crc32c([start, end, value.to_bits()].map(u64::to_le_bytes).as_flattened())
             });
-            let value = Some(value).filter(|_| !origin.has_ended);
+            let value = Some(value).filter(|_| !context.has_ended);
             let point = Point { ts_ms, value, number: self.number, delta };
-            self.batch.add(Family { name: &name, unit, ..family }, labels, vec![point])?;
+            self.batch.add(MetricFamily { name: &name, unit, ..family }, labels, vec![point])?;
         }
         Ok(())
     }
@@ -302,9 +306,14 @@ impl Writer<'_> {
         if labels.is_empty() || self.newest_ms == 0 {
             return Ok(());
         }
-        let family = Family { name: "target_info", kind: Kind::Gauge, unit: "" };
-        let origin =
-            Origin { family, labels, ts_ms: self.newest_ms, has_ended: false, delta_ns: None };
-        self.point(&origin, [("", None, 1.0)])
+        let family = MetricFamily { name: "target_info", kind: MetricType::Gauge, unit: "" };
+        let context = PointContext {
+            family,
+            labels,
+            ts_ms: self.newest_ms,
+            has_ended: false,
+            delta_ns: None,
+        };
+        self.point(&context, [("", None, 1.0)])
     }
 }

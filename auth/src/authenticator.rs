@@ -1,0 +1,414 @@
+//! The authenticator: the only code that checks a credential and creates a [`Principal`].
+//!
+//! With authentication off, every client gets all permissions. Every credential is ignored except the key `root`, which
+//! a client needs in order to see existing keys. With authentication required, keys, signatures, access tokens and
+//! sessions are accepted. The address of a client decides nothing, because a proxy or a container engine replaces it.
+//!
+//! Password attempts are rate-limited. Attempts with keys and tokens are not, because these cannot be guessed, and a
+//! limit would let one attacker lock out all programs behind the same proxy.
+
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use aklight_common::clock::SharedClock;
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use governor::Quota;
+use tokio::sync::watch;
+
+use crate::account::{AccountKind, ROOT, normalize_name};
+use crate::acl::Acl;
+use crate::audit::{AuditEntry, AuditLog};
+use crate::directory::Directory;
+use crate::error::AuthError;
+use crate::password::PasswordHasher;
+use crate::principal::Principal;
+use crate::rate_limit::{AccountLimiters, KeyedRateLimiter, network};
+use crate::secret::Secrets;
+use crate::sigv4::Signature;
+use crate::state::{AuthSnapshot, AuthState, Identity, TokenInfo};
+use crate::token::{Claims, TokenPurpose};
+
+/// The default limit on password attempts for one account name, per minute.
+pub const LOGINS_PER_MINUTE: NonZeroU32 = NonZeroU32::new(10).expect("not zero");
+
+/// The limit on password attempts from one address is this many times that for one name. Users may share an address.
+const USERS_PER_ADDRESS: NonZeroU32 = NonZeroU32::new(3).expect("not zero");
+
+/// The settings of an [`Authenticator`].
+#[derive(Debug, Clone)]
+pub struct AuthConfig {
+    /// Whether clients without a credential are accepted.
+    pub allows_anonymous: bool,
+    /// The cluster's secrets. Not needed when authentication is off.
+    pub secrets: Option<Secrets>,
+    /// The limit on password attempts for one account name, per minute.
+    pub logins_per_minute: NonZeroU32,
+}
+
+impl AuthConfig {
+    /// Authentication off, and no secret.
+    pub const DISABLED: Self =
+        Self { allows_anonymous: true, secrets: None, logins_per_minute: LOGINS_PER_MINUTE };
+}
+
+/// The credential that a client presents. This type has no `Debug`, so that a secret cannot reach a log by accident.
+#[derive(Clone, Copy)]
+pub enum Credential<'a> {
+    /// The client presents no credential.
+    None,
+    /// A key, which consists of an id and a secret.
+    Key {
+        /// The id.
+        id: &'a str,
+        /// The secret.
+        secret: &'a str,
+    },
+    /// The signature of an HTTP request, made with a key.
+    Signed(&'a Signature),
+    /// An access token.
+    Token(&'a str),
+    /// The session of a browser.
+    Session {
+        /// The token in the cookie. A browser sends it to every port of the host, so it proves nothing by itself.
+        token: &'a str,
+        /// The secret that the web UI keeps in the storage of its own origin.
+        secret: &'a str,
+    },
+}
+
+impl<'a> Credential<'a> {
+    /// Returns the credential in a text that is either a key (`id.secret`) or an access token.
+    #[must_use]
+    pub fn parse(text: &'a str) -> Self {
+        // A JWT begins with `eyJ`, which is `{"` in base64. A key cannot, because its id has no capital letters.
+        match text.rsplit_once('.') {
+            Some((id, secret)) if !text.starts_with("eyJ") => Self::Key { id, secret },
+            _ => Self::Token(text),
+        }
+    }
+}
+
+/// A client's request to authenticate.
+#[derive(Clone, Copy)]
+pub struct AuthRequest<'a> {
+    /// The client's credential.
+    pub credential: Credential<'a>,
+    /// The client's address.
+    pub from: IpAddr,
+    /// What the client wants to do, for the audit log. It must not contain any text that the client has chosen.
+    pub action: &'a str,
+}
+
+/// A valid login link that is about to be redeemed.
+pub struct RedeemedLoginLink {
+    pub(crate) id: String,
+    pub(crate) until: u64,
+}
+
+/// Checks the credentials of a broker's clients.
+pub struct Authenticator {
+    pub(crate) state: Arc<AuthState>,
+    allows_anonymous: bool,
+    logins_per_name: KeyedRateLimiter<String>,
+    logins_per_address: KeyedRateLimiter<IpAddr>,
+}
+
+impl Authenticator {
+    /// Creates an authenticator. It knows only `root` until [`Self::set_directory`] is called.
+    #[must_use]
+    pub fn new(config: AuthConfig, clock: SharedClock) -> Arc<Self> {
+        let AuthConfig { allows_anonymous, secrets, logins_per_minute } = config;
+        let has_secret = secrets.is_some();
+        let secrets = Arc::new(secrets.unwrap_or_else(Secrets::random));
+        let per_address = logins_per_minute.saturating_mul(USERS_PER_ADDRESS);
+        Arc::new(Self {
+            allows_anonymous,
+            logins_per_name: KeyedRateLimiter::new(Quota::per_minute(logins_per_minute), &clock),
+            logins_per_address: KeyedRateLimiter::new(Quota::per_minute(per_address), &clock),
+            state: Arc::new(AuthState {
+                snapshot: watch::channel(AuthSnapshot { secrets, directory: None }).0,
+                has_secret,
+                audit: AuditLog::new(clock.clone()),
+                meters: AccountLimiters::new(clock.clone()),
+                hasher: PasswordHasher::new(),
+                clock,
+            }),
+        })
+    }
+
+    /// Whether clients without a credential are accepted.
+    #[must_use]
+    pub const fn allows_anonymous(&self) -> bool {
+        self.allows_anonymous
+    }
+
+    /// Returns the secrets that sign tokens.
+    #[must_use]
+    pub fn secrets(&self) -> Arc<Secrets> {
+        self.state.snapshot().secrets
+    }
+
+    /// Replaces the secrets. Principals whose credential was derived from a removed secret are revoked.
+    pub fn set_secrets(&self, secrets: Secrets) {
+        self.state.snapshot.send_modify(|view| view.secrets = Arc::new(secrets));
+    }
+
+    /// Replaces the accounts and sessions. The change applies to all principals at once.
+    pub fn set_directory(&self, directory: Arc<Directory>) {
+        self.state.snapshot.send_modify(|view| view.directory = Some(directory));
+    }
+
+    /// Returns the number of users. Keys are not counted.
+    #[must_use]
+    pub fn user_count(&self) -> usize {
+        let Some(directory) = self.state.snapshot().directory else { return 0 };
+        directory.accounts().filter(|account| account.kind == AccountKind::User).count()
+    }
+
+    /// Returns the current ACL of an account, or `None` if there is no such account. It is for work that the broker
+    /// does after the account's client has left.
+    ///
+    /// # Errors
+    /// When the broker has not loaded the accounts yet.
+    pub fn acl_of(&self, name: &str) -> Result<Option<Acl>, AuthError> {
+        if name == ROOT {
+            return Ok(Some(Acl::UNLIMITED));
+        }
+        Ok(self.state.snapshot().directory()?.account(name).map(|account| account.acl().clone()))
+    }
+
+    /// Waits until there are entries for the audit log, and takes them.
+    pub async fn audit_entries(&self) -> Vec<AuditEntry> {
+        self.state.audit.drain().await
+    }
+
+    /// Records in the audit log that a protocol handler rejected a client before the client presented a credential.
+    pub fn record_denial(&self, from: IpAddr, action: &str, error: &AuthError) {
+        self.state.audit.record_denied(None, from, action, error);
+    }
+
+    /// Authenticates a client. A failure is recorded in the audit log.
+    ///
+    /// # Errors
+    /// When authentication is required and the credential is not valid.
+    pub fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        self.try_authenticate(request).inspect_err(|error| {
+            let account = self.claimed_name(request.credential);
+            self.state.audit.record_denied(account.as_deref(), request.from, request.action, error);
+        })
+    }
+
+    /// Like [`Self::authenticate`], but does not record a failure. Use it if the broker may retry the check after a
+    /// failure.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::authenticate`].
+    pub fn try_authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        if !self.allows_anonymous {
+            return self.identify(request);
+        }
+        let is_root = matches!(request.credential, Credential::Key { id: ROOT, .. });
+        let root = is_root.then(|| self.identify(request).ok()).flatten();
+        Ok(root.unwrap_or_else(|| Principal {
+            state: self.state.clone(),
+            address: request.from,
+            identity: None,
+        }))
+    }
+
+    fn identify(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        let view = self.state.snapshot();
+        let identity = match request.credential {
+            Credential::None => {
+                return Err(AuthError::unauthorized(
+                    "authentication is required: create a key with `aklight keys`, or a web UI login link with `aklight login-link`",
+                ));
+            }
+            Credential::Key { id, secret } => key_identity(&view, id, |derived| {
+                verify_slices_are_equal(derived.as_bytes(), secret.as_bytes()).is_ok()
+            })?,
+            Credential::Signed(signature) => {
+                signature.check_time(self.state.now())?;
+                let verified =
+                    key_identity(&view, &signature.id, |derived| signature.verify(derived));
+                verified.map_err(|error| match error {
+                    AuthError::Unauthorized(text) => AuthError::Unauthorized(format!(
+                        "the request was changed after it was signed, or {text}"
+                    )),
+                    other => other,
+                })?
+            }
+            Credential::Token(token) => self.token(&view, token, TokenPurpose::Access)?,
+            Credential::Session { token, secret } => {
+                let identity = self.token(&view, token, TokenPurpose::Session)?;
+                check_session_secret(&view, &identity, secret)?;
+                identity
+            }
+        };
+        let principal = self.principal(identity, request.from)?;
+        self.state.audit.record_login(principal.name(), request.from, "connect");
+        Ok(principal)
+    }
+
+    fn principal(&self, identity: Identity, address: IpAddr) -> Result<Principal, AuthError> {
+        let identity = Some(Arc::new(identity));
+        let principal = Principal { state: self.state.clone(), address, identity };
+        principal.acl().map(|_| principal)
+    }
+
+    fn token(
+        &self,
+        view: &AuthSnapshot,
+        token: &str,
+        purpose: TokenPurpose,
+    ) -> Result<Identity, AuthError> {
+        let (claims, secret) = Claims::verify(token, purpose, &view.secrets, self.state.now())?;
+        let Claims { sub: name, generation, jti: id, exp: until, .. } = claims;
+        let token = Some(TokenInfo { purpose, id, until });
+        Ok(Identity { name, generation, secret: Some(secret), token })
+    }
+
+    /// Returns the account name in a rejected credential, if the account exists or the token has a valid signature.
+    fn claimed_name(&self, credential: Credential<'_>) -> Option<String> {
+        let signed = |token, purpose| Claims::verify(token, purpose, &self.secrets(), 0).ok();
+        match credential {
+            Credential::None => None,
+            Credential::Key { id, .. } => self.existing_name(id),
+            Credential::Signed(signature) => self.existing_name(&signature.id),
+            Credential::Token(token) => Some(signed(token, TokenPurpose::Access)?.0.sub),
+            Credential::Session { token, .. } => Some(signed(token, TokenPurpose::Session)?.0.sub),
+        }
+    }
+
+    fn existing_name(&self, name: &str) -> Option<String> {
+        let directory = self.state.snapshot().directory;
+        let exists = name == ROOT || directory.is_some_and(|all| all.account(name).is_some());
+        exists.then(|| name.to_owned())
+    }
+
+    /// Authenticates a user by password. An unknown name gets the same error as a wrong password, after the same time.
+    ///
+    /// # Errors
+    /// When the name or the password is wrong, or there were too many attempts.
+    pub async fn log_in(
+        &self,
+        from: IpAddr,
+        name: &str,
+        password: &str,
+    ) -> Result<Principal, AuthError> {
+        const ACTION: &str = "log in with a password";
+        // All invalid names become the empty name. They share one rate limit, and no account has that name.
+        let name = normalize_name(name).unwrap_or_default();
+        let principal = self.check_password(from, &name, password).await.inspect_err(|error| {
+            self.state.audit.record_denied(
+                self.existing_name(&name).as_deref(),
+                from,
+                ACTION,
+                error,
+            );
+        })?;
+        principal.audit(ACTION);
+        Ok(principal)
+    }
+
+    async fn check_password(
+        &self,
+        from: IpAddr,
+        name: &str,
+        password: &str,
+    ) -> Result<Principal, AuthError> {
+        let counted = self.logins_per_address.try_acquire(&network(from));
+        counted.and_then(|()| self.logins_per_name.try_acquire(&name.to_owned())).map_err(
+            |wait| {
+                let text = format!("too many attempts to log in: wait {} s", wait.as_secs() + 1);
+                AuthError::RateLimited { text, retry_after: wait }
+            },
+        )?;
+        let account = self.state.snapshot().directory()?.account(name).cloned();
+        let hash = account.as_ref().and_then(|account| account.password.as_deref());
+        let matches = self.state.hasher.verify(password, hash).await?;
+        let account = account.filter(|_| matches);
+        let account = account.ok_or_else(|| AuthError::unauthorized("wrong name or password"))?;
+        let (name, generation) = (account.name.clone(), account.generation);
+        self.principal(Identity { name, generation, secret: None, token: None }, from)
+    }
+
+    /// Authenticates a client by the token of a login link. The link must then be redeemed by
+    /// [`Principal::new_session`], before the principal does anything else.
+    ///
+    /// # Errors
+    /// When the link is invalid, has expired or was used.
+    pub fn redeem_link(
+        &self,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<(Principal, RedeemedLoginLink), AuthError> {
+        let redeem = || {
+            let view = self.state.snapshot();
+            let identity = self.token(&view, token, TokenPurpose::Link)?;
+            let link = identity
+                .token
+                .as_ref()
+                .map(|token| RedeemedLoginLink { id: token.id.clone(), until: token.until });
+            let directory = view.directory()?;
+            let link = link
+                .filter(|link| !directory.is_link_used(&link.id))
+                .ok_or_else(RedeemedLoginLink::already_used)?;
+            Ok((self.principal(Identity { token: None, ..identity }, from)?, link))
+        };
+        redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
+    }
+}
+
+impl RedeemedLoginLink {
+    /// Returns the error for a link that was already used.
+    #[must_use]
+    pub fn already_used() -> AuthError {
+        AuthError::unauthorized("the link was already used: `aklight login-link` prints a new one")
+    }
+}
+
+fn check_session_secret(
+    view: &AuthSnapshot,
+    session: &Identity,
+    presented: &str,
+) -> Result<(), AuthError> {
+    let signer = view.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
+    let expected =
+        signer.zip(session.token.as_ref()).map(|(signer, token)| signer.session_secret(&token.id));
+    match expected {
+        Some(expected)
+            if verify_slices_are_equal(expected.as_bytes(), presented.as_bytes()).is_ok() =>
+        {
+            Ok(())
+        }
+        _ => Err(AuthError::unauthorized(
+            "the session's secret does not match its cookie: log in again",
+        )),
+    }
+}
+
+/// Returns the identity of a key. `fits` is called with each secret that the key may have, and returns whether the
+/// client has proven that it knows that secret. The work is the same whether or not the key exists.
+fn key_identity(
+    view: &AuthSnapshot,
+    id: &str,
+    matches: impl Fn(&str) -> bool,
+) -> Result<Identity, AuthError> {
+    let generation = if id == ROOT {
+        Some(0)
+    } else {
+        let account = view.directory()?.account(id);
+        account
+            .filter(|account| account.kind == AccountKind::Key)
+            .map(|key_identity| key_identity.generation)
+    };
+    let mut secrets = view.secrets.all().iter();
+    let secret =
+        secrets.find(|secret| matches(&secret.key_secret(id, generation.unwrap_or_default())));
+    let (secret, generation) = secret.zip(generation).ok_or_else(|| {
+        AuthError::unauthorized("the key is wrong, was deleted, or belongs to another cluster")
+    })?;
+    Ok(Identity { name: id.to_owned(), generation, secret: Some(secret.id.clone()), token: None })
+}

@@ -1,0 +1,74 @@
+//! The permission `machine NAME`: everything that a producer with `--id NAME` sends, and nothing about another host.
+//!
+//! Patterns cannot express all of it, because the host's name is only a part of the label `instance` of a series:
+//! `NAME` for StatsD, `NAME:PORT` for a local exporter, and `CONTAINER@NAME:PORT` for a container.
+
+use aklight_common::Pattern;
+use aklight_common::series::{self, MetricFamily, Series, SeriesDescription};
+
+use crate::ids::is_random_part;
+
+/// The maximum length of a host's name in bytes, which is the limit of Linux for a host name.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The name of a host, which is the id of its producer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Host(String);
+
+impl Host {
+    /// Checks a name. `@` and `:` are rejected, because the label `instance` would be ambiguous with them.
+    pub(crate) fn new(name: &str) -> Result<Self, String> {
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        is_valid.then(|| Self(name.to_owned())).ok_or_else(|| {
+            format!("a host name has 1 to {NAME_BYTES_MAX} letters, digits and the signs . _ -")
+        })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the patterns of the host's topics, except for series.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = Pattern> {
+        let name = &self.0;
+        let patterns = [
+            format!("metrics/docker/{name}/#"),
+            format!("info/docker/{name}/+"),
+            format!("events/docker/{name}/+"),
+            format!("rollup/1m/metrics/docker/{name}/#"),
+            format!("rollup/5m/metrics/docker/{name}/#"),
+        ];
+        patterns.into_iter().flat_map(|text| Pattern::new(&text))
+    }
+
+    /// Whether `id` is the producer id of a process on this host: `NAME.RANDOM`.
+    pub(crate) fn has_producer(&self, id: &str) -> bool {
+        id.rsplit_once('.').is_some_and(|(name, random)| name == self.0 && is_random_part(random))
+    }
+
+    /// Whether a topic shows that it is a series of this host.
+    pub(crate) fn has_series_topic(&self, topic: &[u8]) -> bool {
+        let parts = std::str::from_utf8(topic).ok().and_then(series::parts);
+        parts.is_some_and(|[_, instance, ..]| self.has_instance(instance))
+    }
+
+    /// Whether the labels in a payload are those of this host, and `topic` is the topic of these labels.
+    pub(crate) fn has_series_record(&self, topic: &str, payload: &[u8]) -> bool {
+        let Some(SeriesDescription { metric, r#type, unit, labels }) =
+            SeriesDescription::from_record(topic, payload)
+        else {
+            return false;
+        };
+        let family = MetricFamily { name: &metric, kind: r#type, unit: &unit };
+        let pairs = labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        labels.get("instance").is_some_and(|instance| self.has_instance(instance))
+            && Series::new(family, pairs.collect()).is_ok_and(|series| series.topic() == topic)
+    }
+
+    fn has_instance(&self, instance: &str) -> bool {
+        let with_port = instance.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let host = with_port.map_or(instance, |(host, _)| host);
+        host.rsplit('@').next() == Some(self.name())
+    }
+}

@@ -1,0 +1,103 @@
+//! The reading side of the load generator: a connection that counts the records it receives and identifies each by the
+//! serial number in its payload.
+
+use std::net::SocketAddr;
+
+use anyhow::Context;
+use nix::poll::PollFd;
+
+use crate::connection::Connection;
+use crate::load::record_number;
+use crate::systems::{ReadCodec, ReceivedRecord};
+
+/// A connection that receives records.
+pub struct Receiver {
+    conn: Connection,
+    codec: Box<dyn ReadCodec>,
+    /// The number of received records.
+    pub records: u64,
+    /// A checksum that shows whether each record arrived exactly once. Each payload begins with a serial number, and
+    /// this is the wrapping sum of the numbers received.
+    pub sum: u64,
+}
+
+impl Receiver {
+    /// Connects, and waits until the server is ready to deliver, so that the connection misses no new record.
+    ///
+    /// # Errors
+    /// When the peer cannot be reached, or refuses the connection.
+    pub fn connect(address: SocketAddr, mut codec: Box<dyn ReadCodec>) -> anyhow::Result<Self> {
+        let mut conn = Connection::connect(address)?;
+        codec.authenticate(&mut conn)?;
+        codec.start(&mut conn.out);
+        conn.flush()?;
+        let mut receiver = Self { conn, codec, records: 0, sum: 0 };
+        while !receiver.codec.is_ready() {
+            receiver.conn.wait()?;
+            receiver.receive(&mut |_, _| {})?;
+        }
+        Ok(receiver)
+    }
+
+    /// Returns the socket and the `poll` events to wait for on it.
+    pub fn poll_fd(&self) -> PollFd<'_> {
+        self.conn.poll_fd()
+    }
+
+    /// Reads the available records, and passes each to `sink` with the serial number from its payload. Then sends the
+    /// next requests and acknowledgements. Returns whether anything was received.
+    ///
+    /// # Errors
+    /// When the peer refuses something, or sends a record that the bench did not send.
+    pub fn receive(
+        &mut self,
+        sink: &mut dyn FnMut(u64, ReceivedRecord<'_>),
+    ) -> anyhow::Result<bool> {
+        let Self { conn, codec, records, sum } = self;
+        let mut unknown_payload = None;
+        let received = conn.receive(|bytes, out| {
+            codec.parse(bytes, out, &mut |record| match record_number(record.payload) {
+                Some(number) => {
+                    *records += 1;
+                    *sum = sum.wrapping_add(number);
+                    sink(number, record);
+                }
+                None => unknown_payload = Some(record.payload.escape_ascii().to_string()),
+            })
+        })?;
+        let result = unknown_payload.map_or(Ok(()), Err);
+        result.map_err(anyhow::Error::msg).context("a record that was never sent")?;
+        conn.flush()?;
+        Ok(received)
+    }
+
+    /// Reads until all stored records have been received. Works only if the server's responses mark the end of the
+    /// records.
+    ///
+    /// # Errors
+    /// When the peer refuses a request or times out.
+    pub fn read_to_end(
+        &mut self,
+        sink: &mut dyn FnMut(u64, ReceivedRecord<'_>),
+    ) -> anyhow::Result<()> {
+        while !self.codec.is_finished() {
+            if !self.receive(sink)? {
+                self.conn.wait().with_context(|| format!("received {} records", self.records))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads until `records` records have been received in total.
+    ///
+    /// # Errors
+    /// When the server refuses a request or stops sending.
+    pub fn read_until(&mut self, records: u64) -> anyhow::Result<()> {
+        while self.records < records {
+            if !self.receive(&mut |_, _| {})? {
+                self.conn.wait().with_context(|| format!("received {} records", self.records))?;
+            }
+        }
+        Ok(())
+    }
+}

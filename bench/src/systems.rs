@@ -1,0 +1,342 @@
+//! The systems that are measured. Each has a driver that implements the same few traits.
+//!
+//! A driver is only a codec: it appends requests to a buffer and parses responses from a slice, which may end
+//! in the middle of a response. The load generator (`drive`) handles sockets, clocks and the limit on
+//! unacknowledged records. Every system therefore gets the same load from the same code. Requests are
+//! pipelined as the system's best client would pipeline them. The code that starts a system's server is in
+//! the same file as its codec.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use crate::connection::Connection;
+use crate::load::Load;
+
+pub mod aklight;
+pub mod kafka;
+pub mod listeners;
+pub mod mosquitto;
+pub mod nats;
+pub mod rabbitmq;
+pub mod redis;
+mod resp;
+
+/// The part of the load that one connection sends: the records numbered `first`, `first + step`, `first + 2 step`, …
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LoadShard {
+    /// The index of the first record that the connection sends.
+    pub first: u64,
+    /// The number of connections that share the load.
+    pub step: u64,
+}
+
+impl LoadShard {
+    /// The whole load: one connection sends all records.
+    pub const ALL: Self = Self { first: 0, step: 1 };
+}
+
+/// The result of parsing bytes received from the measured server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AckProgress {
+    /// The number of bytes that are parsed. The remaining bytes are passed again when more have arrived.
+    pub consumed: usize,
+    /// The number of records that these bytes acknowledge.
+    pub acknowledged: u64,
+}
+
+/// Encodes the records that a connection sends, and parses the server's acknowledgements.
+pub trait PublishCodec {
+    /// Authenticates a new connection, if the server requires it.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn authenticate(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Appends the first bytes that a client sends on a connection.
+    fn start(&mut self, out: &mut Vec<u8>);
+
+    /// Whether the handshake is complete, so that records can be sent.
+    fn is_ready(&self) -> bool;
+
+    /// Appends this connection's next record to `out`.
+    fn publish(&mut self, out: &mut Vec<u8>);
+
+    /// Parses the bytes received from the server. If the server expects a reply, appends it to `out`.
+    ///
+    /// # Errors
+    /// When the server refuses something, or sends a wrong acknowledgement.
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> anyhow::Result<AckProgress>;
+
+    /// Whether the server acknowledges records.
+    fn is_acknowledged(&self) -> bool {
+        true
+    }
+
+    /// Makes the publisher remember the partition and offset of each record that is acknowledged after this
+    /// call. Has no effect if the server's acknowledgements do not contain them.
+    fn track_positions(&mut self) {}
+
+    /// Returns the partition and offset of each acknowledged record, in the order in which the records were
+    /// sent.
+    fn positions(&self) -> &[RecordPosition] {
+        &[]
+    }
+}
+
+/// Where a record is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordPosition {
+    /// The partition.
+    pub partition: u64,
+    /// The offset in the partition.
+    pub offset: u64,
+}
+
+/// A record that a reading connection received.
+#[derive(Debug, Clone, Copy)]
+pub struct ReceivedRecord<'a> {
+    /// The payload.
+    pub payload: &'a [u8],
+    /// The bytes that the server sent before the record's payload. [`SystemDriver::parse_position`] can parse the
+    /// record's partition, offset and topic from them.
+    pub head: &'a [u8],
+}
+
+impl<'a> ReceivedRecord<'a> {
+    /// Creates a received record with only a payload, for servers that do not report where a record is stored.
+    pub fn from_payload(payload: &'a [u8]) -> Self {
+        Self { payload, head: &[] }
+    }
+}
+
+/// Parses the records that a connection receives. Either the server pushes the records, or the client
+/// requests them in batches.
+pub trait ReadCodec {
+    /// Authenticates a new connection, if the server requires it.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn authenticate(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Appends the first bytes that a client sends on a connection.
+    fn start(&mut self, out: &mut Vec<u8>);
+
+    /// Whether the server has accepted the client's opening request. From then on, the connection misses no new
+    /// record.
+    fn is_ready(&self) -> bool;
+
+    /// Whether all stored records have been received. Always false if the server's responses do not mark the end.
+    fn is_finished(&self) -> bool {
+        false
+    }
+
+    /// Parses the records in `bytes`, passes each to `sink`, and appends the requests for further records to `out`.
+    /// Returns the number of parsed bytes.
+    ///
+    /// # Errors
+    /// When the peer refuses something.
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize>;
+}
+
+/// The name of the measured work queue. AKLight assigns this name to partition 0, so [`SystemDriver::leader`] returns
+/// the queue's leader.
+pub const QUEUE_NAME: &str = "work";
+
+/// The number of messages that a client of a work queue sends or receives at a time.
+pub const BATCH_SIZE: u64 = 1_000;
+
+/// The work queue of a measured system.
+pub trait QueueDriver {
+    /// Prepares a new server, so that messages can be sent to the queue [`QUEUE_NAME`].
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn create(&self, server: SocketAddr) -> anyhow::Result<()>;
+
+    /// Creates the encoder and parser for a connection that sends messages. The only topic of `load` is [`QUEUE_NAME`].
+    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec>;
+
+    /// Creates the encoder and parser for a connection that receives messages and acknowledges them.
+    fn worker(&self) -> Box<dyn WorkerCodec>;
+}
+
+/// Encodes the requests and parses the responses of a worker, which receives and acknowledges messages.
+pub trait WorkerCodec {
+    /// Prepares a new connection, if the server requires it.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn open(&self, _wire: &mut Connection) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Appends a request for `count` messages, at most [`BATCH_SIZE`]. The request waits if the queue is empty.
+    fn request(&mut self, count: u64, out: &mut Vec<u8>);
+
+    /// Appends the requests that acknowledge all messages received since the last call. At least one must be pending.
+    fn ack(&mut self, out: &mut Vec<u8>);
+
+    /// Whether no response is outstanding.
+    fn is_idle(&self) -> bool;
+
+    /// Parses the responses in `bytes`, and passes each message to `sink`. Returns the number of parsed bytes.
+    ///
+    /// # Errors
+    /// When the server refuses something.
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize>;
+}
+
+/// How durably a record must be stored before it is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Durability {
+    /// The record is on the disk before it is acknowledged.
+    Synced,
+    /// The record is in the page cache when it is acknowledged. A crash of the process loses no record, but a loss of
+    /// power may.
+    Cached,
+}
+
+/// The records that a reading connection requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadSelection {
+    /// All stored records.
+    All,
+    /// The records of one topic, given by its index.
+    Topic(usize),
+    /// The records of all topics that end in `/cpu`. These are a quarter of all records.
+    Quarter,
+    /// All records that arrive from now on.
+    Live,
+}
+
+/// The settings that a server is started with.
+pub struct ServerConfig<'a> {
+    /// The server's directory. It is either empty or holds the data from an earlier run of the server.
+    pub dir: &'a Path,
+    /// The addresses of this server.
+    pub own: ServerAddresses,
+    /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
+    pub durability: Durability,
+    /// Whether to configure the server for low latency and not for high throughput, if it has such a setting.
+    pub low_latency: bool,
+    /// The addresses of all servers of the cluster; empty for a single server.
+    pub members: &'a [ServerAddresses],
+    /// The index of this server in `members`.
+    pub number: usize,
+}
+
+/// The addresses of one server.
+#[derive(Debug, Clone, Copy)]
+pub struct ServerAddresses {
+    /// The address for clients.
+    pub clients: SocketAddr,
+    /// The address that the other servers of the cluster connect to.
+    pub peers: SocketAddr,
+    /// The address for a further service: AKLight's HTTP, or the port mapper that RabbitMQ needs.
+    pub service: SocketAddr,
+}
+
+/// The driver for one configuration of a measured system, such as Redis with one stream for all topics.
+pub trait SystemDriver: Sync {
+    /// Returns the name that reports use for this configuration. It begins with the system's name: `redis streams`.
+    fn name(&self) -> &'static str;
+
+    /// Whether records are stored, so that a reader may connect after they were sent.
+    fn is_persistent(&self) -> bool;
+
+    /// Returns the path of the server's program, if it is found.
+    fn program(&self) -> Option<PathBuf>;
+
+    /// Returns the command that starts the server.
+    ///
+    /// # Errors
+    /// When the configuration cannot be written to the server's directory.
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command>;
+
+    /// Returns the command of a process that must run alongside the server. That process is not measured.
+    fn companion(&self, _own: ServerAddresses) -> Option<Command> {
+        None
+    }
+
+    /// Performs the handshake on a new connection, which shows that the server is ready.
+    ///
+    /// # Errors
+    /// When the server is not ready yet.
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()>;
+
+    /// Prepares a new server to receive records, for example by creating a stream.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    fn prepare(&self, _server: SocketAddr, _replicas: usize) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// Queries a server for the leader of the partition or stream that stores the records. Returns the leader's
+    /// index among the servers of the cluster. Returns `None` if there is currently no leader, or if the system
+    /// does not use leaders.
+    ///
+    /// # Errors
+    /// When the server does not respond.
+    fn leader(&self, _server: SocketAddr) -> anyhow::Result<Option<usize>> {
+        Ok(None)
+    }
+
+    /// Creates the encoder and parser for a connection that sends records.
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec>;
+
+    /// Parses the bytes before a record's payload, and returns the record's partition, offset and topic.
+    /// Returns `None` if the server does not send this information.
+    fn parse_position<'a>(&self, _head: &'a [u8]) -> Option<(RecordPosition, &'a [u8])> {
+        None
+    }
+
+    /// Creates the parser for a connection that reads records, or returns `None` if the server cannot deliver these
+    /// records.
+    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>>;
+
+    /// Returns the driver for the system's work queue, if it has one.
+    fn queue(&self) -> Option<&dyn QueueDriver> {
+        None
+    }
+}
+
+/// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
+pub fn all(aklight: &Path, require_auth: bool) -> Vec<Box<dyn SystemDriver>> {
+    let own = |kind| aklight::Aklight { kind, require_auth, ..aklight::Aklight::new(aklight) };
+    vec![
+        Box::new(own(aklight::AklightMode::PerRecord)),
+        Box::new(own(aklight::AklightMode::Cumulative)),
+        Box::new(own(aklight::AklightMode::OnePartition)),
+        Box::new(listeners::AklightListener::new(aklight, listeners::Protocol::Mqtt)),
+        Box::new(listeners::AklightListener::new(aklight, listeners::Protocol::Kafka)),
+        Box::new(redis::Redis::Streams),
+        Box::new(redis::Redis::Stream),
+        Box::new(redis::Redis::PubSub),
+        Box::new(nats::Nats::JetStream),
+        Box::new(nats::Nats::Core),
+        Box::new(mosquitto::Mosquitto::Qos0),
+        Box::new(mosquitto::Mosquitto::Qos1),
+        Box::new(rabbitmq::RabbitMq),
+    ]
+}
+
+#[cfg(test)]
+mod tests;

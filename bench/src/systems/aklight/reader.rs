@@ -1,0 +1,169 @@
+//! Reads records from AKLight: new ones with `SUBSCRIBE`, stored ones with `FETCH`.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, bail};
+use memchr::{memchr, memrchr};
+
+use super::{excerpt, login, parse_number};
+use crate::connection::Connection;
+use crate::systems::{ReadCodec, ReceivedRecord, RecordPosition};
+
+/// The number of records that one FETCH requests. The same request size was used when Iggy, another
+/// message broker, was measured for comparison.
+const FETCH_RECORDS: u64 = 10_000;
+
+/// The beginning of a line that holds a record.
+const MESSAGE: &[u8] = b"MESSAGE|";
+
+/// Parses the record of a `MESSAGE` line. The broker escapes every `|` in a payload, so the payload begins after the
+/// last `|` of the line.
+#[inline]
+fn record(line: &[u8]) -> Option<ReceivedRecord<'_>> {
+    if !line.starts_with(MESSAGE) {
+        return None;
+    }
+    memrchr(b'|', line).map(|at| ReceivedRecord { payload: &line[at + 1..], head: &line[..at] })
+}
+
+/// Parses the part before the payload: `MESSAGE|topic|offset|partition|key`.
+pub fn parse_position(head: &[u8]) -> Option<(RecordPosition, &[u8])> {
+    let rest = head.strip_prefix(MESSAGE)?;
+    let (topic, rest) = rest.split_at(memchr(b'|', rest)?);
+    let (offset, rest) = parse_number(&rest[1..]).ok()?;
+    let (partition, _key) = parse_number(rest).ok()?;
+    Some((RecordPosition { partition, offset }, topic))
+}
+
+/// Receives new records of all topics.
+#[derive(Default)]
+pub struct Subscription {
+    ok_count: usize,
+    /// The key with which the connection authenticates.
+    pub(super) key: Option<&'static str>,
+}
+
+impl ReadCodec for Subscription {
+    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        login::authenticate(conn, self.key)
+    }
+
+    fn start(&mut self, out: &mut Vec<u8>) {
+        // The consumer registers as not persistent, so the broker stores no position for it.
+        out.extend_from_slice(b"REGISTER_CONSUMER|bench|0\nSUBSCRIBE|metrics/#\n");
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ok_count >= 2
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        _out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some(length) = memchr(b'\n', &bytes[consumed..]) {
+            let line = &bytes[consumed..consumed + length];
+            match record(line) {
+                Some(record) => sink(record),
+                None if line.starts_with(b"OK") => self.ok_count += 1,
+                None => bail!("the broker sent '{}'", excerpt(line)),
+            }
+            consumed += length + 1;
+        }
+        Ok(consumed)
+    }
+}
+
+/// Fetches stored records. The first FETCH covers all partitions, and its response shows which partitions
+/// exist. After that, each partition is read with one FETCH at a time until it has no more records.
+pub struct Fetcher {
+    pattern: Vec<u8>,
+    // For each partition, the offset at which its last FETCH started.
+    fetch_offsets: BTreeMap<u64, u64>,
+    // The number of outstanding FETCHes.
+    in_flight: usize,
+    /// The key with which the connection authenticates.
+    pub(super) key: Option<&'static str>,
+}
+
+impl Fetcher {
+    /// Creates a reader of all stored records whose topic matches the pattern.
+    pub fn new(pattern: Vec<u8>) -> Self {
+        Self { pattern, fetch_offsets: BTreeMap::new(), in_flight: 0, key: None }
+    }
+
+    fn fetch(&mut self, from: u64, partition: &str, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"FETCH|");
+        out.extend_from_slice(&self.pattern);
+        out.extend_from_slice(format!("|{from}|{partition}|{FETCH_RECORDS}|0\n").as_bytes());
+        self.in_flight += 1;
+    }
+
+    // Handles the last line of the response to a FETCH: `END|count|partition:next_offset,…`.
+    fn on_end(&mut self, end: &[u8], out: &mut Vec<u8>) -> anyhow::Result<()> {
+        let (_count, mut rest) = parse_number(end).context("an END without a count")?;
+        self.in_flight = self.in_flight.saturating_sub(1);
+        while !rest.is_empty() {
+            let (partition, next, remainder) = position(rest).context("not a position")?;
+            // `fetch_offsets` holds the offset of each partition's previous FETCH. If `next` is still that offset, the
+            // partition has no more records.
+            if self.fetch_offsets.insert(partition, next) != Some(next) {
+                self.fetch(next, &partition.to_string(), out);
+            }
+            rest = remainder;
+        }
+        Ok(())
+    }
+}
+
+/// Parses the first position of a list: `partition:offset`. Returns it with the rest of the list.
+fn position(list: &[u8]) -> Option<(u64, u64, &[u8])> {
+    let end = memchr(b',', list).unwrap_or(list.len());
+    let (first, rest) = list.split_at(end);
+    let colon = memchr(b':', first)?;
+    let (partition, _) = parse_number(&first[..colon]).ok()?;
+    let (offset, _) = parse_number(&first[colon + 1..]).ok()?;
+    Some((partition, offset, rest.strip_prefix(b",").unwrap_or(rest)))
+}
+
+impl ReadCodec for Fetcher {
+    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        login::authenticate(conn, self.key)
+    }
+
+    fn start(&mut self, out: &mut Vec<u8>) {
+        self.fetch(0, "*", out);
+    }
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn is_finished(&self) -> bool {
+        self.in_flight == 0
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some(length) = memchr(b'\n', &bytes[consumed..]) {
+            let line = &bytes[consumed..consumed + length];
+            if let Some(record) = record(line) {
+                sink(record);
+            } else if let Some(end) = line.strip_prefix(b"END|") {
+                self.on_end(end, out)?;
+            } else {
+                bail!("the broker sent '{}'", excerpt(line));
+            }
+            consumed += length + 1;
+        }
+        Ok(consumed)
+    }
+}

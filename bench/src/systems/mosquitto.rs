@@ -1,0 +1,259 @@
+//! Mosquitto 2.0 over MQTT 3.1.1, with QoS 0 and QoS 1. Mosquitto stores no records: a record without a subscriber is
+//! acknowledged and dropped.
+//!
+//! The limits on queued and in-flight messages are removed. `set_tcp_nodelay` is on only where latency is measured.
+//! Where throughput is measured, this setting would put each PUBACK into a TCP segment of its own and halve the rate.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+
+use super::{
+    AckProgress, LoadShard, PublishCodec, ReadCodec, ReadSelection, ReceivedRecord, ServerConfig,
+    SystemDriver,
+};
+use crate::connection::Connection;
+use crate::load::Load;
+use crate::programs::find_in_path;
+
+const CONNACK: u8 = 0x20;
+const PUBLISH: u8 = 0x30;
+const PUBACK: u8 = 0x40;
+const SUBACK: u8 = 0x90;
+/// The bit for QoS 1 in the first byte of a PUBLISH.
+const QOS_1: u8 = 0x02;
+
+/// The quality of service: whether deliveries are acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mosquitto {
+    /// Deliveries are not acknowledged.
+    Qos0,
+    /// Deliveries are acknowledged.
+    Qos1,
+}
+
+impl SystemDriver for Mosquitto {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Qos0 => "mosquitto qos 0",
+            Self::Qos1 => "mosquitto qos 1",
+        }
+    }
+
+    fn is_persistent(&self) -> bool {
+        false
+    }
+
+    fn program(&self) -> Option<PathBuf> {
+        find_in_path("mosquitto")
+    }
+
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+        let config = format!(
+            "listener {} {}\nallow_anonymous true\npersistence true\npersistence_location {}/\n\
+             max_queued_messages 0\nmax_inflight_messages 0\nset_tcp_nodelay {}\n\
+             log_type error\n{}",
+            server.own.clients.port(),
+            server.own.clients.ip(),
+            server.dir.display(),
+            server.low_latency,
+            // When started as root, Mosquitto switches by default to another user, who cannot write to this
+            // directory.
+            if nix::unistd::geteuid().is_root() { "user root\n" } else { "" },
+        );
+        let path = server.dir.join("mosquitto.conf");
+        fs::write(&path, config).with_context(|| format!("writing {}", path.display()))?;
+        let mut command = Command::new(program);
+        command.arg("-c").arg(path);
+        Ok(command)
+    }
+
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        conn.round_trip(&connect(""), |bytes| {
+            let Some(packet) = packet(bytes)? else { return Ok(None) };
+            check_connack(&packet)?;
+            Ok(Some(packet.length))
+        })
+    }
+
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+        let load = Arc::clone(load);
+        Box::new(MqttPublisher { load, shard, qos: *self, sent: 0, ready: false })
+    }
+
+    fn read_codec(
+        &self,
+        _load: &Arc<Load>,
+        selection: ReadSelection,
+    ) -> Option<Box<dyn ReadCodec>> {
+        (selection == ReadSelection::Live)
+            .then(|| Box::new(MqttSubscriber { qos: *self, ready: false }) as _)
+    }
+}
+
+/// Builds a CONNECT with a clean session and no keep-alive. The server assigns a name to a client that has none.
+fn connect(client: &str) -> Vec<u8> {
+    let mut body = b"\x00\x04MQTT\x04\x02\x00\x00".to_vec();
+    put_text(&mut body, client.as_bytes());
+    let mut out = vec![0x10];
+    put_length(&mut out, body.len());
+    out.extend_from_slice(&body);
+    out
+}
+
+fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+    // The conversion never fails, because the bench's topics and names are shorter than 64 KiB.
+    out.extend_from_slice(&u16::try_from(text.len()).unwrap_or(u16::MAX).to_be_bytes());
+    out.extend_from_slice(text);
+}
+
+/// Appends a length with seven bits in each byte, the lowest first. The eighth bit indicates that more bytes follow.
+fn put_length(out: &mut Vec<u8>, mut length: usize) {
+    while length > 127 {
+        out.push(u8::try_from(length & 127).unwrap_or(0) | 128);
+        length >>= 7;
+    }
+    out.push(u8::try_from(length).unwrap_or(0));
+}
+
+/// A packet: its first byte, the part after its length field, and its total length.
+struct Packet<'a> {
+    head: u8,
+    body: &'a [u8],
+    length: usize,
+}
+
+/// Parses the first packet. Returns `None` if it is incomplete.
+#[inline]
+fn packet(bytes: &[u8]) -> anyhow::Result<Option<Packet<'_>>> {
+    let Some(head) = bytes.first() else { return Ok(None) };
+    let mut length = 0;
+    for at in 1..=4 {
+        let Some(byte) = bytes.get(at) else { return Ok(None) };
+        length |= usize::from(byte & 127) << (7 * (at - 1));
+        if byte & 128 == 0 {
+            let total = at + 1 + length;
+            let body = bytes.get(at + 1..total);
+            return Ok(body.map(|body| Packet { head: *head, body, length: total }));
+        }
+    }
+    bail!("not MQTT: a length of more than four bytes")
+}
+
+fn check_connack(packet: &Packet<'_>) -> anyhow::Result<()> {
+    ensure!(packet.head == CONNACK && packet.body.get(1) == Some(&0), "the server refuses CONNECT");
+    Ok(())
+}
+
+struct MqttPublisher {
+    load: Arc<Load>,
+    shard: LoadShard,
+    qos: Mosquitto,
+    sent: u64,
+    ready: bool,
+}
+
+impl MqttPublisher {
+    // Packet ids range from 1 to 65,535. This is enough, because far fewer records are unacknowledged at any
+    // time.
+    fn id(&self) -> u16 {
+        u16::try_from(self.sent % 65_535).unwrap_or(0) + 1
+    }
+}
+
+impl PublishCodec for MqttPublisher {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&connect(""));
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        let n = self.shard.first + self.sent * self.shard.step;
+        let topic = self.load.topic(self.load.topic_index(n));
+        let needs_ack = self.qos == Mosquitto::Qos1;
+        out.push(if needs_ack { PUBLISH | QOS_1 } else { PUBLISH });
+        put_length(out, 2 + topic.len() + 2 * usize::from(needs_ack) + self.load.payload_bytes());
+        put_text(out, topic);
+        if needs_ack {
+            out.extend_from_slice(&self.id().to_be_bytes());
+        }
+        self.load.payload(n, out);
+        self.sent += 1;
+    }
+
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
+        let mut progress = AckProgress::default();
+        while let Some(packet) = packet(&bytes[progress.consumed..])? {
+            match packet.head {
+                PUBACK => progress.acknowledged += 1,
+                _ => {
+                    check_connack(&packet)?;
+                    self.ready = true;
+                }
+            }
+            progress.consumed += packet.length;
+        }
+        Ok(progress)
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        self.qos == Mosquitto::Qos1
+    }
+}
+
+struct MqttSubscriber {
+    qos: Mosquitto,
+    ready: bool,
+}
+
+impl ReadCodec for MqttSubscriber {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&connect(""));
+        let mut body = vec![0, 1];
+        put_text(&mut body, b"metrics/#");
+        body.push(u8::from(self.qos == Mosquitto::Qos1));
+        out.push(0x82);
+        put_length(out, body.len());
+        out.extend_from_slice(&body);
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some(packet) = packet(&bytes[consumed..])? {
+            match packet.head & 0xf0 {
+                PUBLISH => {
+                    let topic = packet.body.get(..2).context("a PUBLISH without a topic")?;
+                    let topic_end = 2 + usize::from(u16::from_be_bytes([topic[0], topic[1]]));
+                    let needs_ack = packet.head & QOS_1 != 0;
+                    let payload = packet.body.get(topic_end + 2 * usize::from(needs_ack)..);
+                    sink(ReceivedRecord::from_payload(
+                        payload.context("a PUBLISH that ends too soon")?,
+                    ));
+                    if needs_ack {
+                        out.extend_from_slice(&[PUBACK, 2]);
+                        out.extend_from_slice(&packet.body[topic_end..topic_end + 2]);
+                    }
+                }
+                SUBACK => self.ready = true,
+                _ => check_connack(&packet)?,
+            }
+            consumed += packet.length;
+        }
+        Ok(consumed)
+    }
+}

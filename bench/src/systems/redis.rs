@@ -1,0 +1,394 @@
+//! The driver for Redis 7.0, which is measured in three configurations: one stream for each topic, one
+//! stream for all topics, and pub/sub, which stores nothing.
+//!
+//! Redis persists streams in its append-only file, which is synced either at every write or once a second.
+//! Snapshots are disabled. With one stream for each topic, the write rate is highest and a topic can be
+//! read directly. With one stream for all topics, a reader can wait for records of any topic
+//! (`XREAD BLOCK`), and each entry has a field that holds its topic.
+
+mod queue;
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{bail, ensure};
+
+use super::resp::{Token, bulk, command, token};
+use super::{
+    AckProgress, Durability, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection,
+    ReceivedRecord, ServerConfig, SystemDriver,
+};
+use crate::connection::Connection;
+use crate::load::Load;
+use crate::programs::find_in_path;
+
+/// The name of the stream that holds all topics.
+const STREAM: &[u8] = b"metrics";
+
+/// The maximum number of entries that one read requests.
+const READ_ENTRIES: &[u8] = b"1000";
+
+/// The number of streams that are read at the same time.
+const READS: usize = 16;
+
+/// How Redis is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Redis {
+    /// `XADD` to one stream for each topic.
+    Streams,
+    /// `XADD` to one stream, with the topic as a field.
+    Stream,
+    /// `PUBLISH`.
+    PubSub,
+}
+
+impl SystemDriver for Redis {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Streams => "redis streams",
+            Self::Stream => "redis stream",
+            Self::PubSub => "redis pub/sub",
+        }
+    }
+
+    fn is_persistent(&self) -> bool {
+        *self != Self::PubSub
+    }
+
+    fn program(&self) -> Option<PathBuf> {
+        find_in_path("redis-server")
+    }
+
+    fn command(&self, program: &Path, config: &ServerConfig<'_>) -> anyhow::Result<Command> {
+        let mut command = Command::new(program);
+        command.arg("--bind").arg(config.own.clients.ip().to_string());
+        command.arg("--port").arg(config.own.clients.port().to_string());
+        command.arg("--dir").arg(config.dir);
+        command.args(["--daemonize", "no", "--save", "", "--appendonly", "yes", "--appendfsync"]);
+        command.arg(match config.durability {
+            Durability::Synced => "always",
+            Durability::Cached => "everysec",
+        });
+        Ok(command)
+    }
+
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        conn.round_trip(b"PING\r\n", |bytes| Ok(token(bytes)?.map(|(_, length)| length)))
+    }
+
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+        Box::new(RedisPublisher::new(load, shard, *self))
+    }
+
+    fn queue(&self) -> Option<&dyn QueueDriver> {
+        (*self == Self::Streams).then_some(self)
+    }
+
+    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+        let topics = match selection {
+            ReadSelection::All => (0..load.topics()).collect(),
+            ReadSelection::Topic(topic) => VecDeque::from([topic]),
+            ReadSelection::Quarter | ReadSelection::Live => VecDeque::new(),
+        };
+        Some(match (self, selection) {
+            (Self::Streams, ReadSelection::All | ReadSelection::Topic(_)) => {
+                Box::new(RangeReader {
+                    load: Arc::clone(load),
+                    in_flight: VecDeque::new(),
+                    topics,
+                    entries: EntryParser::new(1),
+                })
+            }
+            (Self::Stream, ReadSelection::Live | ReadSelection::All) => {
+                Box::new(BlockingReader { entries: EntryParser::new(2), header_tokens: 0 })
+            }
+            (Self::PubSub, ReadSelection::Live) => Box::new(PubSubReader { at: 0, ready: false }),
+            // The remaining combinations are not supported. Redis cannot select streams by a pattern. And with one
+            // stream per topic, a reader of new records would have to wait on a thousand streams at once.
+            _ => return None,
+        })
+    }
+}
+
+struct RedisPublisher {
+    load: Arc<Load>,
+    shard: LoadShard,
+    mode: Redis,
+    // `prefixes` holds the command prefixes of all topics, one after another. A prefix is the part of the
+    // command before the payload. `ends` holds the position at which each prefix ends.
+    prefixes: Vec<u8>,
+    ends: Vec<usize>,
+    sent: u64,
+}
+
+impl RedisPublisher {
+    fn new(load: &Arc<Load>, shard: LoadShard, mode: Redis) -> Self {
+        let (mut prefixes, mut ends) = (Vec::new(), Vec::with_capacity(load.topics()));
+        for number in 0..load.topics() {
+            let topic = load.topic(number);
+            let words: &[&[u8]] = match mode {
+                Redis::Streams => &[b"XADD", topic, b"*", b"p"],
+                Redis::Stream => &[b"XADD", STREAM, b"*", b"t", topic, b"p"],
+                Redis::PubSub => &[b"PUBLISH", topic],
+            };
+            prefixes.extend_from_slice(format!("*{}\r\n", words.len() + 1).as_bytes());
+            for word in words {
+                bulk(&mut prefixes, word);
+            }
+            prefixes.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
+            ends.push(prefixes.len());
+        }
+        Self { load: Arc::clone(load), shard, mode, prefixes, ends, sent: 0 }
+    }
+}
+
+impl PublishCodec for RedisPublisher {
+    fn start(&mut self, _out: &mut Vec<u8>) {}
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        let n = self.shard.first + self.sent * self.shard.step;
+        let topic = self.load.topic_index(n);
+        let begin = if topic == 0 { 0 } else { self.ends[topic - 1] };
+        out.extend_from_slice(&self.prefixes[begin..self.ends[topic]]);
+        self.load.payload(n, out);
+        out.extend_from_slice(b"\r\n");
+        self.sent += 1;
+    }
+
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
+        let mut progress = AckProgress::default();
+        while let Some((response, length)) = token(&bytes[progress.consumed..])? {
+            let is_expected = match response {
+                Token::Bulk(_) => self.mode != Redis::PubSub,
+                Token::Number(_) => self.mode == Redis::PubSub,
+                _ => false,
+            };
+            ensure!(is_expected, "not a response to this command: {response:?}");
+            progress.consumed += length;
+            progress.acknowledged += 1;
+        }
+        Ok(progress)
+    }
+}
+
+/// Parses the entries of a stream token by token. An entry is `*2 $id *n ($name $value)…`, where `n` is twice the
+/// number of fields. The payload is the last value.
+struct EntryParser {
+    // The number of entries of the current response that are not parsed yet.
+    remaining: u64,
+    at: usize,
+    tokens: usize,
+    last_id: Vec<u8>,
+}
+
+impl EntryParser {
+    fn new(fields: usize) -> Self {
+        Self { remaining: 0, at: 0, tokens: 3 + 2 * fields, last_id: b"0-0".to_vec() }
+    }
+
+    fn begin(&mut self, count: u64) {
+        (self.remaining, self.at) = (count, 0);
+    }
+
+    fn parse(
+        &mut self,
+        found: Token<'_>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<()> {
+        match (self.at, found) {
+            (0 | 2, Token::Array(_)) => {}
+            (1, Token::Bulk(id)) => {
+                self.last_id.clear();
+                self.last_id.extend_from_slice(id);
+            }
+            (at, Token::Bulk(value)) if at + 1 == self.tokens => {
+                sink(ReceivedRecord::from_payload(value));
+                self.remaining -= 1;
+                self.at = 0;
+                return Ok(());
+            }
+            (3.., Token::Bulk(_)) => {}
+            _ => bail!("not an entry of a stream: {found:?}"),
+        }
+        self.at += 1;
+        Ok(())
+    }
+}
+
+/// Reads the stored records of some topics with `XRANGE`, several streams at the same time.
+struct RangeReader {
+    load: Arc<Load>,
+    // `in_flight` holds the topics with an outstanding request, in the order in which the responses will arrive.
+    // `topics` holds the topics that are not read yet.
+    in_flight: VecDeque<usize>,
+    topics: VecDeque<usize>,
+    entries: EntryParser,
+}
+
+impl RangeReader {
+    fn request(&mut self, topic: usize, from: &[u8], out: &mut Vec<u8>) {
+        command(out, &[b"XRANGE", self.load.topic(topic), from, b"+", b"COUNT", READ_ENTRIES]);
+        self.in_flight.push_back(topic);
+    }
+
+    // Called when a response from Redis is complete. Requests more entries of the same topic, or begins the next topic
+    // if the response was empty.
+    fn on_response(&mut self, empty: bool, out: &mut Vec<u8>) {
+        let Some(topic) = self.in_flight.pop_front() else { return };
+        if !empty {
+            let from = [b"(", self.entries.last_id.as_slice()].concat();
+            self.request(topic, &from, out);
+        } else if let Some(next) = self.topics.pop_front() {
+            self.request(next, b"-", out);
+        }
+    }
+}
+
+impl ReadCodec for RangeReader {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        for _ in 0..READS {
+            let Some(topic) = self.topics.pop_front() else { return };
+            self.request(topic, b"-", out);
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn is_finished(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some((found, length)) = token(&bytes[consumed..])? {
+            consumed += length;
+            match found {
+                Token::Array(count) if self.entries.remaining == 0 => {
+                    self.entries.begin(count);
+                    if count == 0 {
+                        self.on_response(true, out);
+                    }
+                }
+                _ => {
+                    self.entries.parse(found, sink)?;
+                    if self.entries.remaining == 0 {
+                        self.on_response(false, out);
+                    }
+                }
+            }
+        }
+        Ok(consumed)
+    }
+}
+
+/// Reads the one Redis stream that holds all topics, from its beginning, with `XREAD BLOCK`.
+struct BlockingReader {
+    entries: EntryParser,
+    // The number of tokens parsed so far in the header of the current response, which is `*1 *2 $stream *n`.
+    header_tokens: usize,
+}
+
+impl BlockingReader {
+    fn request(&self, out: &mut Vec<u8>) {
+        let id = &self.entries.last_id;
+        let words: [&[u8]; 8] =
+            [b"XREAD", b"BLOCK", b"0", b"COUNT", READ_ENTRIES, b"STREAMS", STREAM, id];
+        command(out, &words);
+    }
+}
+
+impl ReadCodec for BlockingReader {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        self.request(out);
+    }
+
+    // This reader is ready at once, because it reads from the first entry of the stream. It cannot miss records that
+    // are stored before the server handles its request.
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some((found, length)) = token(&bytes[consumed..])? {
+            consumed += length;
+            match (self.header_tokens, found) {
+                (0 | 1, Token::Array(_)) | (2, Token::Bulk(_)) => self.header_tokens += 1,
+                (3, Token::Array(count)) => {
+                    self.header_tokens += 1;
+                    self.entries.begin(count);
+                }
+                (4, _) => {
+                    self.entries.parse(found, sink)?;
+                    if self.entries.remaining == 0 {
+                        self.header_tokens = 0;
+                        self.request(out);
+                    }
+                }
+                _ => bail!("not a response to XREAD: {found:?}"),
+            }
+        }
+        Ok(consumed)
+    }
+}
+
+/// Receives the messages of all Pub/Sub channels. Redis sends each as an array of four strings: `*4 $pmessage $pattern
+/// $channel $payload`.
+struct PubSubReader {
+    at: usize,
+    ready: bool,
+}
+
+impl ReadCodec for PubSubReader {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        command(out, &[b"PSUBSCRIBE", b"*"]);
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        _out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some((found, length)) = token(&bytes[consumed..])? {
+            consumed += length;
+            self.at = match (self.at, found) {
+                // The response to PSUBSCRIBE: `*3 $psubscribe $* :1`.
+                (_, Token::Number(_)) => {
+                    self.ready = true;
+                    0
+                }
+                (4, Token::Bulk(payload)) => {
+                    sink(ReceivedRecord::from_payload(payload));
+                    0
+                }
+                (at @ 0..=3, Token::Array(_) | Token::Bulk(_)) => at + 1,
+                _ => bail!("not a message: {found:?}"),
+            };
+        }
+        Ok(consumed)
+    }
+}

@@ -1,0 +1,178 @@
+//! The workloads of the bench. Each row of the report has one workload, which defines what the compared systems do and
+//! what is measured.
+
+pub mod agent;
+pub mod failover;
+pub mod fanout;
+pub mod footprint;
+pub mod ingest;
+pub mod kill;
+pub mod live;
+pub mod pubsub;
+pub mod queue;
+pub mod readback;
+pub mod scaling;
+pub mod single;
+pub mod slow;
+pub mod sqs;
+pub mod sse;
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::load::Load;
+use crate::sender::{SendStats, Sender};
+use crate::server::ServerGroup;
+use crate::sizes::WorkloadSizes;
+use crate::systems::{Durability, LoadShard, SystemDriver};
+use crate::usage::CpuTime;
+
+/// The unit of a figure, which also determines whether more or less is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unit {
+    /// A rate per second. More is better.
+    PerSecond,
+    /// Microseconds. Less is better for this unit and for all following ones except `Records`.
+    Micros,
+    /// Milliseconds.
+    Millis,
+    /// Millions of bytes.
+    Megabytes,
+    /// Bytes.
+    Bytes,
+    /// Percent of one CPU.
+    Percent,
+    /// A count of lost records.
+    Lost,
+    /// A number of records, for which neither more nor less is better.
+    Records,
+    /// A number of failures.
+    Times,
+}
+
+impl Unit {
+    /// Returns the unit as it is written after a number.
+    pub fn symbol(self) -> &'static str {
+        match self {
+            Self::PerSecond => "/s",
+            Self::Micros => "µs",
+            Self::Millis => "ms",
+            Self::Megabytes => "MB",
+            Self::Bytes => "B",
+            Self::Percent => "%",
+            Self::Lost | Self::Records => "records",
+            Self::Times => "times",
+        }
+    }
+
+    /// Whether a figure meets its goal.
+    pub fn meets_goal(self, value: f64, goal: f64) -> bool {
+        if self.more_is_better() { value >= goal } else { value <= goal }
+    }
+
+    /// Whether two systems can be compared by the ratio of their figures in this unit.
+    pub fn is_comparable(self) -> bool {
+        self.is_charted() && !matches!(self, Self::Megabytes | Self::Bytes)
+    }
+
+    /// Whether figures in this unit are drawn in charts. Counts are not drawn, because their exact values
+    /// matter.
+    pub fn is_charted(self) -> bool {
+        !matches!(self, Self::Lost | Self::Records | Self::Times)
+    }
+
+    /// Whether the larger of two figures is the better one.
+    pub fn more_is_better(self) -> bool {
+        self == Self::PerSecond
+    }
+}
+
+/// A value that was measured in one round of the benchmark, with its name and unit.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct Measurement {
+    /// The name of the figure.
+    pub name: &'static str,
+    /// The value of the figure.
+    pub value: f64,
+    /// The unit of the figure.
+    pub unit: Unit,
+}
+
+/// Creates a `Measurement`: one measured value with its name and unit.
+pub fn measure(name: &'static str, value: f64, unit: Unit) -> Measurement {
+    Measurement { name, value, unit }
+}
+
+/// The name of the figure for the server's CPU time.
+pub const SERVER_CPU: &str = "server CPU a record";
+/// The name of the figure for the bench's CPU time.
+pub const CLIENT_CPU: &str = "client CPU a record";
+/// The name of the figure for the server's CPU time per message. Rows that have a goal for this time use this
+/// name, so that the report shows the figure on a line of its own.
+pub const MESSAGE_CPU: &str = "CPU a message";
+/// The name under which the server's peak memory use is reported.
+pub const PEAK_MEMORY: &str = "peak memory";
+
+/// The state of one system during one measurement (a row of the report). It is kept between the rounds of the
+/// measurement.
+pub struct WorkloadContext<'a> {
+    /// The measured system.
+    pub driver: &'a dyn SystemDriver,
+    /// Whether records must be on the disk before they are acknowledged, or only in the page cache.
+    pub durability: Durability,
+    /// Whether the system's servers are configured for low latency and not for high throughput.
+    pub low_latency: bool,
+    /// The sizes of the measurements, such as the number of records and the duration of a round.
+    pub sizes: &'a WorkloadSizes,
+    /// The topics and payloads that are sent to the system.
+    pub load: Arc<Load>,
+    /// The running servers, if they are kept from one round to the next.
+    pub servers: Option<ServerGroup<'a>>,
+    /// The number of records that the running servers store.
+    pub stored: u64,
+}
+
+impl<'a> WorkloadContext<'a> {
+    /// Starts new servers.
+    ///
+    /// # Errors
+    /// When they do not start.
+    pub fn start(&self, server_count: usize) -> anyhow::Result<ServerGroup<'a>> {
+        ServerGroup::start(self.driver, self.durability, self.low_latency, server_count)
+    }
+
+    /// Opens a connection to the first server. This one connection sends all records of the workload.
+    ///
+    /// # Errors
+    /// When the server refuses it.
+    pub fn sender(&self, servers: &ServerGroup<'_>) -> anyhow::Result<Sender> {
+        Sender::connect(servers.address(0), self.driver.publisher(&self.load, LoadShard::ALL))
+    }
+}
+
+/// Returns three figures: the server's CPU time per record (counted since `before`), the client's
+/// CPU time per record, and the server's peak memory.
+pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [Measurement; 3] {
+    let records = float(sent.records).max(1.0);
+    let server = servers.cpu().seconds_since(before);
+    [
+        measure(SERVER_CPU, server * 1e6 / records, Unit::Micros),
+        measure(CLIENT_CPU, sent.client_cpu_seconds * 1e6 / records, Unit::Micros),
+        measure(PEAK_MEMORY, float(servers.memory().peak) / 1e6, Unit::Megabytes),
+    ]
+}
+
+/// Returns the 50th, 99th and 99.9th percentile of a histogram of nanoseconds.
+pub fn percentiles(latencies: &hdrhistogram::Histogram<u64>) -> [Measurement; 3] {
+    [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)].map(|(name, quantile)| {
+        measure(name, float(latencies.value_at_quantile(quantile)) / 1e3, Unit::Micros)
+    })
+}
+
+/// Converts a count to a floating-point number.
+#[expect(clippy::cast_precision_loss, reason = "counts of a run are far below 2^53")]
+pub fn float(count: u64) -> f64 {
+    count as f64
+}

@@ -1,0 +1,38 @@
+//! Measures the delivery rate from one producer to many subscribers. Each subscriber receives all records.
+
+use super::pubsub::PubSubClients;
+use super::{Measurement, Unit, WorkloadContext, costs, float, measure};
+use crate::clock::{now_ns, seconds_since};
+use crate::sender::SendStats;
+use crate::usage::own_cpu_seconds;
+
+/// Measures deliveries to ten subscribers.
+///
+/// # Errors
+/// When the measured system fails or loses a record.
+pub fn ten_subscribers(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    run(ctx, 10)
+}
+
+/// Measures deliveries to a hundred subscribers.
+///
+/// # Errors
+/// When the measured system fails or loses a record.
+pub fn hundred_subscribers(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    run(ctx, 100)
+}
+
+fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> anyhow::Result<Vec<Measurement>> {
+    let sizes = ctx.sizes;
+    let servers = ctx.start(1)?;
+    let mut clients = PubSubClients::connect(ctx, &servers, subscribers)?;
+    let (cpu, client_cpu, begin_ns) = (servers.cpu(), own_cpu_seconds(), now_ns());
+    clients.run(sizes.ingest_records, sizes.seconds_max)?;
+    let (seconds, sent) = (seconds_since(begin_ns), clients.sent);
+    let deliveries = sent * subscribers as u64;
+    let client_cpu_seconds = own_cpu_seconds() - client_cpu;
+    let stats = SendStats { records: deliveries, seconds, client_cpu_seconds };
+    let mut measures = vec![measure("deliveries", float(deliveries) / seconds, Unit::PerSecond)];
+    measures.extend(costs(&servers, &cpu, &stats));
+    Ok(measures)
+}

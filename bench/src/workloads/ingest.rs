@@ -1,0 +1,39 @@
+//! Measures the highest rate at which servers accept records. The client keeps the maximum allowed number of
+//! unacknowledged records in flight, and counts each acknowledgement.
+
+use super::{Measurement, Unit, WorkloadContext, costs, float, measure};
+use crate::sender::pipelined;
+
+/// The number of warm-up records that are sent to a new server. They ensure that connections, streams and
+/// topics exist before the measurement begins.
+const WARM_UP: u64 = 10_000;
+
+/// Measures how many records per second a single new server accepts.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn single_server(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    run(ctx, 1)
+}
+
+/// Measures how many records per second a new cluster of three servers accepts. A majority of the servers
+/// acknowledges each record.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn cluster(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    run(ctx, 3)
+}
+
+fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> anyhow::Result<Vec<Measurement>> {
+    let sizes = ctx.sizes;
+    let servers = ctx.start(server_count)?;
+    let mut senders = [ctx.sender(&servers)?];
+    pipelined(&mut senders, WARM_UP, sizes.window, sizes.seconds_max)?;
+    let before = servers.cpu();
+    let sent = pipelined(&mut senders, sizes.ingest_records, sizes.window, sizes.seconds_max)?;
+    let mut measures =
+        vec![measure("records", float(sent.records) / sent.seconds, Unit::PerSecond)];
+    measures.extend(costs(&servers, &before, &sent));
+    Ok(measures)
+}

@@ -1,0 +1,89 @@
+//! Measures the latency from a producer to a subscriber, at a rate that all systems can keep up with.
+//!
+//! Latency is measured from a record's scheduled send time, not from the time at which it was really sent.
+//! If a system stalls, the delay therefore counts for every record that had to wait (no coordinated
+//! omission).
+//!
+//! The bench sleeps until it must send or receive a record, as real producers and subscribers do. Every
+//! system's figures therefore include the bench's wake-up delay (a timer was 43 µs late on two virtual
+//! cores). Polling without sleeping would be more exact, but would occupy one of the two CPUs, which
+//! multi-threaded servers need. When polling was tried, the results depended on the operating system's
+//! scheduler, and not on the servers.
+
+use anyhow::{Context, ensure};
+
+use super::{Measurement, Unit, WorkloadContext, costs, float, measure, percentiles};
+use crate::clock::{SECOND_NS, now_ns, seconds_since};
+use crate::connection::wait_ns;
+use crate::receiver::Receiver;
+use crate::sender::{SendStats, histogram};
+use crate::systems::ReadSelection;
+use crate::usage::own_cpu_seconds;
+
+/// The number of records a second.
+const RATE: u64 = 10_000;
+
+/// The time, in nanoseconds, from the start of the round to the scheduled send time of the first record.
+const LEAD_NS: u64 = 1_000_000;
+
+/// The round fails if nothing is received for `STALL_TIMEOUT_SECONDS` seconds.
+const STALL_TIMEOUT_SECONDS: f64 = 10.0;
+
+/// Measures the latency of records to one subscriber.
+///
+/// # Errors
+/// When the measured system fails or loses a record.
+pub fn one_subscriber(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let servers = ctx.start(1)?;
+    let codec =
+        ctx.driver.read_codec(&ctx.load, ReadSelection::Live).context("it pushes no records")?;
+    let mut receiver = Receiver::connect(servers.address(0), codec)?;
+    let mut sender = ctx.sender(&servers)?;
+    let records = RATE * ctx.sizes.live_seconds;
+    // The first tenth of the records is a warm-up and is not counted.
+    let counted_from = records / 10;
+    let mut latencies = histogram()?;
+    let (cpu, client_cpu) = (servers.cpu(), own_cpu_seconds());
+    let first_ns = now_ns() + LEAD_NS;
+    let due_ns = |n: u64| first_ns + n * (SECOND_NS / RATE);
+    let (mut sent, mut progress_ns) = (0, first_ns);
+    while receiver.records < records {
+        let now = now_ns();
+        while sent < records && due_ns(sent) <= now {
+            sender.publish();
+            sent += 1;
+        }
+        sender.flush()?;
+        sender.receive()?;
+        let mut received_ns = None;
+        let received = receiver.receive(&mut |n, _| {
+            let at = *received_ns.get_or_insert_with(now_ns);
+            if n >= counted_from {
+                latencies.saturating_record(at.saturating_sub(due_ns(n)));
+            }
+        })?;
+        if received {
+            progress_ns = now;
+        } else {
+            let next_ns = if sent < records { due_ns(sent) } else { now + SECOND_NS };
+            let left_ns = next_ns.saturating_sub(now_ns());
+            wait_ns(&mut [receiver.poll_fd(), sender.poll_fd()], left_ns)?;
+        }
+        ensure!(
+            now < progress_ns || seconds_since(progress_ns) < STALL_TIMEOUT_SECONDS,
+            "{} of {sent} records were received, and then none",
+            receiver.records
+        );
+    }
+    let is_complete = receiver.records == records && receiver.sum == records * (records - 1) / 2;
+    ensure!(is_complete, "not every record was received exactly once");
+    let stats = SendStats {
+        records,
+        seconds: seconds_since(first_ns),
+        client_cpu_seconds: own_cpu_seconds() - client_cpu,
+    };
+    let mut measures = percentiles(&latencies).to_vec();
+    measures.push(measure("max", float(latencies.max()) / 1e3, Unit::Micros));
+    measures.extend(costs(&servers, &cpu, &stats));
+    Ok(measures)
+}

@@ -1,0 +1,241 @@
+//! Measures work queues: the rate of sending, the rate of receiving and acknowledging, the latency of a
+//! single message, and memory use.
+//!
+//! The sender writes a batch and waits for all its acknowledgements. Sending ends at a time limit, so a slow system
+//! gets fewer messages. The worker connects afterwards, so that sending and receiving are measured separately.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::Context;
+use hdrhistogram::Histogram;
+
+use super::{MESSAGE_CPU, Measurement, Unit, WorkloadContext, costs, float, measure, percentiles};
+use crate::clock::{now_ns, seconds_since};
+use crate::load::Load;
+use crate::queue_consumer::QueueConsumer;
+use crate::sender::{SendStats, Sender, histogram, pipelined};
+use crate::server::ServerGroup;
+use crate::systems::aklight::QueueSender;
+use crate::systems::{BATCH_SIZE, QUEUE_NAME, QueueDriver};
+use crate::usage::own_cpu_seconds;
+
+/// The maximum number of in-flight messages of an AKLight queue.
+pub const IN_FLIGHT_MAX: u64 = 100_000;
+
+/// The maximum number of messages that the bench queues when each has a message group of its own. A partition of
+/// AKLight accepts about twice as many.
+const GROUPS_MAX: u64 = 500_000;
+
+/// The pause before a single message is sent. It lets the worker's request reach the server first, and is not measured.
+const PAUSE: Duration = Duration::from_micros(500);
+
+/// The servers of one measurement, and the work queue that was created on them.
+struct QueueFixture<'a> {
+    servers: ServerGroup<'a>,
+    queue: &'a dyn QueueDriver,
+    load: Arc<Load>,
+    // The server that clients connect to.
+    address: SocketAddr,
+}
+
+impl<'a> QueueFixture<'a> {
+    fn start(ctx: &WorkloadContext<'a>, server_count: usize) -> anyhow::Result<Self> {
+        let queue = ctx.driver.queue().context("it has no work queue")?;
+        let load = Arc::new(Load::with_topic(QUEUE_NAME, ctx.sizes.payload_bytes)?);
+        let servers = ctx.start(server_count)?;
+        let address = servers.address(0);
+        queue.create(address).context("creating the queue")?;
+        Ok(Self { servers, queue, load, address })
+    }
+
+    fn sender(&self) -> anyhow::Result<Sender> {
+        Sender::connect(self.address, self.queue.sender(&self.load))
+    }
+
+    fn worker(&self) -> anyhow::Result<QueueConsumer> {
+        QueueConsumer::connect(self.address, self.queue.worker())
+    }
+
+    /// Fills the queue. Returns the number of its messages, and the measured rate and costs of sending them.
+    fn fill(&self, ctx: &WorkloadContext<'_>) -> anyhow::Result<(u64, Vec<Measurement>)> {
+        let (mut sender, sizes) = (self.sender()?, ctx.sizes);
+        // The first batch creates files and buffers, and is not measured.
+        send_batches(&mut sender, BATCH_SIZE, f64::INFINITY)?;
+        let measures = self
+            .measure_work(|| send_batches(&mut sender, sizes.ingest_records, sizes.seconds_max))?;
+        Ok((sender.acknowledged(), measures))
+    }
+
+    /// Empties the queue. Returns the measured rate and costs of receiving and acknowledging its messages.
+    fn drain(&self, messages: u64) -> anyhow::Result<Vec<Measurement>> {
+        let mut worker = self.worker()?;
+        self.measure_work(|| worker.drain(messages).map(|()| messages))
+    }
+
+    /// Runs `work`, which returns how many messages it handled. Returns the message rate, the CPU time per
+    /// message, and the server's peak memory.
+    fn measure_work(
+        &self,
+        work: impl FnOnce() -> anyhow::Result<u64>,
+    ) -> anyhow::Result<Vec<Measurement>> {
+        let (before, client_before, begin_ns) = (self.servers.cpu(), own_cpu_seconds(), now_ns());
+        let records = work()?;
+        let seconds = seconds_since(begin_ns);
+        let sent =
+            SendStats { records, seconds, client_cpu_seconds: own_cpu_seconds() - client_before };
+        let [server, client, memory] = costs(&self.servers, &before, &sent);
+        let rate = measure("messages", float(records) / seconds, Unit::PerSecond);
+        Ok(vec![rate, Measurement { name: MESSAGE_CPU, ..server }, server, client, memory])
+    }
+}
+
+/// Sends `messages` messages in batches, or fewer if `seconds_max` passes first. Returns how many were sent.
+fn send_batches(sender: &mut Sender, messages: u64, seconds_max: f64) -> anyhow::Result<u64> {
+    let (begin_ns, mut sent) = (now_ns(), 0);
+    while sent < messages && seconds_since(begin_ns) < seconds_max {
+        let batch = BATCH_SIZE.min(messages - sent);
+        sent += pipelined(std::slice::from_mut(sender), batch, BATCH_SIZE, f64::INFINITY)?.records;
+    }
+    Ok(sent)
+}
+
+/// Measures how fast one server accepts messages.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn send(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    Ok(QueueFixture::start(ctx, 1)?.fill(ctx)?.1)
+}
+
+/// Measures how fast one server delivers queued messages and processes their acknowledgements.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn receive(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let fixture = QueueFixture::start(ctx, 1)?;
+    fixture.drain(fixture.fill(ctx)?.0)
+}
+
+/// Measures sending and receiving on three brokers, with clients at the leader of the queue.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn at_leader(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    cluster(ctx, 0)
+}
+
+/// Measures sending and receiving on three brokers, with clients at a broker that forwards their requests.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn at_follower(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    cluster(ctx, 1)
+}
+
+fn cluster(ctx: &WorkloadContext<'_>, after_leader: usize) -> anyhow::Result<Vec<Measurement>> {
+    const BROKERS: usize = 3;
+    let mut fixture = QueueFixture::start(ctx, BROKERS)?;
+    let leader = ctx.driver.leader(fixture.address)?.context("the queue has no leader")?;
+    fixture.address = fixture.servers.address((leader + after_leader) % BROKERS);
+    let (messages, sending) = fixture.fill(ctx)?;
+    let acking = fixture.drain(messages)?;
+    // Of both sending and acknowledging, only the rate and the CPU time are kept. Each figure gets a distinct name.
+    let sending = sending.into_iter().zip(["sent", "CPU to send"]);
+    let acking = acking.into_iter().zip(["finished", "CPU to finish"]);
+    Ok(sending
+        .chain(acking)
+        .map(|(measurement, name)| Measurement { name, ..measurement })
+        .collect())
+}
+
+/// Measures the time from sending one message until the worker has acknowledged it.
+///
+/// If a worker is already waiting, AKLight and Redis can store the message and its delivery with one sync. So the time
+/// is measured twice: with a waiting worker, and with a worker that sends its request only after the message is
+/// acknowledged.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn single(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let fixture = QueueFixture::start(ctx, 1)?;
+    let (mut sender, mut worker) = (fixture.sender()?, fixture.worker()?);
+    let seconds = ctx.sizes.single_seconds;
+    // The first cycles create files and buffers, and are not measured.
+    cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
+    let [p50, p99, _] = percentiles(&cycles(&mut sender, &mut worker, true, seconds)?);
+    let [late_request, ..] = percentiles(&cycles(&mut sender, &mut worker, false, seconds)?);
+    Ok(vec![p50, p99, Measurement { name: "p50 if the worker polls later", ..late_request }])
+}
+
+fn cycles(
+    sender: &mut Sender,
+    worker: &mut QueueConsumer,
+    is_waiting: bool,
+    seconds: f64,
+) -> anyhow::Result<Histogram<u64>> {
+    let (mut latencies, begin_ns) = (histogram()?, now_ns());
+    while seconds_since(begin_ns) < seconds {
+        if is_waiting {
+            worker.request(1)?;
+        }
+        sleep(PAUSE);
+        let sent_ns = now_ns();
+        sender.send_one()?;
+        if !is_waiting {
+            worker.request(1)?;
+        }
+        worker.complete()?;
+        latencies.saturating_record(now_ns() - sent_ns);
+    }
+    Ok(latencies)
+}
+
+/// Measures AKLight's memory use for queued messages that belong to no message group.
+///
+/// # Errors
+/// When the broker fails.
+pub fn memory(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    growth(ctx, ctx.sizes.waiting_messages, false)
+}
+
+/// Measures AKLight's memory use for queued messages that each belong to a different message group.
+///
+/// # Errors
+/// When the broker fails.
+pub fn memory_of_groups(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    growth(ctx, ctx.sizes.waiting_messages.min(GROUPS_MAX), true)
+}
+
+/// Measures how much the anonymous memory grows while messages are sent, and then while a worker takes some of them.
+fn growth(
+    ctx: &WorkloadContext<'_>,
+    messages: u64,
+    is_grouped: bool,
+) -> anyhow::Result<Vec<Measurement>> {
+    let fixture = QueueFixture::start(ctx, 1)?;
+    // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
+    fixture.drain(fixture.fill(ctx)?.0)?;
+    let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
+    let (mut sender, mut worker) =
+        (Sender::connect(fixture.address, publisher)?, fixture.worker()?);
+    let empty = fixture.servers.memory().anonymous;
+    send_batches(&mut sender, messages, f64::INFINITY)?;
+    let waiting = fixture.servers.memory().anonymous;
+    let in_flight_count = messages.min(IN_FLIGHT_MAX);
+    worker.receive_without_ack(in_flight_count)?;
+    let in_flight = fixture.servers.memory();
+    let per_message =
+        |after: u64, before, count| float(after.saturating_sub(before)) / float(count);
+    Ok(vec![
+        measure("a waiting message", per_message(waiting, empty, messages), Unit::Bytes),
+        measure(
+            "more in flight",
+            per_message(in_flight.anonymous, waiting, in_flight_count),
+            Unit::Bytes,
+        ),
+        measure("memory", float(in_flight.resident) / 1e6, Unit::Megabytes),
+    ])
+}

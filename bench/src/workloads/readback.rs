@@ -1,0 +1,120 @@
+//! Measures how fast stored records are read back. There are three cases: all records, one topic out of a
+//! thousand, and a quarter of the records selected by a wildcard.
+//!
+//! The servers are filled once and keep their records from round to round. Each round uses a new connection
+//! and is measured from its first byte to the last record. Every record must arrive exactly once. To check
+//! this, the bench counts the received records and adds up their record numbers. Both results must match
+//! the records that were sent.
+
+use anyhow::{Context, ensure};
+
+use super::{
+    CLIENT_CPU, Measurement, PEAK_MEMORY, SERVER_CPU, Unit, WorkloadContext, float, measure,
+};
+use crate::clock::{now_ns, seconds_since};
+use crate::receiver::Receiver;
+use crate::sender::pipelined;
+use crate::systems::ReadSelection;
+use crate::usage::own_cpu_seconds;
+
+/// The index of the topic that the single-topic measurement reads. It is in the middle of the thousand topics.
+const TOPIC: usize = 500;
+
+/// Measures how fast all records are read.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn all(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let read = read(ctx, ReadSelection::All, |_| true)?;
+    Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
+}
+
+/// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn topic(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let topics = ctx.sizes.topics as u64;
+    let number = TOPIC.min(ctx.sizes.topics - 1);
+    let read = read(ctx, ReadSelection::Topic(number), |n| n % topics == number as u64)?;
+    Ok(read.measures(measure("time", read.seconds * 1e3, Unit::Millis)))
+}
+
+/// Measures how fast a quarter of all records is read, selected by a pattern.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn quarter(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<Vec<Measurement>> {
+    let read = read(ctx, ReadSelection::Quarter, |n| n % 4 == 0)?;
+    Ok(read.measures(measure("records", float(read.records) / read.seconds, Unit::PerSecond)))
+}
+
+struct ReadStats {
+    records: u64,
+    seconds: f64,
+    server_cpu_seconds: f64,
+    client_cpu_seconds: f64,
+    peak_bytes: u64,
+    grown_bytes: u64,
+}
+
+impl ReadStats {
+    fn measures(&self, first: Measurement) -> Vec<Measurement> {
+        let us_per_record = 1e6 / float(self.records);
+        vec![
+            first,
+            measure(SERVER_CPU, self.server_cpu_seconds * us_per_record, Unit::Micros),
+            measure(CLIENT_CPU, self.client_cpu_seconds * us_per_record, Unit::Micros),
+            measure(PEAK_MEMORY, float(self.peak_bytes) / 1e6, Unit::Megabytes),
+            measure("reading adds", float(self.grown_bytes) / 1e6, Unit::Megabytes),
+        ]
+    }
+}
+
+fn read(
+    ctx: &mut WorkloadContext<'_>,
+    selection: ReadSelection,
+    matches: impl Fn(u64) -> bool,
+) -> anyhow::Result<ReadStats> {
+    fill(ctx)?;
+    let servers = ctx.servers.as_ref().context("it was filled")?;
+    let codec =
+        ctx.driver.read_codec(&ctx.load, selection).context("it cannot read these records")?;
+    let matching = (0..ctx.stored).filter(|n| matches(*n));
+    let (expected, sum) =
+        matching.fold((0, 0_u64), |(expected, sum), n| (expected + 1, sum.wrapping_add(n)));
+    let (cpu, client_cpu, memory) = (servers.cpu(), own_cpu_seconds(), servers.memory());
+    let begin_ns = now_ns();
+    let mut receiver = Receiver::connect(servers.address(0), codec)?;
+    receiver.read_until(expected)?;
+    let seconds = seconds_since(begin_ns);
+    let (client_cpu, after) = (own_cpu_seconds() - client_cpu, servers.memory());
+    ensure!(
+        receiver.records == expected && receiver.sum == sum,
+        "received {} records, but not each of the {expected} matching ones once",
+        receiver.records
+    );
+    Ok(ReadStats {
+        records: expected,
+        seconds,
+        server_cpu_seconds: servers.cpu().seconds_since(&cpu),
+        client_cpu_seconds: client_cpu,
+        peak_bytes: after.peak,
+        grown_bytes: after.peak.saturating_sub(memory.peak),
+    })
+}
+
+/// Starts a new server and fills it with the records to be read, unless this was done before.
+///
+/// # Errors
+/// When the measured system fails.
+pub fn fill(ctx: &mut WorkloadContext<'_>) -> anyhow::Result<()> {
+    if ctx.servers.is_none() {
+        let servers = ctx.start(1)?;
+        let mut sender = [ctx.sender(&servers)?];
+        let records = ctx.sizes.stored_records;
+        let sent = pipelined(&mut sender, records, ctx.sizes.window, f64::INFINITY)?;
+        (ctx.stored, ctx.servers) = (sent.records, Some(servers));
+    }
+    Ok(())
+}

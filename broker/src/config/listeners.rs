@@ -1,0 +1,104 @@
+//! The settings of the Kafka and MQTT servers. Each server is disabled unless it is given an address.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+use clap::Args;
+
+use super::security::host_of;
+
+/// The settings for Kafka and MQTT clients.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ListenerArgs {
+    /// Where Kafka clients connect, usually 127.0.0.1:9092; several addresses serve several networks [default: nowhere]
+    #[arg(long, env = "AKLIGHT_KAFKA_LISTEN", value_name = "ADDR,…")]
+    pub kafka_listen: Option<String>,
+
+    /// For each address of --kafka-listen, the host:port at which its clients reach this broker [default: the host of
+    /// --advertise or of the address, and its port]
+    #[arg(long, env = "AKLIGHT_KAFKA_ADVERTISE", value_name = "HOST:PORT,…")]
+    pub kafka_advertise: Option<String>,
+
+    /// Where MQTT clients connect, usually 127.0.0.1:1883 [default: nowhere]
+    #[arg(long, env = "AKLIGHT_MQTT_LISTEN", value_name = "ADDR,…")]
+    pub mqtt_listen: Option<String>,
+
+    /// The longest keep-alive that a client of MQTT 5 may use, in seconds; 0 lets clients choose
+    #[arg(long, env = "AKLIGHT_MQTT_MAX_KEEPALIVE", default_value_t = 0, value_name = "SECONDS")]
+    pub mqtt_max_keepalive: u16,
+}
+
+/// The checked settings for Kafka and MQTT clients.
+#[derive(Debug, Clone, Default)]
+pub struct ListenerConfig {
+    /// The addresses that Kafka clients connect to.
+    pub kafka: Vec<SocketAddr>,
+    /// The advertised `host:port` for each address in `kafka`. The list is empty if the user has given none.
+    pub kafka_advertise: Vec<String>,
+    /// The addresses that MQTT clients connect to.
+    pub mqtt: Vec<SocketAddr>,
+    /// The longest keep-alive interval that an MQTT 5 client may use, in seconds, or 0 if there is no limit.
+    pub mqtt_keep_alive_max: u16,
+}
+
+impl ListenerArgs {
+    /// Checks the settings, and adds their errors to `errors`.
+    pub fn resolve(&self, errors: &mut Vec<String>) -> ListenerConfig {
+        let mut addresses =
+            |flag, list| items(list).filter_map(|it| parse_address(flag, it, errors)).collect();
+        let kafka: Vec<_> = addresses("--kafka-listen", self.kafka_listen.as_deref());
+        let mqtt = addresses("--mqtt-listen", self.mqtt_listen.as_deref());
+        let advertised: Vec<_> =
+            items(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
+        if !advertised.is_empty() && advertised.len() != items(self.kafka_listen.as_deref()).count()
+        {
+            errors.push(
+                "--kafka-advertise needs one HOST:PORT for each address of --kafka-listen"
+                    .to_owned(),
+            );
+        }
+        for endpoint in &advertised {
+            let has_port = endpoint
+                .rsplit_once(':')
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok_and(|it| it > 0));
+            let host = host_of(endpoint);
+            if !has_port
+                || host.is_empty()
+                || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+            {
+                errors.push(format!(
+                    "--kafka-advertise {endpoint}: clients cannot connect to that; write the name and the port under which they reach this broker, as in localhost:9092"
+                ));
+            }
+        }
+        ListenerConfig {
+            kafka,
+            kafka_advertise: advertised,
+            mqtt,
+            mqtt_keep_alive_max: self.mqtt_max_keepalive,
+        }
+    }
+}
+
+fn items(list: Option<&str>) -> impl Iterator<Item = &str> {
+    list.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Returns the address for `HOST:PORT`, or adds the error to `errors`.
+pub(super) fn parse_address(
+    flag: &str,
+    text: &str,
+    errors: &mut Vec<String>,
+) -> Option<SocketAddr> {
+    match text.to_socket_addrs().map(|mut found| found.next()) {
+        Ok(Some(parse_address)) => Some(parse_address),
+        Ok(None) => {
+            errors.push(format!("{flag} {text}: the name has no address"));
+            None
+        }
+        Err(error) => {
+            let port = text.parse::<u16>().unwrap_or(7000);
+            errors.push(format!("{flag} {text}: {error}; write HOST:PORT, as in 127.0.0.1:{port}"));
+            None
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Writes a record as JSON: `{"topic": "…", "time": 1700000000000, "payload": …}`. A record with headers
+//! also has the field `"headers"`. It is a list of pairs, because header names may repeat.
+//!
+//! `time` is when a broker accepted the record, in Unix milliseconds. A JSON payload is parsed before
+//! it is copied, so that it cannot make the response unparsable for a client. Any other payload is written as
+//! a string. A JSON payload is also written as a string if many parsers would reject it. This is the case if
+//! it has a number that no float can hold, half a surrogate pair, or deep nesting.
+
+use std::collections::BTreeMap;
+
+use aklight_common::record::{Record, RecordAttributesBuf};
+use serde_json::{Value, json};
+
+use super::RESPONSE_BYTES_MAX;
+
+/// The maximum nesting depth of a payload that is written as JSON. Many parsers reject more than about a
+/// hundred levels, and the response adds a few levels around the payload. Payloads are usually flat.
+const DEPTH_MAX: usize = 64;
+
+/// The records of a response as JSON, separated by commas.
+#[derive(Default)]
+pub(super) struct RecordList {
+    bytes: Vec<u8>,
+    pub(super) omitted: usize,
+}
+
+impl RecordList {
+    /// Adds a record to the response, as JSON.
+    pub(super) fn push(&mut self, record: &Record<'_>) {
+        self.add(|bytes| put_record(bytes, record));
+    }
+
+    /// Adds a record that was already written as JSON.
+    pub(super) fn push_json(&mut self, json: &[u8]) {
+        self.add(|bytes| bytes.extend_from_slice(json));
+    }
+
+    fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
+        if self.is_full() {
+            return self.add_omitted(1);
+        }
+        if !self.bytes.is_empty() {
+            self.bytes.push(b',');
+        }
+        put(&mut self.bytes);
+    }
+
+    /// Increases the count of records that were omitted because they do not fit into the response.
+    pub(super) fn add_omitted(&mut self, records: usize) {
+        self.omitted += records;
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= RESPONSE_BYTES_MAX
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Returns the records as a JSON array.
+    pub(super) fn into_list(self) -> Vec<u8> {
+        [b"[".as_slice(), &self.bytes, b"]"].concat()
+    }
+
+    /// Returns the complete JSON response, with this broker's time in milliseconds and the number of omitted records.
+    pub(super) fn into_response_body(self, now_ms: u64) -> Vec<u8> {
+        let head = format!("{{\"now\":{now_ms},\"left_out\":{},\"records\":", self.omitted);
+        [head.as_bytes(), &self.into_list(), b"}"].concat()
+    }
+}
+
+/// Selects the records with the smallest keys that fit into a response, from records that arrive in any order. Its
+/// memory is bounded by the size of a response, and only the selected records are converted to JSON.
+pub(super) struct Page<K> {
+    records: BTreeMap<K, OwnedRecord>,
+    limit: usize,
+    bytes: usize,
+    /// The smallest key of a record that did not fit. Records with greater keys are not selected, so a page has no gaps.
+    end: Option<K>,
+}
+
+/// The parts of a record that a response shows.
+struct OwnedRecord {
+    topic: String,
+    time_us: u64,
+    payload: Vec<u8>,
+    attributes: RecordAttributesBuf,
+}
+
+impl OwnedRecord {
+    fn bytes(&self) -> usize {
+        self.topic.len() + self.payload.len() + self.attributes.get().size()
+    }
+}
+
+impl<K: Ord> Page<K> {
+    /// Creates a page of at most `limit` records.
+    pub(super) const fn new(limit: usize) -> Self {
+        Self { records: BTreeMap::new(), limit, bytes: 0, end: None }
+    }
+
+    /// Adds a record, and removes those with the greatest keys if the page is full. Keys must be unique.
+    pub(super) fn add(&mut self, key: K, record: &Record<'_>) {
+        if self.end.as_ref().is_some_and(|end| key > *end) {
+            return;
+        }
+        let record = OwnedRecord {
+            topic: record.topic.to_owned(),
+            time_us: record.time_us,
+            payload: record.payload.to_vec(),
+            attributes: record.attributes.to_buf(),
+        };
+        self.bytes += record.bytes();
+        self.records.insert(key, record);
+        while (self.records.len() > self.limit
+            || (self.bytes > RESPONSE_BYTES_MAX && self.records.len() > 1))
+            && let Some((key, record)) = self.records.pop_last()
+        {
+            self.bytes -= record.bytes();
+            self.end = Some(key);
+        }
+    }
+
+    /// Whether no record fits whose key is greater than all earlier keys.
+    pub(super) fn is_full(&self) -> bool {
+        self.end.is_some() || self.records.len() == self.limit
+    }
+
+    /// Returns the first `count` records as JSON, ordered by key. Returns fewer if their JSON does not fit into a
+    /// response. The first record is returned even if it is too large, because otherwise a client could not page past
+    /// it.
+    pub(super) fn into_json(self, count: usize) -> Vec<(K, Vec<u8>)> {
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        for (key, OwnedRecord { topic, time_us, payload, attributes }) in
+            self.records.into_iter().take(count)
+        {
+            let mut json = Vec::new();
+            let record = Record::new(&topic, b"", &payload);
+            put_record(&mut json, &Record { time_us, attributes: attributes.get(), ..record });
+            // A comma follows each record.
+            bytes += json.len() + 1;
+            if bytes > RESPONSE_BYTES_MAX && !all.is_empty() {
+                break;
+            }
+            all.push((key, json));
+        }
+        all
+    }
+}
+
+/// Writes a record as JSON.
+fn put_record(out: &mut Vec<u8>, record: &Record<'_>) {
+    out.extend_from_slice(b"{\"topic\":");
+    put_json(out, &Value::from(record.topic));
+    out.extend_from_slice(format!(",\"time\":{},\"payload\":", record.time_us / 1000).as_bytes());
+    if record.attributes.has_null_payload() {
+        out.extend_from_slice(b"null");
+    } else {
+        put_payload(out, record.payload);
+    }
+    let text = |value| Value::from(String::from_utf8_lossy(value));
+    let headers: Vec<_> =
+        record.attributes.headers().map(|(name, value)| json!([name, text(value)])).collect();
+    if !headers.is_empty() {
+        out.extend_from_slice(b",\"headers\":");
+        put_json(out, &Value::from(headers));
+    }
+    out.push(b'}');
+}
+
+/// Writes a payload: JSON as it is, everything else as a string. The payload `null` is written as a string, because
+/// `null` in a response means that there is no payload.
+fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
+    let is_embeddable = |value: &Value| !value.is_null() && is_within(value, DEPTH_MAX);
+    let value = serde_json::from_slice(payload).ok().filter(is_embeddable);
+    match value {
+        // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but
+        // it would end a server-sent event.
+        Some(_) if memchr::memchr2(b'\n', b'\r', payload).is_none() => {
+            out.extend_from_slice(payload)
+        }
+        Some(_) => out.extend(payload.iter().filter(|byte| !matches!(byte, b'\n' | b'\r'))),
+        None => put_json(out, &Value::from(String::from_utf8_lossy(payload))),
+    }
+}
+
+/// Returns whether a value has at most `levels` levels of nesting.
+fn is_within(value: &Value, levels: usize) -> bool {
+    let is_lower = |inner| is_within(inner, levels - 1);
+    match value {
+        Value::Array(items) => levels > 0 && items.iter().all(is_lower),
+        Value::Object(fields) => levels > 0 && fields.values().all(is_lower),
+        _ => true,
+    }
+}
+
+fn put_json(out: &mut Vec<u8>, value: &Value) {
+    // This cannot fail, because the keys of the value are strings and it is written into memory.
+    let _ = serde_json::to_writer(out, value);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn to_json(payload: &[u8]) -> String {
+        let record = Record { time_us: 7_000, ..Record::new("a/\"b", b"", payload) };
+        let mut out = Vec::new();
+        put_record(&mut out, &record);
+        String::from_utf8(out).expect("text")
+    }
+
+    #[test]
+    fn any_payload_is_encoded_as_one_line_of_json() {
+        let begin = r#"{"topic":"a/\"b","time":7,"payload":"#;
+        for (payload, expect) in [
+            (&br#"{"value":1.50}"#[..], r#"{"value":1.50}"#),
+            (b"{\r\n\"value\":1}", r#"{"value":1}"#),
+            (b"123456789012345678901234", "123456789012345678901234"),
+            (b"12.5", "12.5"),
+            (b"<b>plain</b>", r#""<b>plain</b>""#),
+            (b"{\"broken", r#""{\"broken""#),
+            (b"two\nlines\0", r#""two\nlines\u0000""#),
+            (b"\xff", "\"\u{fffd}\""),
+            (b"\"\xff\"", "\"\\\"\u{fffd}\\\"\""),
+            (br#"{"value":1e999}"#, r#""{\"value\":1e999}""#),
+            (br#""\ud800""#, r#""\"\\ud800\"""#),
+            (b"", "\"\""),
+        ] {
+            assert_eq!(to_json(payload), format!("{begin}{expect}}}"));
+        }
+    }
+
+    #[test]
+    fn deeply_nested_json_is_encoded_as_a_string() {
+        for (levels, begin) in [(64, "[["), (65, "\"[["), (100_000, "\"[[")] {
+            let nested = "[".repeat(levels) + &"]".repeat(levels);
+            let json = to_json(nested.as_bytes());
+            let (_, payload) = json.split_once("\"payload\":").expect("a payload");
+            assert!(payload.starts_with(begin), "{levels} levels");
+        }
+    }
+}

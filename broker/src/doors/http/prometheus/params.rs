@@ -1,0 +1,141 @@
+//! Reads the parameters of a request. The types below [`QueryParams`] describe them for OpenAPI.
+
+use aklight_promql::{Error, Matcher, Query, duration_ms};
+use utoipa::{IntoParams, ToSchema};
+
+/// The maximum number of `match[]` parameters. The topics are searched once for each.
+const SELECTORS_MAX: usize = 16;
+
+/// The names and the values of the parameters. Unknown ones are ignored, as in Prometheus.
+pub(super) struct QueryParams(pub(super) Vec<(String, String)>);
+
+impl QueryParams {
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let matching = self.0.iter().filter(move |(key, value)| key == name && !value.is_empty());
+        matching.map(|(_, value)| value.as_str())
+    }
+
+    fn read<T>(
+        &self,
+        name: &str,
+        expected: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Error> {
+        let invalid = || Error::Invalid(format!("the parameter {name} must be {expected}"));
+        self.all(name).next().map(|text| parse(text).ok_or_else(invalid)).transpose()
+    }
+
+    pub(super) fn query(&self) -> Result<Query, Error> {
+        Query::parse(required("query", self.all("query").next())?)
+    }
+
+    /// Returns a time in Unix milliseconds.
+    pub(super) fn time(&self, name: &str) -> Result<Option<i64>, Error> {
+        self.read(name, "Unix seconds or a time as in 2026-01-31T12:00:00Z", |text| {
+            seconds(text).or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
+        })
+    }
+
+    /// Returns `step` in milliseconds.
+    pub(super) fn step(&self) -> Result<Option<i64>, Error> {
+        self.read("step", "seconds or a duration as in 5m", |text| {
+            seconds(text).or_else(|| duration_ms(text))
+        })
+    }
+
+    /// Returns `limit`. Zero and negative numbers stand for no limit.
+    pub(super) fn limit(&self) -> Result<usize, Error> {
+        let limit = self.read("limit", "a whole number", |text| text.parse::<i64>().ok())?;
+        Ok(limit
+            .and_then(|limit| limit.try_into().ok())
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX))
+    }
+
+    /// Returns the matchers of each `match[]`.
+    pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, Error> {
+        if self.all("match[]").count() > SELECTORS_MAX {
+            return Err(Error::Invalid(format!(
+                "a request has at most {SELECTORS_MAX} times match[]"
+            )));
+        }
+        let invalid =
+            || Error::Invalid("match[] must be a selector, as in up{job=\"web\"}".to_owned());
+        self.all("match[]")
+            .map(|text| Query::parse(text)?.into_matchers().ok_or_else(invalid))
+            .collect()
+    }
+}
+
+pub(super) fn required<T>(name: &str, value: Option<T>) -> Result<T, Error> {
+    value.ok_or_else(|| Error::Invalid(format!("the parameter {name} is missing")))
+}
+
+/// Parses seconds into milliseconds.
+fn seconds(text: &str) -> Option<i64> {
+    text.parse::<f64>()
+        .ok()
+        .filter(|seconds| seconds.is_finite())
+        .map(|it| (it * 1000.0).round() as i64)
+}
+
+/// Defines a struct that only documents request parameters for OpenAPI. `QueryParams` does the actual parsing.
+macro_rules! described {
+    ($name:ident { $($fields:tt)* }) => {
+        #[derive(IntoParams, ToSchema)]
+        #[into_params(parameter_in = Query)]
+        #[expect(dead_code, reason = "it describes parameters that `Fields` reads")]
+        pub(super) struct $name { $($fields)* }
+    };
+}
+
+described!(InstantParams {
+    /// PromQL.
+    #[param(example = "up")]
+    #[schema(example = "up")]
+    query: String,
+    /// Unix seconds or RFC 3339. The default is now.
+    time: Option<String>,
+});
+
+described!(RangeParams {
+    /// PromQL.
+    #[param(example = "up")]
+    #[schema(example = "up")]
+    query: String,
+    /// Unix seconds or RFC 3339.
+    #[param(example = "1766750400")]
+    #[schema(example = "1766750400")]
+    start: String,
+    /// Unix seconds or RFC 3339.
+    #[param(example = "1766754000")]
+    #[schema(example = "1766754000")]
+    end: String,
+    /// Seconds, or a duration such as `5m`.
+    #[param(example = "60")]
+    #[schema(example = "60")]
+    step: String,
+});
+
+described!(SeriesParams {
+    /// Only the series that match one of these selectors.
+    #[param(rename = "match[]", example = json!(["up"]))]
+    #[schema(rename = "match[]", example = json!(["up"]))]
+    selectors: Option<Vec<String>>,
+    /// Only the series with a sample since this time, in Unix seconds or RFC 3339.
+    start: Option<String>,
+    /// The maximum number of results.
+    limit: Option<i64>,
+});
+
+described!(MetadataParams {
+    /// Only this metric.
+    metric: Option<String>,
+    /// The maximum number of metrics.
+    limit: Option<i64>,
+});
+
+described!(RulesParams {
+    /// `alert` or `record`. AKLight has no recording rules.
+    r#type: Option<String>,
+});

@@ -1,0 +1,105 @@
+//! Kafka's error codes, and the translation of the store's errors into them.
+
+use aklight_auth::AuthError;
+use aklight_store::StoreError;
+
+/// An error code of Kafka's protocol.
+pub(super) type ErrorCode = i16;
+
+pub(super) const NONE: ErrorCode = 0;
+pub(super) const OFFSET_OUT_OF_RANGE: ErrorCode = 1;
+pub(super) const CORRUPT_MESSAGE: ErrorCode = 2;
+pub(super) const UNKNOWN_TOPIC_OR_PARTITION: ErrorCode = 3;
+pub(super) const NOT_LEADER_OR_FOLLOWER: ErrorCode = 6;
+pub(super) const REQUEST_TIMED_OUT: ErrorCode = 7;
+pub(super) const MESSAGE_TOO_LARGE: ErrorCode = 10;
+pub(super) const OFFSET_METADATA_TOO_LARGE: ErrorCode = 12;
+pub(super) const COORDINATOR_NOT_AVAILABLE: ErrorCode = 15;
+pub(super) const NOT_COORDINATOR: ErrorCode = 16;
+pub(super) const INVALID_TOPIC: ErrorCode = 17;
+pub(super) const INVALID_REQUIRED_ACKS: ErrorCode = 21;
+pub(super) const ILLEGAL_GENERATION: ErrorCode = 22;
+pub(super) const INCONSISTENT_GROUP_PROTOCOL: ErrorCode = 23;
+pub(super) const INVALID_GROUP_ID: ErrorCode = 24;
+pub(super) const UNKNOWN_MEMBER_ID: ErrorCode = 25;
+pub(super) const INVALID_SESSION_TIMEOUT: ErrorCode = 26;
+pub(super) const REBALANCE_IN_PROGRESS: ErrorCode = 27;
+pub(super) const INVALID_COMMIT_OFFSET_SIZE: ErrorCode = 28;
+pub(super) const TOPIC_AUTHORIZATION_FAILED: ErrorCode = 29;
+pub(super) const GROUP_AUTHORIZATION_FAILED: ErrorCode = 30;
+pub(super) const UNSUPPORTED_SASL_MECHANISM: ErrorCode = 33;
+pub(super) const UNSUPPORTED_VERSION: ErrorCode = 35;
+pub(super) const TOPIC_ALREADY_EXISTS: ErrorCode = 36;
+pub(super) const UNSUPPORTED_FOR_MESSAGE_FORMAT: ErrorCode = 43;
+pub(super) const POLICY_VIOLATION: ErrorCode = 44;
+pub(super) const OUT_OF_ORDER_SEQUENCE_NUMBER: ErrorCode = 45;
+pub(super) const DUPLICATE_SEQUENCE_NUMBER: ErrorCode = 46;
+pub(super) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: ErrorCode = 53;
+pub(super) const KAFKA_STORAGE_ERROR: ErrorCode = 56;
+pub(super) const SASL_AUTHENTICATION_FAILED: ErrorCode = 58;
+pub(super) const NON_EMPTY_GROUP: ErrorCode = 68;
+pub(super) const GROUP_ID_NOT_FOUND: ErrorCode = 69;
+pub(super) const UNSUPPORTED_COMPRESSION_TYPE: ErrorCode = 76;
+pub(super) const GROUP_MAX_SIZE_REACHED: ErrorCode = 81;
+pub(super) const FENCED_INSTANCE_ID: ErrorCode = 82;
+pub(super) const INVALID_RECORD: ErrorCode = 87;
+
+/// An error code with its reason. Only some responses have a field for the reason.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct KafkaError {
+    pub(super) code: ErrorCode,
+    pub(super) message: String,
+}
+
+impl KafkaError {
+    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+
+    /// Returns the error for a transaction. With this code, clients give up at once instead of trying again.
+    pub(super) fn transactions_unsupported() -> Self {
+        let message =
+            "AKLight has no transactions: remove transactional.id, and use enable.idempotence";
+        Self::new(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
+    }
+}
+
+/// Translates the error of a request about topics. Clients try again after `NOT_LEADER_OR_FOLLOWER`,
+/// `REQUEST_TIMED_OUT` and `KAFKA_STORAGE_ERROR`.
+impl From<StoreError> for KafkaError {
+    fn from(error: StoreError) -> Self {
+        let code = match &error {
+            StoreError::Denied(AuthError::Unavailable(_)) | StoreError::Unavailable(_) => {
+                NOT_LEADER_OR_FOLLOWER
+            }
+            StoreError::Denied(_) | StoreError::Forbidden(_) => TOPIC_AUTHORIZATION_FAILED,
+            StoreError::Gap(_) | StoreError::OutOfRange(_) => OFFSET_OUT_OF_RANGE,
+            StoreError::NoPartition(_) | StoreError::NoConsumer(_) | StoreError::NoQueue(_) => {
+                UNKNOWN_TOPIC_OR_PARTITION
+            }
+            StoreError::Invalid(_) => INVALID_RECORD,
+            StoreError::Refused(_) => POLICY_VIOLATION,
+            StoreError::Unknown(_) => REQUEST_TIMED_OUT,
+            StoreError::Busy(_) | StoreError::Internal(_) => KAFKA_STORAGE_ERROR,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+/// Translates the error of a request about a group.
+pub(super) fn group_error_code(error: &StoreError) -> ErrorCode {
+    match error {
+        StoreError::Denied(AuthError::Unavailable(_)) => COORDINATOR_NOT_AVAILABLE,
+        StoreError::Denied(_) => GROUP_AUTHORIZATION_FAILED,
+        StoreError::Invalid(_) => INVALID_COMMIT_OFFSET_SIZE,
+        _ => COORDINATOR_NOT_AVAILABLE,
+    }
+}
+
+/// Returns the code and the reason of a result.
+pub(super) fn split<T>(result: &Result<T, KafkaError>) -> (ErrorCode, Option<&str>) {
+    result
+        .as_ref()
+        .map_or_else(|error| (error.code, Some(error.message.as_str())), |_| (NONE, None))
+}

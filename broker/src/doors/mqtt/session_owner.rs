@@ -1,0 +1,165 @@
+//! Takes over, saves and releases a session in the cluster's metadata.
+//!
+//! The metadata names the connection that owns a session. A newer connection replaces that name, at any broker. The
+//! older connection then cannot save any more, and ends. Each account has its own client ids.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_store::{
+    ClientState, ClientStateHandle, ClientStateWatch, StateOwnerGuard, StoreHandle, Will,
+};
+use tokio::time::timeout;
+
+use super::reason::{Reason, SERVER_BUSY};
+use super::server::{MqttServer, SessionLock};
+use super::session::Session;
+
+/// The name under which MQTT sessions are saved in the cluster's metadata.
+pub(super) const SESSION: &str = "mqtt";
+
+/// How long a new connection waits for the old connection at another broker to release the session. Without the wait,
+/// the takeover could publish the will of a client that has just sent DISCONNECT there.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The maximum number of attempts to take over a session that another connection keeps changing.
+const ATTEMPTS_MAX: usize = 16;
+
+/// A session that this connection owns.
+pub(super) struct OwnedSession {
+    /// How long the session outlives the connection, in milliseconds.
+    pub(super) ttl_ms: u64,
+    /// Whether an earlier connection has used the session.
+    pub(super) is_resumed: bool,
+    pub(super) watch: ClientStateWatch,
+    pub(super) lock: SessionLock,
+    stored: ClientStateHandle,
+    owner_guard: StateOwnerGuard,
+}
+
+impl OwnedSession {
+    /// Takes the session of a client id. Also returns the session if one is present and `clean_start` is not set.
+    pub(super) async fn acquire(
+        server: &Arc<MqttServer>,
+        handle: &StoreHandle,
+        (client_id, clean_start): (&str, bool),
+        ttl_ms: u64,
+        will: Option<Will>,
+    ) -> Result<(Self, Option<Session>), Reason> {
+        let stored = handle.account_state(SESSION, client_id);
+        let (lock, mut watch, owner_guard) =
+            (server.lock_session(stored.key()).await, stored.watch(), handle.state_owner());
+        let is_owned_elsewhere = || {
+            stored
+                .get()
+                .and_then(|it| it.owner)
+                .is_some_and(|it| it.broker != owner_guard.owner.broker)
+        };
+        let released = async {
+            while is_owned_elsewhere() {
+                watch.changed().await;
+            }
+        };
+        // A timeout is ignored. The session is taken over even if the other connection has not released it.
+        let _ = timeout(RELEASE_TIMEOUT, released).await;
+        let mut has_stored_will = false;
+        for _ in 0..ATTEMPTS_MAX {
+            handle.refresh_states().await?;
+            let (old, now_ms) = (stored.get(), handle.now_us() / 1000);
+            let present = old
+                .as_ref()
+                .filter(|old| !clean_start && old.keep_ms > 0 && !old.has_expired(now_ms));
+            let session = present
+                .map(|state| serde_json::from_str::<Session>(&state.value).unwrap_or_default());
+            let new = ClientState {
+                value: present.map(|state| state.value.clone()).unwrap_or_default(),
+                id: present.map_or_else(rand::random, |state| state.id),
+                owner: Some(owner_guard.owner),
+                will: will.clone(),
+                keep_ms: ttl_ms,
+                ..ClientState::default()
+            };
+            if present.is_some() {
+                // This broker catches up with the log, because the session may refer to records that its replica does
+                // not have yet.
+                handle.strict_read_barrier().await?;
+            }
+            // The will of the previous connection is published now, unless the client resumes its session before the
+            // will's delay has passed.
+            let is_due = |will: &&Will| {
+                present.is_none_or(|old| will.delay_ms == 0 || old.due_will(now_ms).is_some())
+            };
+            let due = old.as_ref().and_then(|old| old.will.as_ref()).filter(is_due);
+            if let Some(will) = due.filter(|_| !has_stored_will) {
+                handle.store_will(will).await?;
+                has_stored_will = true;
+            }
+            if stored.replace(old.as_deref(), Some(new)).await? {
+                let is_resumed = session.is_some();
+                return Ok((
+                    Self { ttl_ms, is_resumed, watch, lock, stored, owner_guard },
+                    session,
+                ));
+            }
+        }
+        Err(Reason::new(SERVER_BUSY, "another connection keeps using this client id"))
+    }
+
+    /// Returns the saved state, if this connection still owns it.
+    pub(super) fn state(&self) -> Result<Arc<ClientState>, Reason> {
+        let state = self.stored.get().filter(|state| state.owner == Some(self.owner_guard.owner));
+        state.ok_or_else(Reason::taken_over)
+    }
+
+    /// Saves the session, if it outlives the connection.
+    pub(super) async fn save(&self, session: &mut Session) -> Result<(), Reason> {
+        if self.ttl_ms > 0 {
+            let old = self.state()?;
+            self.replace(&old, Some(with_session(session, &old))).await?;
+        }
+        (session.must_save, session.has_changed) = (false, false);
+        Ok(())
+    }
+
+    async fn replace(&self, old: &ClientState, new: Option<ClientState>) -> Result<(), Reason> {
+        if self.stored.replace(Some(old), new).await? { Ok(()) } else { Err(Reason::taken_over()) }
+    }
+
+    /// Releases the session. Publishes the will, or leaves that to the store if the will has a delay. If `session` is
+    /// `None`, the saved session is kept. Returns false if the saved session differs from the one in memory.
+    pub(super) async fn release(
+        self,
+        handle: &StoreHandle,
+        session: Option<&Session>,
+        keeps_will: bool,
+    ) -> Result<bool, Reason> {
+        if keeps_will && self.state()?.will.is_some() {
+            // The saved state is refreshed before the will is published. This broker may have been cut off from the
+            // cluster, and the client may have reconnected to another one.
+            handle.refresh_states().await?;
+        }
+        let old = self.state()?;
+        let mut will = old.will.clone().filter(|_| keeps_will);
+        if let Some(will) = will.take_if(|will| will.delay_ms.min(self.ttl_ms) == 0) {
+            handle.store_will(&will).await?;
+        }
+        if self.ttl_ms == 0 {
+            return self.replace(&old, None).await.map(|()| true);
+        }
+        let released = ClientState { owner: None, will, keep_ms: self.ttl_ms, ..(*old).clone() };
+        match session {
+            Some(session)
+                if self.replace(&old, Some(with_session(session, &released))).await.is_ok() =>
+            {
+                Ok(true)
+            }
+            // There is no new session to save, or saving it failed, for example for lack of space. The session is then
+            // released with its old content, because the change to the will must be saved in any case.
+            _ => self.replace(&old, Some(released)).await.map(|()| false),
+        }
+    }
+}
+
+fn with_session(session: &Session, state: &ClientState) -> ClientState {
+    ClientState { value: serde_json::to_string(session).unwrap_or_default(), ..state.clone() }
+}

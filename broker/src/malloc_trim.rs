@@ -1,0 +1,51 @@
+//! Returns unused memory to the system after connections have ended.
+//!
+//! The allocator of glibc keeps freed memory, unless it lies at the end of a heap. In one measurement, a
+//! broker held six times the memory that it needed after 15,500 connections (`docs/scaling.md`). The broker
+//! therefore asks the allocator to return whole pages a few seconds after connections have ended. This takes
+//! less than a millisecond when there is little to return. It takes longer while thousands of connections
+//! are opened and closed, so the broker postpones it during such periods.
+//!
+//! Other allocators are not handled here, because they return memory by themselves.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// How often the number of ended connections is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// If at least this many connections end within one interval (`CHECK_INTERVAL`), the broker postpones returning unused
+/// memory to the system. Returning memory is slow while many connections are opened and closed.
+const CHURN_THRESHOLD: u64 = 256;
+
+/// The number of connections of all kinds that have ended.
+static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a connection that has ended.
+pub fn record_connection_closed() {
+    CLOSED_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Returns unused memory to the system after connections have ended. Runs forever.
+pub async fn trim_periodically() {
+    let (mut seen, mut returned) = (0, 0);
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let ended = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
+        if ended != returned && ended - seen < CHURN_THRESHOLD {
+            // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
+            let _ = tokio::task::spawn_blocking(trim).await;
+            returned = ended;
+        }
+        seen = ended;
+    }
+}
+
+#[cfg(target_env = "gnu")]
+fn trim() {
+    // SAFETY: `malloc_trim` takes a number, locks the heaps that it changes, and does not change memory that is in use.
+    unsafe { nix::libc::malloc_trim(0) };
+}
+
+#[cfg(not(target_env = "gnu"))]
+const fn trim() {}

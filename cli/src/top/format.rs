@@ -1,0 +1,113 @@
+//! Formats numbers for display: short, and where possible with a constant width. Does no I/O.
+
+/// The factor between a unit of bytes and the next larger one.
+const BYTES_PER_UNIT: f64 = 1024.0;
+
+/// Formats a percentage with about three digits: `0.4`, `12.5`, `250`.
+pub fn percent(value: f64) -> String {
+    if value < 99.95 { format!("{value:.1}") } else { format!("{value:.0}") }
+}
+
+/// Formats a number without a trailing `.0`: `0`, `2.5`, `100`.
+pub fn number(value: f64) -> String {
+    let text = format!("{value:.1}");
+    text.strip_suffix(".0").unwrap_or(&text).to_owned()
+}
+
+/// Formats bytes in binary units, as `docker stats` does for memory: `512B`, `1.5K`, `384M`, `15.6G`.
+pub fn bytes(value: f64) -> String {
+    let mut value = value.max(0.0);
+    let mut unit = 'B';
+    for next in ['K', 'M', 'G', 'T', 'P'] {
+        if value < 999.5 {
+            break;
+        }
+        value /= BYTES_PER_UNIT;
+        unit = next;
+    }
+    if unit == 'B' || value >= 99.95 {
+        format!("{value:.0}{unit}")
+    } else {
+        format!("{value:.1}{unit}")
+    }
+}
+
+/// Formats a duration in its largest unit, or in its two largest units: `45s`, `12m`, `3h05m`, `12d00h`, `104d`.
+pub fn duration(ms: u64) -> String {
+    let seconds = ms / 1000;
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    match () {
+        () if minutes == 0 => format!("{seconds}s"),
+        () if hours == 0 => format!("{minutes}m"),
+        () if days == 0 => format!("{hours}h{:02}m", minutes % 60),
+        () if days < 100 => format!("{days}d{:02}h", hours % 24),
+        () => format!("{days}d"),
+    }
+}
+
+/// Returns a text that says how slow or fast a host's clock is. The text is empty if the clock is
+/// correct.
+pub fn clock_skew(behind_ms: i64) -> String {
+    // The measured clock error varies, because each sample takes a different time to arrive. Rounding to
+    // whole minutes keeps the text from changing all the time.
+    let skew = match behind_ms.unsigned_abs() {
+        ms @ ..60_000 => ms,
+        ms => (ms / 1000 + 30) / 60 * 60_000,
+    };
+    let skew = duration(skew);
+    match behind_ms {
+        0 => String::new(),
+        1.. => format!("clock {skew} slow"),
+        _ => format!("clock {skew} fast"),
+    }
+}
+
+/// Formats a number in the given unit, such as `percent` or `bytes`.
+pub fn in_unit(value: f64, unit: &str) -> String {
+    match unit {
+        "percent" => format!("{}%", percent(value)),
+        "bytes" => bytes(value),
+        _ => number(value),
+    }
+}
+
+/// Formats any number with three digits, as in `0.0123`, `12.3` or `12.3M`.
+pub fn short(value: f64) -> String {
+    let steps = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
+    let (step, suffix) =
+        steps.into_iter().find(|(step, _)| value.abs() >= step * 10.0).unwrap_or((1.0, ""));
+    if value != 0.0 && !(1e-4..1e16).contains(&value.abs()) {
+        return format!("{value:.1e}");
+    }
+    let decimals = (2.0 - (value / step).abs().log10().floor()).clamp(0.0, 6.0) as usize;
+    let text = format!("{:.decimals$}", value / step);
+    let text = if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    format!("{text}{suffix}")
+}
+
+/// Formats a number of CPUs, as in `0.5` or `4`.
+pub fn cpus(value: f64) -> String {
+    let text = format!("{value:.2}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_short() {
+        let format_all = |values: &[f64], show: fn(f64) -> String| {
+            values.iter().map(|value| show(*value)).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(format_all(&[0.0, 0.44, 12.5, 99.97, 250.4], percent), "0.0 0.4 12.5 100 250");
+        assert_eq!(
+            format_all(&[0.0, 999.0, 1000.0, 1536.0, 402_653_184.0, 16_750_372_454.0], bytes),
+            "0B 999B 1.0K 1.5K 384M 15.6G"
+        );
+        assert_eq!(format_all(&[0.5, 4.0, 0.25, 10.0], cpus), "0.5 4 0.25 10");
+        let times = [900, 45_000, 720_000, 11_100_000, 1_040_000_000, 9_000_000_000];
+        let times: Vec<String> = times.into_iter().map(duration).collect();
+        assert_eq!(times, ["0s", "45s", "12m", "3h05m", "12d00h", "104d"]);
+    }
+}

@@ -1,0 +1,251 @@
+//! Checks data directories: every batch of every log, and the replicas against each other.
+//!
+//! Each subdirectory `….log` is read completely ([`aklight_log::verify`]). This checks checksums, order,
+//! terms, gaps and the small files next to the segments. Then the logs with the same name, one from each directory,
+//! are compared entry by entry. Two replicas must hold the same entry at an index if both know it to be committed. They
+//! must also hold the same entry if both entries have the same term, because a term has only one leader. Other
+//! differences are not errors. An entry that is not known to be committed may still be replaced when its broker
+//! connects to the other brokers. Entries that are missing at the end of a log may not have been received yet. If the
+//! missing entries were acknowledged, they are lost. The comparison need not report this, because the loss was already
+//! reported when that log was read.
+//!
+//! Nothing is written or locked, so the brokers may run during the check.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use aklight_common::RaftIndex;
+use aklight_log::{Disk, EntryDigest, EntryScanner, RealDisk, VerifyReport};
+use aklight_store::transport::committed_index;
+use anyhow::{Context, bail};
+
+use super::findings::Findings;
+
+/// The amount of data that was checked.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct CheckStats {
+    /// The number of logs.
+    pub logs: u64,
+    /// The number of batches in the logs.
+    pub batches: u64,
+    /// The number of records in the batches.
+    pub records: u64,
+    /// The size of the batches in bytes.
+    pub bytes: u64,
+    /// The number of entries that were compared with those of other directories.
+    pub compared: u64,
+}
+
+/// One broker's replica of a log.
+struct Replica {
+    log_dir: PathBuf,
+    verified: VerifyReport,
+}
+
+/// Checks the logs in `dirs`, and adds each problem to `findings`.
+///
+/// # Errors
+/// Returns an error if a directory holds no log or cannot be listed. It is then unknown whether the logs are intact.
+pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckStats> {
+    let disk = RealDisk;
+    let mut stats = CheckStats::default();
+    let mut groups: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
+    for dir in dirs {
+        for (name, log_dir) in logs(dir)? {
+            let verified = aklight_log::verify(&disk, &log_dir)?;
+            stats.logs += 1;
+            stats.batches += verified.entries;
+            stats.records += verified.records;
+            stats.bytes += verified.bounds.bytes;
+            verified.problems.iter().for_each(|problem| findings.add(problem.to_string()));
+            groups.entry(name).or_default().push(Replica { log_dir, verified });
+        }
+    }
+    for (name, replicas) in &groups {
+        if replicas.len() < dirs.len() {
+            let lacking = dirs
+                .iter()
+                .filter(|dir| !replicas.iter().any(|replica| replica.log_dir.starts_with(dir)));
+            lacking.for_each(|dir| findings.add(format!("{} has no {name}", dir.display())));
+        }
+        stats.compared += compare(&disk, replicas, findings)?;
+    }
+    Ok(stats)
+}
+
+/// Returns the log directories in a data directory, with their names.
+pub fn logs(dir: &Path) -> anyhow::Result<Vec<(String, PathBuf)>> {
+    let list_error = || format!("{} cannot be listed", dir.display());
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).with_context(list_error)? {
+        let path = entry.with_context(list_error)?.path();
+        let is_log = path.extension().is_some_and(|extension| extension == "log") && path.is_dir();
+        if let (true, Some(name)) = (is_log, path.file_name().and_then(|name| name.to_str())) {
+            found.push((name.to_owned(), path));
+        }
+    }
+    if found.is_empty() {
+        bail!("{} holds no log: name the data directory of a broker", dir.display());
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Compares replicas entry by entry. Returns how many entries were compared. An entry counts if at least two replicas
+/// hold it.
+fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> anyhow::Result<u64> {
+    let mut cursors = Vec::new();
+    for Replica { log_dir, verified } in replicas {
+        let committed = verified.committed.as_ref().and_then(|stored| committed_index(stored));
+        cursors.push(EntryCursor::open(disk, log_dir, committed)?);
+    }
+    let (mut compared, mut differing) = (0, 0);
+    let mut first_difference = None;
+    while let Some(index) = cursors.iter().filter_map(EntryCursor::index).min() {
+        let entries: Vec<_> = cursors.iter().filter_map(|cursor| cursor.at(index)).collect();
+        compared += u64::from(entries.len() > 1);
+        if let Some((one, other)) = conflict(&entries) {
+            differing += 1;
+            first_difference.get_or_insert_with(|| {
+                let (entries, other_dir) = (one.log_dir.display(), other.log_dir.display());
+                let (one, other) = (describe(&one.entry), describe(&other.entry));
+                format!("entry {index} is {one} in {entries}, and {other} in {other_dir}")
+            });
+        }
+        cursors
+            .iter_mut()
+            .filter(|cursor| cursor.index() == Some(index))
+            .for_each(EntryCursor::advance);
+    }
+    if let Some(text) = first_difference {
+        let more = differing - 1;
+        findings.add(format!("{text}; {more} more entries differ there"));
+    }
+    Ok(compared)
+}
+
+/// An entry of one replica.
+#[derive(Clone, Copy)]
+struct ReplicaEntry<'a> {
+    log_dir: &'a Path,
+    entry: EntryDigest,
+    /// Whether the replica knows that the entry is committed.
+    is_committed: bool,
+}
+
+/// Returns two replicas that have conflicting entries at the same index. Entries conflict if they differ although both
+/// are committed or both have the same term.
+fn conflict<'h>(
+    entries: &'h [ReplicaEntry<'h>],
+) -> Option<(&'h ReplicaEntry<'h>, &'h ReplicaEntry<'h>)> {
+    entries.iter().enumerate().find_map(|(n, one)| {
+        let other = entries[n + 1..].iter().find(|other| {
+            let both = one.is_committed && other.is_committed;
+            one.entry != other.entry && (both || one.entry.term == other.entry.term)
+        })?;
+        Some((one, other))
+    })
+}
+
+fn describe(entry: &EntryDigest) -> String {
+    format!(
+        "{:?} of term {} with offsets {} to {} (not included), {} bytes, crc32c {:08x}",
+        entry.kind,
+        entry.term,
+        entry.base_offset,
+        entry.end_offset(),
+        entry.body_bytes,
+        entry.body_crc
+    )
+}
+
+/// A cursor over the log entries in a directory. Corrupt entries are skipped, because they were reported when the
+/// directory was verified.
+struct EntryCursor<'a> {
+    log_dir: &'a Path,
+    committed: Option<RaftIndex>,
+    entries: EntryScanner<'a>,
+    entry: Option<EntryDigest>,
+}
+
+impl<'a> EntryCursor<'a> {
+    fn open(
+        disk: &'a dyn Disk,
+        log_dir: &'a Path,
+        committed: Option<RaftIndex>,
+    ) -> anyhow::Result<Self> {
+        let entries = EntryScanner::open(disk, log_dir)?;
+        let mut cursor = Self { log_dir, committed, entries, entry: None };
+        cursor.advance();
+        Ok(cursor)
+    }
+
+    fn index(&self) -> Option<RaftIndex> {
+        self.entry.map(|entry| entry.index)
+    }
+
+    fn at(&self, index: RaftIndex) -> Option<ReplicaEntry<'_>> {
+        let entry = self.entry.filter(|entry| entry.index == index)?;
+        let is_committed = self.committed.is_some_and(|committed| index <= committed);
+        Some(ReplicaEntry { log_dir: self.log_dir, entry, is_committed })
+    }
+
+    fn advance(&mut self) {
+        self.entry = self.entries.by_ref().find_map(Result::ok);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::{Offset, Term};
+    use aklight_log::BatchKind;
+
+    use super::*;
+
+    fn replica_entry(term: u64, body_crc: u32, is_committed: bool) -> ReplicaEntry<'static> {
+        let entry = EntryDigest {
+            index: RaftIndex(7),
+            term: Term(term),
+            kind: BatchKind::Records,
+            base_offset: Offset(3),
+            records: 1,
+            body_bytes: 9,
+            body_crc,
+        };
+        ReplicaEntry { log_dir: Path::new("x"), entry, is_committed }
+    }
+
+    #[test]
+    fn only_truncatable_entries_may_differ() {
+        let differ = |entries: &[ReplicaEntry<'_>]| conflict(entries).is_some();
+        assert!(!differ(&[
+            replica_entry(1, 1, true),
+            replica_entry(1, 1, false),
+            replica_entry(1, 1, true)
+        ]));
+        assert!(!differ(&[
+            replica_entry(3, 1, false),
+            replica_entry(4, 2, true),
+            replica_entry(4, 2, true)
+        ]));
+        assert!(
+            !differ(&[replica_entry(3, 1, false), replica_entry(4, 2, false)]),
+            "neither is committed"
+        );
+        assert!(differ(&[
+            replica_entry(3, 1, true),
+            replica_entry(9, 9, false),
+            replica_entry(4, 2, true)
+        ]));
+        assert!(
+            differ(&[
+                replica_entry(3, 1, false),
+                replica_entry(4, 2, true),
+                replica_entry(3, 2, false)
+            ]),
+            "same term"
+        );
+        assert!(!differ(&[replica_entry(3, 1, true)]));
+    }
+}

@@ -1,0 +1,177 @@
+//! Splits a stream of bytes into lines, and limits the memory that an overlong line takes.
+//!
+//! Bytes may arrive in pieces of any size. A line longer than the limit is reported once, as [`Line::TooLong`], when
+//! its newline arrives. Its bytes are dropped as they arrive. Invariant: a `LineDecoder` never keeps more than
+//! `line_bytes_max` + 2 bytes of an unfinished line, not counting the bytes that the caller appended last.
+//!
+//! The caller can take one line at a time, or all complete lines at once. The buffer is reference-counted. A line that
+//! is taken alone holds its own reference to the buffer, but lines that are taken together share one reference. This
+//! matters for a broker, which receives hundreds of lines with one read: updating the reference count for each line
+//! would cost as much as decoding the line.
+
+use bytes::{Bytes, BytesMut};
+use memchr::{memchr, memrchr};
+
+/// The content between two newlines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Line<B = Bytes> {
+    /// A line, without its newline and without a carriage return before it.
+    Complete(B),
+    /// A line longer than the limit.
+    TooLong,
+}
+
+/// Consecutive lines, all of them complete.
+#[derive(Debug, Clone, Default)]
+pub struct Lines {
+    bytes: Bytes,
+    line_bytes_max: usize,
+    // Whether the bytes before the first newline are the end of a line that was too long.
+    starts_in_overlong_line: bool,
+}
+
+impl Lines {
+    /// Returns the buffer that holds the lines.
+    #[must_use]
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    /// Returns each line, except for empty ones.
+    pub fn iter(&self) -> impl Iterator<Item = Line<&[u8]>> {
+        let (mut rest, mut starts_in_overlong_line) =
+            (&self.bytes[..], self.starts_in_overlong_line);
+        std::iter::from_fn(move || {
+            loop {
+                let end = memchr(b'\n', rest)?;
+                let (line, tail) = (&rest[..end], &rest[end + 1..]);
+                rest = tail;
+                if std::mem::take(&mut starts_in_overlong_line) {
+                    return Some(Line::TooLong);
+                }
+                let line = line.strip_suffix(b"\r").unwrap_or(line);
+                if line.len() > self.line_bytes_max {
+                    return Some(Line::TooLong);
+                }
+                if !line.is_empty() {
+                    return Some(Line::Complete(line));
+                }
+            }
+        })
+    }
+}
+
+/// Splits the bytes that are appended to its buffer into lines.
+#[derive(Debug)]
+pub struct LineDecoder {
+    line_bytes_max: usize,
+    pending: BytesMut,
+    // The number of bytes of `pending` that were already searched for a newline.
+    searched: usize,
+    is_skipping: bool,
+}
+
+impl LineDecoder {
+    /// Creates a decoder for lines of at most `line_bytes_max` bytes.
+    #[must_use]
+    pub fn new(line_bytes_max: usize) -> Self {
+        Self { line_bytes_max, pending: BytesMut::new(), searched: 0, is_skipping: false }
+    }
+
+    /// Returns the buffer to which a reader appends the next bytes of the stream.
+    pub fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.pending
+    }
+
+    /// Returns the next complete line, or `None` if the buffer holds no complete line.
+    pub fn next_line(&mut self) -> Option<Line> {
+        loop {
+            let end =
+                memchr(b'\n', &self.pending[self.searched..]).map(|at| self.searched + at + 1);
+            let lines = self.take(end)?;
+            match lines.iter().next() {
+                None => {}
+                Some(Line::TooLong) => return Some(Line::TooLong),
+                Some(Line::Complete(line)) => {
+                    return Some(Line::Complete(lines.bytes.slice_ref(line)));
+                }
+            }
+        }
+    }
+
+    /// Returns all complete lines.
+    pub fn lines(&mut self) -> Lines {
+        let end = memrchr(b'\n', &self.pending[self.searched..]).map(|at| self.searched + at + 1);
+        let lines = self.take(end).unwrap_or_default();
+        // The bytes after the last newline are an unfinished line. `take(None)` drops them if that line is already too
+        // long.
+        self.take(None);
+        lines
+    }
+
+    /// Removes the bytes before `end` from the buffer and returns them. `end` is the position after a newline. If `end`
+    /// is `None`, returns `None` and drops the bytes of an unfinished line that is too long.
+    fn take(&mut self, end: Option<usize>) -> Option<Lines> {
+        let Some(end) = end else {
+            self.searched = self.pending.len();
+            // One byte more than the limit is allowed, because it may be a `\r` that is removed later.
+            if self.is_skipping || self.pending.len() > self.line_bytes_max + 1 {
+                self.is_skipping = true;
+                self.pending.clear();
+                self.searched = 0;
+            }
+            return None;
+        };
+        self.searched = 0;
+        let starts_in_overlong_line = std::mem::take(&mut self.is_skipping);
+        let bytes = self.pending.split_to(end).freeze();
+        Some(Lines { bytes, line_bytes_max: self.line_bytes_max, starts_in_overlong_line })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(line: &[u8]) -> String {
+        String::from_utf8(line.to_vec()).expect("text")
+    }
+
+    fn check(input: &[u8], max: usize, expect: &[Option<&str>]) {
+        for step in 1..=input.len() {
+            let (mut single, mut whole) = (LineDecoder::new(max), LineDecoder::new(max));
+            let (mut singly, mut at_once) = (Vec::new(), Vec::new());
+            for part in input.chunks(step) {
+                single.buffer().extend_from_slice(part);
+                while let Some(line) = single.next_line() {
+                    singly.push(match line {
+                        Line::Complete(bytes) => Some(text(&bytes)),
+                        Line::TooLong => None,
+                    });
+                }
+                whole.buffer().extend_from_slice(part);
+                at_once.extend(whole.lines().iter().map(|line| match line {
+                    Line::Complete(bytes) => Some(text(bytes)),
+                    Line::TooLong => None,
+                }));
+                for decoder in [&single, &whole] {
+                    assert!(decoder.pending.len() <= max + 2, "kept {}", decoder.pending.len());
+                }
+            }
+            let expect: Vec<_> = expect.iter().map(|l| l.map(str::to_owned)).collect();
+            assert_eq!(singly, expect, "pushed {step} bytes at a time");
+            assert_eq!(at_once, expect, "pushed {step} bytes at a time");
+        }
+    }
+
+    #[test]
+    fn lines_are_decoded_at_any_chunk_size() {
+        check(b"PING|1\r\n\n\r\nQUIT\nrest", 100, &[Some("PING|1"), Some("QUIT")]);
+    }
+
+    #[test]
+    fn a_line_over_the_limit_comes_out_once_and_the_next_is_whole() {
+        check(b"12345\n123456\n1234567890\nok\n", 5, &[Some("12345"), None, None, Some("ok")]);
+        check(b"12345\r\n123456\r\n", 5, &[Some("12345"), None]);
+    }
+}

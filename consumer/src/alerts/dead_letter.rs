@@ -1,0 +1,252 @@
+//! Dead letters: messages that could not be delivered to users. Each is a JSON line in the file `DIR/alerts.dead`.
+//!
+//! A running consumer only appends to this file. `aklight alerts retry` first renames the file to
+//! `alerts.dead.retrying`, so that a running consumer appends to a new file. Messages that still cannot be delivered
+//! are appended to the new file. Only then is the renamed file removed. If a retry is killed, the renamed file stays,
+//! and the next retry begins with it.
+//!
+//! The file contains complete phone numbers, because a retry needs them. So only the owner of the file can read it.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Destination, PendingNotification};
+
+/// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand messages. The file
+/// fills up only if nobody reads it for weeks, and further messages would then only waste disk space.
+const BYTES_MAX: u64 = 16 << 20;
+
+/// An alert message that could not be delivered.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DeadLetter {
+    /// The time at which delivery was given up, in the format of RFC 3339.
+    pub at: String,
+    /// The id of the consumer that gave up the delivery.
+    pub consumer: String,
+    /// Why delivery was given up.
+    pub reason: String,
+    /// The message that was not delivered.
+    #[serde(rename = "notice")]
+    pub notification: PendingNotification,
+}
+
+impl DeadLetter {
+    /// Splits an e-mail that is addressed to all recipients together into one dead letter for each of
+    /// `recipients`. Only earlier versions wrote such e-mails. Any other dead letter is returned unchanged.
+    #[must_use]
+    pub fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
+        let notifications = self.notification.clone().split_by_recipient(recipients).into_iter();
+        notifications.map(|notification| Self { notification, ..self.clone() }).collect()
+    }
+}
+
+/// The file of dead letters in a consumer's directory.
+#[derive(Debug, Clone)]
+pub struct DeadLetterFile {
+    path: PathBuf,
+}
+
+/// Why dead letters cannot be stored or read.
+#[derive(Debug, thiserror::Error)]
+pub enum DeadLetterError {
+    /// An error of the file system.
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Io {
+        /// The operation that failed.
+        operation: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The file has reached its maximum size.
+    #[error("{} is full: resend its notifications with `aklight alerts retry`, or move it away", path.display())]
+    Full {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A line that is not a valid dead letter.
+    #[error("line {line} of {} is not valid ({source}): remove it and retry", path.display())]
+    Line {
+        /// The file.
+        path: PathBuf,
+        /// The number of the line, from 1.
+        line: usize,
+        /// The error of the JSON parser.
+        source: serde_json::Error,
+    },
+}
+
+impl DeadLetterFile {
+    /// Returns the dead letter file in `dir`. The file need not exist yet.
+    #[must_use]
+    pub fn new(dir: &Path) -> Self {
+        Self { path: dir.join("alerts.dead") }
+    }
+
+    /// Returns the path of the file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Appends a dead letter to the file, durably.
+    ///
+    /// # Errors
+    /// [`DeadLetterError`].
+    pub fn append(&self, dead_letter: &DeadLetter) -> Result<(), DeadLetterError> {
+        let mut line = serde_json::to_vec(dead_letter)
+            .unwrap_or_else(|error| unreachable!("plain structs are always JSON: {error}"));
+        line.push(b'\n');
+        let error =
+            |source| DeadLetterError::Io { operation: "write", path: self.path.clone(), source };
+        if let Some(dir) = self.path.parent() {
+            std::fs::create_dir_all(dir).map_err(error)?;
+        }
+        let mut file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.path)
+            .map_err(error)?;
+        if file.metadata().map_err(error)?.len() + line.len() as u64 > BYTES_MAX {
+            return Err(DeadLetterError::Full { path: self.path.clone() });
+        }
+        file.write_all(&line).and_then(|()| file.sync_all()).map_err(error)
+    }
+
+    /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be sent again. If
+    /// that file still exists because an earlier retry was killed, nothing is moved, and only the dead letters in that
+    /// file are returned. The file stays until [`DeadLetterFile::remove_taken`] is called.
+    ///
+    /// # Errors
+    /// [`DeadLetterError`]; no dead letter is lost then.
+    pub fn take(&self) -> Result<Vec<DeadLetter>, DeadLetterError> {
+        let taken = self.taken_path();
+        if !taken.exists() {
+            match std::fs::rename(&self.path, &taken) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+                Err(source) => {
+                    return Err(DeadLetterError::Io {
+                        operation: "move",
+                        path: self.path.clone(),
+                        source,
+                    });
+                }
+                Ok(()) => {}
+            }
+        }
+        let text = std::fs::read_to_string(&taken).map_err(|source| DeadLetterError::Io {
+            operation: "read",
+            path: taken.clone(),
+            source,
+        })?;
+        let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+        lines
+            .map(|(n, line)| {
+                serde_json::from_str(line).map_err(|source| DeadLetterError::Line {
+                    path: taken.clone(),
+                    line: n + 1,
+                    source,
+                })
+            })
+            .collect()
+    }
+
+    /// Removes the dead letters that [`DeadLetterFile::take`] returned. Each must have been delivered or appended
+    /// again.
+    ///
+    /// # Errors
+    /// [`DeadLetterError`].
+    pub fn remove_taken(&self) -> Result<(), DeadLetterError> {
+        let path = self.taken_path();
+        std::fs::remove_file(&path).map_err(|source| DeadLetterError::Io {
+            operation: "remove",
+            path,
+            source,
+        })
+    }
+
+    fn taken_path(&self) -> PathBuf {
+        self.path.with_extension("dead.retrying")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::alerts::encoding::tests::example_state;
+
+    fn dead_letter(reason: &str) -> DeadLetter {
+        DeadLetter {
+            at: "2026-11-21T02:52:07Z".to_owned(),
+            consumer: "c".to_owned(),
+            reason: reason.to_owned(),
+            notification: example_state().notifications.remove(1),
+        }
+    }
+
+    #[test]
+    fn dead_letters_are_appended_taken_and_removed() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = DeadLetterFile::new(dir.path());
+        assert_eq!(file.take().expect("none yet"), []);
+        file.append(&dead_letter("one")).expect("appended");
+        file.append(&dead_letter("two")).expect("appended");
+        let mode = std::fs::metadata(file.path()).expect("there").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        assert_eq!(file.take().expect("taken"), [dead_letter("one"), dead_letter("two")]);
+        // Simulate an `alerts retry` that is killed after taking two dead letters. Its next run
+        // must get the same two, although the consumer has appended a third.
+        file.append(&dead_letter("three")).expect("appended");
+        assert_eq!(file.take().expect("taken again"), [dead_letter("one"), dead_letter("two")]);
+        file.remove_taken().expect("forgotten");
+        assert_eq!(file.take().expect("the rest"), [dead_letter("three")]);
+    }
+
+    #[test]
+    fn an_invalid_line_is_reported_with_its_number() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = DeadLetterFile::new(dir.path());
+        file.append(&dead_letter("one")).expect("appended");
+        let mut text = std::fs::read_to_string(file.path()).expect("read");
+        text.push_str("invalid\n");
+        std::fs::write(file.path(), text).expect("written");
+        let error = file.take().expect_err("invalid");
+        assert!(error.to_string().contains("line 2"), "{error}");
+    }
+
+    #[test]
+    fn a_legacy_email_is_split_by_recipient() {
+        let email = |to: &str| Destination::Email { to: to.to_owned() };
+        let to_all = DeadLetter {
+            notification: PendingNotification {
+                destination: email(""),
+                ..dead_letter("one").notification
+            },
+            ..dead_letter("one")
+        };
+        let split = to_all
+            .clone()
+            .split_by_recipient(&[email("anna@example.org"), email("ben@example.org")]);
+        let to: Vec<_> = split
+            .iter()
+            .map(|dead_letter| dead_letter.notification.destination.display_name())
+            .collect();
+        assert_eq!(to, ["anna@example.org", "ben@example.org"]);
+        assert_eq!(
+            to_all.clone().split_by_recipient(&[]),
+            [to_all],
+            "kept if there are no recipients"
+        );
+        assert_eq!(
+            dead_letter("one").split_by_recipient(&[email("anna@example.org")]),
+            [dead_letter("one")]
+        );
+    }
+}

@@ -1,0 +1,476 @@
+//! The state that a consumer keeps from one run to the next.
+//!
+//! Invariants: in each partition, the next offset to read (`next`) is greater than every processed
+//! offset (`processed`). The alert records that wait for the broker (`alert_events`) have consecutive
+//! sequence numbers in ascending order, and the last one is `next_sequence` minus one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use aklight_common::{Offset, PartitionId, Topic};
+use serde::{Deserialize, Serialize};
+
+use super::Alert;
+use super::actions::{Acknowledgement, MUTES_MAX, Mute};
+use crate::notify::format::format_time;
+use crate::notify::whatsapp::masked;
+use crate::rules::container_names::NamedContainer;
+use crate::rules::evaluator::ContainerLabels;
+use crate::rules::runtime_rules::RuntimeRule;
+use crate::rules::state_machine::TopicState;
+use crate::rules::{Channel, Container};
+
+/// The maximum number of pending notifications of one channel. Further ones become dead letters, because nobody would
+/// read that many. Each channel is counted separately, so that an unreachable channel cannot use up the capacity of the
+/// others.
+pub const NOTIFICATIONS_MAX: usize = 256;
+
+/// The maximum number of alerts in one message. The limit keeps a message short enough to read on a phone. Further
+/// alerts go into another message.
+pub const GROUP_MAX: usize = 50;
+
+/// The maximum number of alert events that wait for a broker. When this limit is reached, the consumer evaluates no
+/// samples until half of them are stored. At the limit, they take a few megabytes of the state file.
+///
+/// After a crash, the waiting records are sent again. The broker detects the duplicates only if it still remembers
+/// their sequence numbers. It remembers twice as many as this limit, which leaves a margin because the limit can be
+/// exceeded. The consumer checks the limit before it evaluates a sample or looks for missing samples, and either step
+/// can then add one record for each pair of topic and rule.
+pub const ALERT_EVENTS_MAX: usize = 4_096;
+
+/// The maximum number of fallback deliveries that are tracked. When the limit is exceeded, the oldest is removed.
+/// Without this limit, the entry of an alert that never fires again would stay forever.
+pub const FALLBACKS_MAX: usize = 1_000;
+
+/// The maximum number of topics whose offsets are listed in the state file. The list is meant for humans who read the
+/// file. Without a limit, short-lived topics would fill the file, which is written every few seconds. The topics that
+/// have been silent for the longest time are removed first.
+pub const TOPICS_MAX: usize = 10_000;
+
+/// Where a message about alerts is sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "channel")]
+pub enum Destination {
+    /// The consumer's standard output.
+    Console,
+    /// A phone number on WhatsApp.
+    WhatsApp {
+        /// The number in Twilio's form: `whatsapp:+34600000000`.
+        to: String,
+    },
+    /// A webhook.
+    Webhook {
+        /// The webhook's host name, such as `ntfy.sh`. It is empty if the state file comes from an earlier version that
+        /// supported only one webhook.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        to: String,
+    },
+    /// A recipient of mails.
+    Email {
+        /// The address as in the settings: `anna@example.org` or `Anna <anna@example.org>`. It is empty if the
+        /// state file comes from an earlier version that sent one mail to all recipients: see
+        /// [`PendingNotification::split_by_recipient`].
+        #[serde(default)]
+        to: String,
+    },
+}
+
+impl Destination {
+    /// Returns the channel of the destination.
+    #[must_use]
+    pub const fn channel(&self) -> Channel {
+        match self {
+            Self::Console => Channel::Console,
+            Self::WhatsApp { .. } => Channel::WhatsApp,
+            Self::Webhook { .. } => Channel::Webhook,
+            Self::Email { .. } => Channel::Email,
+        }
+    }
+
+    /// Returns the recipient in the form in which logs and records may show it; `None` if the name of the channel is
+    /// enough.
+    #[must_use]
+    pub fn recipient(&self) -> Option<String> {
+        match self {
+            Self::WhatsApp { to } => Some(masked(to)),
+            Self::Email { to } | Self::Webhook { to } => {
+                Some(to.clone()).filter(|to| !to.is_empty())
+            }
+            Self::Console => None,
+        }
+    }
+
+    /// Returns the destination in the form in which logs may show it.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        self.recipient().unwrap_or_else(|| self.channel().as_str().to_owned())
+    }
+}
+
+/// A notification to one destination, kept until it is delivered.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PendingNotification {
+    /// A number that no other message of this consumer has.
+    pub id: u64,
+    /// The destination.
+    pub destination: Destination,
+    /// The alert, or the first one of several.
+    pub alert: Alert,
+    /// The other alerts in the same message.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more: Vec<Alert>,
+    /// The earliest time at which the message is sent, in Unix milliseconds. Until then more alerts may be added.
+    #[serde(default)]
+    pub due_ms: u64,
+    /// Whether the message is certainly unsent, so that its content may still change. It is true until the message is
+    /// passed to a delivery service. It is false if a state file of an earlier version lacks this field, because such a
+    /// message may already have been sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
+    /// The channels to try, in this order, if the message cannot be delivered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback: Vec<Channel>,
+    /// Whether the alerts were already reported through a fallback channel or on the console. They are reported there
+    /// when this message cannot be delivered for a while.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fell_back: bool,
+    /// The unique name of the notification, which must never change. Normally this field is empty, and
+    /// [`Self::reference`] computes the name from the id and the time of the first alert. That time may change when
+    /// another consumer takes over, or when the alerts are updated before sending. In these cases, the name is saved
+    /// here first.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reference: String,
+    /// The id that Twilio gave the message when it accepted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sid: Option<String>,
+}
+
+impl PendingNotification {
+    /// Creates a message about one alert to one destination. It is due at once.
+    #[must_use]
+    pub fn new(id: u64, destination: Destination, alert: Alert) -> Self {
+        Self {
+            id,
+            destination,
+            alert,
+            more: Vec::new(),
+            due_ms: 0,
+            unsent: false,
+            fallback: Vec::new(),
+            fell_back: false,
+            reference: String::new(),
+            sid: None,
+        }
+    }
+
+    /// Returns the unique name of this notification. `consumer` is the id of the consumer that sends it. The reference
+    /// is used to look the message up at Twilio, and lets receivers detect a duplicate.
+    #[must_use]
+    pub fn reference(&self, consumer: &str) -> String {
+        match self.reference.as_str() {
+            "" => format!("[{consumer}-{} {}]", self.id, format_time(self.alert.at_ms)),
+            stored => stored.to_owned(),
+        }
+    }
+
+    /// Splits an e-mail that is addressed to all recipients together into one message for each of `recipients`. Only
+    /// earlier versions created such e-mails. Any other message is returned unchanged.
+    #[must_use]
+    pub fn split_by_recipient(self, recipients: &[Destination]) -> Vec<Self> {
+        let for_all = matches!(&self.destination, Destination::Email { to } if to.is_empty());
+        if !for_all || recipients.is_empty() {
+            return vec![self];
+        }
+        let to =
+            |destination: &Destination| Self { destination: destination.clone(), ..self.clone() };
+        recipients.iter().map(to).collect()
+    }
+
+    /// Returns all alerts of the message.
+    pub fn alerts(&self) -> impl Iterator<Item = &Alert> {
+        std::iter::once(&self.alert).chain(&self.more)
+    }
+
+    /// Returns a copy of the message's alerts, updated with `later`, which is a newer state of one of them. Returns
+    /// `None` if the message does not contain that alert.
+    #[must_use]
+    pub fn alerts_after(&self, later: &Alert) -> Option<Vec<Alert>> {
+        let after = |alert: &Alert| match alert.is_same(later) {
+            true => alert.merge(later),
+            false => Some(alert.clone()),
+        };
+        self.alerts().any(|alert| alert.is_same(later)).then(|| {
+            let alerts = self.alerts();
+            alerts.filter_map(after).collect()
+        })
+    }
+
+    /// Returns this notification with `alerts` instead of its own alerts; `None` if `alerts` is empty. The reference
+    /// stays the same. `consumer` is the id of the consumer that sends it.
+    #[must_use]
+    pub fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
+        let mut alerts = alerts.into_iter();
+        let (alert, more) = (alerts.next()?, alerts.collect());
+        Some(Self { alert, more, reference: self.reference(consumer), ..self.clone() })
+    }
+}
+
+/// A record of an alert's change, kept until the broker has stored it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlertEvent {
+    /// The sequence number with which the record is sent. The broker stores only one record for each sequence number,
+    /// even if the record is sent again.
+    pub sequence: u64,
+    /// The topic of the record.
+    pub topic: String,
+    /// The payload of the record: JSON text.
+    pub payload: String,
+}
+
+/// The state of one topic under one rule (`firing`, for example), as the state file holds it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AlertState {
+    /// The rule's name.
+    pub rule: String,
+    /// The topic.
+    pub topic: String,
+    /// The alert state of the topic under this rule.
+    #[serde(flatten)]
+    pub state: TopicState,
+}
+
+/// Records that a fallback channel reported an alert because the usual notification channel had failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FallbackDelivery {
+    /// The rule's name.
+    pub rule: String,
+    /// The topic of the samples that caused the alert.
+    pub topic: String,
+    /// The channel that notified users of the alert.
+    pub channel: Channel,
+    /// Whether the channel has also reported that the alert is resolved.
+    #[serde(default)]
+    pub ended: bool,
+}
+
+impl FallbackDelivery {
+    /// Whether this entry belongs to `alert`, which means that both have the same rule and topic.
+    #[must_use]
+    pub fn is_for(&self, alert: &Alert) -> bool {
+        (&self.rule, &self.topic) == (&alert.rule, &alert.topic)
+    }
+}
+
+/// The complete state that a consumer keeps between runs.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ConsumerState {
+    /// The id of the consumer.
+    pub consumer: String,
+    /// The producer id under which this consumer stores alert events. Each new state file gets a new id, because the
+    /// sequence numbers start at 1 again. Under the old id, the broker would treat the new records as duplicates.
+    pub producer: String,
+    /// The sequence number of the next record about an alert.
+    pub next_sequence: u64,
+    /// The id of the next notification.
+    pub next_notification_id: u64,
+    /// The next offset to be processed, for each partition.
+    pub next_offsets: BTreeMap<PartitionId, Offset>,
+    /// The last offset that was processed, for each topic and partition.
+    pub processed: BTreeMap<(Topic, PartitionId), Offset>,
+    /// The container labels that define alert rules.
+    pub labels: Vec<ContainerLabels>,
+    /// The last known name of each container.
+    pub names: Vec<NamedContainer>,
+    /// The alert state for each pair of a topic and a rule that applies to it.
+    pub alert_states: Vec<AlertState>,
+    /// The rules that users added.
+    pub runtime_rules: Vec<RuntimeRule>,
+    /// The mutes that users set.
+    pub mutes: Vec<Mute>,
+    /// The alerts that users acknowledged.
+    pub acknowledged: Vec<Acknowledgement>,
+    /// The channels that notified users of alerts because another channel had failed.
+    pub fallbacks: VecDeque<FallbackDelivery>,
+    /// The messages that are not delivered yet.
+    pub notifications: Vec<PendingNotification>,
+    /// The records about alerts that the broker has not stored yet.
+    pub alert_events: VecDeque<AlertEvent>,
+}
+
+impl ConsumerState {
+    /// Creates the state of a consumer that has processed no record. The consumer writes its alert records under a
+    /// producer id that contains `now_ms`, so each new state file has a new producer id.
+    #[must_use]
+    pub fn new(consumer: &str, now_ms: u64) -> Self {
+        // The consumer's name is shortened so that the producer id, with the timestamp, stays within its limit of 128
+        // bytes.
+        let prefix: String = consumer.chars().take(24).collect();
+        Self {
+            consumer: consumer.to_owned(),
+            producer: format!("{prefix}.alerts.{now_ms}"),
+            next_sequence: 1,
+            next_notification_id: 1,
+            next_offsets: BTreeMap::new(),
+            processed: BTreeMap::new(),
+            labels: Vec::new(),
+            names: Vec::new(),
+            alert_states: Vec::new(),
+            runtime_rules: Vec::new(),
+            mutes: Vec::new(),
+            acknowledged: Vec::new(),
+            fallbacks: VecDeque::new(),
+            notifications: Vec::new(),
+            alert_events: VecDeque::new(),
+        }
+    }
+
+    /// Whether a record was processed before.
+    #[must_use]
+    pub fn has_processed(&self, partition: PartitionId, offset: Offset) -> bool {
+        self.next_offsets.get(&partition).is_some_and(|next| offset < *next)
+    }
+
+    /// Marks a record as processed.
+    pub fn mark_processed(&mut self, topic: &Topic, partition: PartitionId, offset: Offset) {
+        debug_assert!(!self.has_processed(partition, offset), "p{partition}@{offset} twice");
+        self.next_offsets.insert(partition, offset.next());
+        self.processed.insert((topic.clone(), partition), offset);
+        if self.processed.len() > TOPICS_MAX {
+            self.evict_stale_topics();
+        }
+    }
+
+    /// Removes a tenth of the entries of `processed` (the last processed offset of each topic). The removed offsets are
+    /// those furthest behind the read position of their partition.
+    fn evict_stale_topics(&mut self) {
+        let lag = |partition: &PartitionId, offset: &Offset| {
+            self.next_offsets.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
+        };
+        let mut all: Vec<_> = self.processed.iter().map(|((_, p), at)| lag(p, at)).collect();
+        let (_, max_lag, _) = all.select_nth_unstable(TOPICS_MAX / 10 * 9);
+        self.processed.retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
+    }
+
+    /// Moves what is remembered about a container's alerts to the container's new name. Mutes are copied instead of
+    /// moved, so they also apply to any container that takes the old name.
+    pub fn rename(&mut self, from: &Container, to: &Container) {
+        for acknowledged in &mut self.acknowledged {
+            if let Some(topic) = from.renamed(&acknowledged.topic, to) {
+                acknowledged.topic = topic;
+            }
+        }
+        for fallback in &mut self.fallbacks {
+            let topic = Topic::new(&fallback.topic).ok();
+            if let Some(topic) = topic.and_then(|topic| from.renamed(&topic, to)) {
+                fallback.topic = topic.to_string();
+            }
+        }
+        let renamed = |mute: &Mute| {
+            Some(Mute { pattern: to.rename_in_pattern(&mute.pattern, from)?, ..mute.clone() })
+        };
+        let more: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
+        self.mutes.extend(more.into_iter().take(MUTES_MAX - self.mutes.len().min(MUTES_MAX)));
+    }
+
+    /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
+    /// replaced, for example after the broker's data was deleted.
+    pub fn reset_partition(&mut self, partition: PartitionId, offset: Offset) {
+        self.next_offsets.insert(partition, offset);
+        self.processed.retain(|(_, other), _| *other != partition);
+    }
+
+    /// Adds a message to the list of undelivered messages. Gives the message a new id, and returns that id.
+    pub fn add_notification(&mut self, notification: PendingNotification) -> u64 {
+        let id = self.next_notification_id;
+        self.next_notification_id += 1;
+        self.notifications.push(PendingNotification { id, ..notification });
+        id
+    }
+
+    /// Remembers that an alert was reported through a fallback channel, because its usual notification channel had
+    /// failed.
+    pub fn add_fallback(&mut self, fallback: FallbackDelivery) {
+        self.fallbacks.push_back(fallback);
+        if self.fallbacks.len() > FALLBACKS_MAX {
+            self.fallbacks.pop_front();
+        }
+    }
+
+    /// Adds a message under its existing id, and returns that id. This is used, for example, for a message that was
+    /// taken over from another consumer.
+    pub fn restore_notification(&mut self, notification: PendingNotification) -> u64 {
+        let id = notification.id;
+        self.notifications.push(notification);
+        id
+    }
+
+    /// Replaces each e-mail that is addressed to all recipients together with one e-mail for each recipient. Only
+    /// state files of earlier versions contain such e-mails.
+    pub fn split_legacy_emails(&mut self, recipients: &[Destination]) {
+        for notification in std::mem::take(&mut self.notifications) {
+            let mut split = notification.split_by_recipient(recipients).into_iter();
+            self.notifications.extend(split.next());
+            for notification in split {
+                self.add_notification(notification);
+            }
+        }
+    }
+
+    /// Removes a message from the list of undelivered messages, and returns it.
+    pub fn remove_notification(&mut self, id: u64) -> Option<PendingNotification> {
+        let at = self.notifications.iter().position(|notification| notification.id == id)?;
+        Some(self.notifications.remove(at))
+    }
+
+    /// Returns the number of messages that wait to be sent through a channel.
+    #[must_use]
+    pub fn pending_count(&self, channel: Channel) -> usize {
+        self.notifications
+            .iter()
+            .filter(|notification| notification.destination.channel() == channel)
+            .count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With a new state file, sequence numbers begin with 1 again, so the consumer needs a new producer id. Under the
+    /// old id, the broker would treat the new records as repeats and not store them.
+    #[test]
+    fn a_new_state_has_a_unique_and_valid_producer_id() {
+        let (one, two) = (ConsumerState::new("c", 5), ConsumerState::new("c", 6));
+        assert_ne!(one.producer, two.producer);
+        let long = ConsumerState::new(&"é".repeat(64), u64::MAX).producer;
+        aklight_common::wire::command::check_client_id(long.as_bytes()).expect("an id");
+    }
+
+    #[test]
+    fn short_lived_topics_do_not_fill_the_file() {
+        let mut state = ConsumerState::new("c", 5);
+        let topic = |n: u64| Topic::new(&format!("metrics/docker/run{n}/cpu")).expect("a topic");
+        for n in 0..25_000 {
+            state.mark_processed(&topic(n), PartitionId(0), Offset(2 * n));
+            // The test keeps using topic 0, to check that the oldest topic is not evicted while it is in use.
+            state.mark_processed(&topic(0), PartitionId(0), Offset(2 * n + 1));
+        }
+        assert!((9_000..=TOPICS_MAX).contains(&state.processed.len()));
+        let listed = |n: u64| state.processed.contains_key(&(topic(n), PartitionId(0)));
+        assert!(listed(0) && listed(24_999) && listed(20_000) && !listed(1) && !listed(10_000));
+        assert!(state.has_processed(PartitionId(0), Offset(20_001)), "also for unlisted topics");
+    }
+
+    #[test]
+    fn resetting_a_partition_removes_its_topics() {
+        let mut state = ConsumerState::new("c", 5);
+        let topic = Topic::new("a/b").expect("a topic");
+        for partition in [PartitionId(0), PartitionId(1)] {
+            state.mark_processed(&topic, partition, Offset(9));
+            assert!(state.has_processed(partition, Offset(9)));
+            assert!(!state.has_processed(partition, Offset(10)));
+        }
+        state.reset_partition(PartitionId(0), Offset(2));
+        assert!(!state.has_processed(PartitionId(0), Offset(2)));
+        assert_eq!(state.processed.keys().map(|(_, p)| p.0).collect::<Vec<_>>(), [1]);
+    }
+}

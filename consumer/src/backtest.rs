@@ -1,0 +1,223 @@
+//! Replays stored records to find out when rules would have fired. Nobody is notified.
+//!
+//! The replay uses the same state machines as a running consumer, but takes its time from the log: the caller says when
+//! each record arrived. Between records the clock advances in steps, so that missing samples are detected at the time
+//! at which a running consumer would have detected them. This module does no I/O.
+//!
+//! The replay ignores grouping, mutes and acknowledgements, because they affect messages and not rules.
+
+use aklight_common::Topic;
+
+use crate::alerts::Alert;
+use crate::engine::STATE_REMOVED;
+use crate::engine::context::AlertContext;
+use crate::notify::message::banner;
+use crate::rules::container_names::{ContainerNames, ContainerUpdate};
+use crate::rules::evaluator::{ContainerLabels, EvalResult};
+use crate::rules::{
+    AlertTransition, Audience, QuietHours, RuleEvaluator, RuleSet, Subject, labels,
+};
+use crate::sample::Sample;
+
+/// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
+/// records are far apart.
+const STEP_MS: u64 = 1_000;
+
+/// The maximum number of steps in which the simulated clock advances between two records. This limit
+/// keeps a replay fast even if the log has a gap of a year.
+const STEPS_MAX: u64 = 3_600;
+
+/// An alert about which users would have been notified.
+#[derive(Debug, Clone, PartialEq)]
+pub struct BacktestAlert {
+    /// The alert.
+    pub alert: Alert,
+    /// Whether messages about the alert would have been sent. If false, the alert would only have been
+    /// printed on the console. That happens in quiet hours, and for alerts that are caused by late samples
+    /// (samples that could not be sent when they were measured).
+    pub is_sent: bool,
+}
+
+/// The state of a replay of stored records.
+#[derive(Debug)]
+pub struct Backtest {
+    evaluator: RuleEvaluator,
+    quiet_hours: Option<QuietHours>,
+    context: AlertContext,
+    names: ContainerNames,
+    now_ms: u64,
+    label_errors: Vec<String>,
+}
+
+impl Backtest {
+    /// Creates a replay with these rules. Containers may define further rules in labels. These are added when the
+    /// record that describes the container is replayed.
+    #[must_use]
+    pub fn new(rules: RuleSet) -> Self {
+        let RuleSet { list, quiet_hours, .. } = rules;
+        Self {
+            evaluator: RuleEvaluator::new(list),
+            quiet_hours,
+            context: AlertContext::default(),
+            names: ContainerNames::default(),
+            now_ms: 0,
+            label_errors: Vec::new(),
+        }
+    }
+
+    /// Replays a record that arrived at `at_ms`, and returns the alerts about which users would have been notified.
+    /// Records must be replayed in the order of their arrival.
+    pub fn process_record(
+        &mut self,
+        topic: &Topic,
+        payload: &[u8],
+        at_ms: u64,
+    ) -> Vec<BacktestAlert> {
+        let Ok(sample) = Sample::from_record(topic, payload) else { return Vec::new() };
+        let mut alerts = self.advance_to(at_ms);
+        let now_ms = self.now_ms;
+        let transitions = match Subject::from_topic(topic) {
+            Some(Subject::Sample(container, _)) if self.names.is_former_name(&container) => {
+                Vec::new()
+            }
+            Some(Subject::Info(container)) => {
+                let ended = match self.names.on_info(&container, &sample) {
+                    ContainerUpdate::Removed => {
+                        self.context.remove(|other| *other == container);
+                        self.evaluator.remove(&container, now_ms)
+                    }
+                    ContainerUpdate::Renamed(from, to) => {
+                        self.context.rename(&from, &to);
+                        self.evaluator.rename(&from, &to, now_ms)
+                    }
+                    ContainerUpdate::Present => Vec::new(),
+                };
+                alerts.extend(ended.iter().filter_map(|transition| self.to_alert(transition, "")));
+                if sample.value == 0.0 {
+                    return alerts;
+                }
+                let fields =
+                    sample.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
+                let labels =
+                    fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+                let (transitions, label_errors) =
+                    self.evaluator.set_labels(ContainerLabels { container, labels }, now_ms);
+                self.label_errors.extend(label_errors);
+                transitions
+            }
+            Some(Subject::Event(container)) => {
+                self.context.record_event(container, &sample, now_ms);
+                return alerts;
+            }
+            Some(Subject::Host(producer)) if sample.value == 0.0 => {
+                self.context.remove(|other| other.producer == producer);
+                self.evaluator.remove_host(producer, now_ms)
+            }
+            Some(Subject::Consumer(_)) if sample.text("state") == Some(STATE_REMOVED) => {
+                self.evaluator.remove_consumer(topic, now_ms)
+            }
+            subject => {
+                if let Some(Subject::Sample(container, metric)) = subject {
+                    self.context.record_sample(container, metric, &sample);
+                }
+                let mut transitions = match self.evaluator.evaluate(topic, &sample, now_ms) {
+                    EvalResult::Changed(transitions) => transitions,
+                    EvalResult::NoRule | EvalResult::TooManyTopics => Vec::new(),
+                };
+                transitions.extend(self.evaluator.resolve_stale(topic, now_ms));
+                transitions
+            }
+        };
+        alerts.extend(
+            transitions.iter().filter_map(|transition| self.to_alert(transition, &sample.unit)),
+        );
+        alerts
+    }
+
+    /// Returns the errors found in container labels.
+    #[must_use]
+    pub fn label_errors(&self) -> &[String] {
+        &self.label_errors
+    }
+
+    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or end on the way.
+    fn advance_to(&mut self, at_ms: u64) -> Vec<BacktestAlert> {
+        if self.now_ms == 0 {
+            self.now_ms = at_ms;
+        }
+        let step_ms = (at_ms.saturating_sub(self.now_ms) / STEPS_MAX).max(STEP_MS);
+        let mut alerts = Vec::new();
+        while self.now_ms < at_ms {
+            self.now_ms = self.now_ms.saturating_add(step_ms).min(at_ms);
+            let transitions = self.evaluator.tick(self.now_ms, 0);
+            alerts
+                .extend(transitions.iter().filter_map(|transition| self.to_alert(transition, "")));
+        }
+        alerts
+    }
+
+    fn to_alert(&self, transition: &AlertTransition, unit: &str) -> Option<BacktestAlert> {
+        let mut alert = Alert::new(transition, unit);
+        banner(alert.kind)?;
+        self.context.enrich(&mut alert, self.now_ms);
+        let quiet_hours = self.quiet_hours.as_ref();
+        let is_quiet = quiet_hours
+            .is_some_and(|quiet_hours| quiet_hours.suppresses(alert.severity, self.now_ms));
+        let is_sent = transition.change.audience != Audience::ConsoleOnly && !is_quiet;
+        Some(BacktestAlert { alert, is_sent })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::{ChangeKind, defaults};
+
+    #[test]
+    fn stored_records_fire_label_and_absence_rules_at_the_original_times() {
+        let mut backtest = Backtest::new(defaults());
+        let mut fired = Vec::new();
+        let mut process_record = |topic: &str, payload: &str| {
+            let topic = Topic::new(topic).expect(topic);
+            let at_ms = Sample::parse(payload.as_bytes()).ok().and_then(|sample| sample.at_ms);
+            fired.extend(backtest.process_record(
+                &topic,
+                payload.as_bytes(),
+                at_ms.expect("a time"),
+            ));
+        };
+        let t0 = 1_795_229_527_000_u64;
+        let labels = format!(r#"{{"ts":{t0},"value":1,"aklight.alert.memory":"> 50 for 2s"}}"#);
+        process_record("info/docker/p/web", &labels);
+        for second in 0..5 {
+            let ts = t0 + second * 1000;
+            process_record("metrics/docker/p/cpu", &format!(r#"{{"ts":{ts},"value":1}}"#));
+            let state = format!(r#"{{"ts":{ts},"value":60,"unit":"percent"}}"#);
+            process_record("metrics/docker/p/web/memory", &state);
+        }
+        // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. The next sample ends
+        // that alert. The producer then reports that the container `web` was removed.
+        let ts = t0 + 305_000;
+        process_record("metrics/docker/p/cpu", &format!(r#"{{"ts":{ts},"value":1}}"#));
+        process_record("info/docker/p/web", &format!(r#"{{"ts":{ts},"value":0}}"#));
+        let actual: Vec<_> = fired
+            .iter()
+            .map(|fired| {
+                let Alert { kind, rule, at_ms, .. } = &fired.alert;
+                (*kind, rule.as_str(), (at_ms - t0) / 1000)
+            })
+            .collect();
+        assert_eq!(
+            actual,
+            [
+                (ChangeKind::Fired, "label-memory", 2),
+                (ChangeKind::Fired, "producer-silent", 184),
+                // The alert about memory ends when samples are missing, because it is then unknown whether the memory
+                // use is still high.
+                (ChangeKind::Resolved, "label-memory", 184),
+                (ChangeKind::Resolved, "producer-silent", 305),
+            ]
+        );
+        assert!(fired.iter().all(|fired| fired.is_sent));
+    }
+}

@@ -1,0 +1,70 @@
+//! Formats numbers and times for humans.
+
+use aklight_common::text::{one_line, shorten};
+use jiff::Timestamp;
+
+/// Formats a time in RFC 3339, to the second, which both users and programs can read.
+#[must_use]
+pub fn format_time(ms: u64) -> String {
+    let ms = i64::try_from(ms).unwrap_or(i64::MAX);
+    Timestamp::from_millisecond(ms - ms.rem_euclid(1000))
+        .map_or_else(|_| format!("{ms} ms"), |timestamp| timestamp.to_string())
+}
+
+/// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
+#[must_use]
+pub fn format_value(value: f64, unit: &str) -> String {
+    match unit {
+        "" => format_decimal(value),
+        "%" | "percent" => format!("{value:.1} %"),
+        "bytes" => format_bytes(value),
+        "bytes/s" => format!("{}/s", format_bytes(value)),
+        "us" => format!("{} s", format_decimal(value / 1e6)),
+        unit => {
+            let unit = one_line(unit);
+            format!("{} {}", format_decimal(value), shorten(&unit, UNIT_CHARS_MAX, |_| 1))
+        }
+    }
+}
+
+/// The maximum number of characters of a unit. A unit is one word, and a longer text would hide the rest of the line.
+const UNIT_CHARS_MAX: usize = 24;
+
+fn format_decimal(value: f64) -> String {
+    let text = format!("{value:.2}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+fn format_bytes(value: f64) -> String {
+    const STEP: f64 = 1000.0;
+    let mut value = value;
+    for unit in ["B", "kB", "MB", "GB"] {
+        if value.abs() < STEP {
+            let digits = usize::from(unit != "B");
+            return format!("{value:.digits$} {unit}");
+        }
+        value /= STEP;
+    }
+    format!("{value:.1} TB")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_is_short() {
+        let cases = [
+            (93.14, "percent", "93.1 %"),
+            (12.0, "", "12"),
+            (0.126, "", "0.13"),
+            (3.0, "processes", "3 processes"),
+            (999.0, "bytes/s", "999 B/s"),
+            (1_500_000.0, "bytes/s", "1.5 MB/s"),
+            (2.5e15, "bytes", "2500.0 TB"),
+        ];
+        for (value, unit, expect) in cases {
+            assert_eq!(format_value(value, unit), expect);
+        }
+    }
+}

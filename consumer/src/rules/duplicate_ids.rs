@@ -1,0 +1,134 @@
+//! Detects producers that share a name, such as two hosts called `localhost`, or a clone and its original.
+//!
+//! Both write to the same topics, so their values alternate in these topics and no rule can evaluate them correctly.
+//! Each producer process also sends samples about itself, under `metrics/docker/{producer}/cost`. Their field
+//! `instance` identifies the process. A restarted process has a new instance, and its old instance sends no more
+//! samples. So if an instance sends again after another instance has sent, both processes are running.
+//!
+//! The consumer adds a field to each sample that has an `instance`. The new field is [`DUPLICATES_FIELD`]: the number
+//! of other producers that send under the same name. A rule compares it like any other field. Nothing is stored across
+//! restarts. After a restart, the number is unknown for [`EXPIRY_INTERVALS`] sampling intervals. Until then the field
+//! is missing, unless a second producer was already detected.
+
+use std::collections::HashMap;
+
+use aklight_common::Topic;
+
+use crate::sample::Sample;
+
+/// The field that is added to a sample: the number of other producers that send under the same name.
+pub const DUPLICATES_FIELD: &str = "namesakes";
+
+/// A producer process (an instance) counts as stopped when it has sent no sample for this number of
+/// sampling intervals.
+const EXPIRY_INTERVALS: u64 = 6;
+
+/// The maximum number of producer names that are tracked. Real fleets have far fewer producers.
+const NAMES_MAX: usize = 10_000;
+
+/// The maximum number of processes (instances) that are distinguished under one producer name.
+const INSTANCES_MAX: usize = 16;
+
+/// Detects producers that share a name. For each producer name, it tracks the processes that have sent samples.
+#[derive(Debug, Default)]
+pub(super) struct DuplicateIdDetector {
+    names: HashMap<Topic, ProducerInstances>,
+}
+
+#[derive(Debug)]
+struct ProducerInstances {
+    since_ms: u64,
+    /// The processes that sent samples, each with the time of its last sample. The process that sent most
+    /// recently is last.
+    last_seen: Vec<(String, u64)>,
+    /// The last time at which two processes were seen to send samples alternately. This shows that both are running.
+    shared_ms: Option<u64>,
+}
+
+impl DuplicateIdDetector {
+    /// Counts the other producers that have the same name as the sample's sender. Returns the sample with that count as
+    /// an extra field, or `None` if the count is not known.
+    pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
+        // A sample that is marked `late` may have been buffered on disk by an earlier process of the producer. So it
+        // does not prove that the process that measured it is still running.
+        let instance = sample.text("instance").filter(|_| sample.flag("late") != Some(true))?;
+        if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
+            return None;
+        }
+        let new = || ProducerInstances { since_ms: now_ms, last_seen: Vec::new(), shared_ms: None };
+        let name = self.names.entry(topic.clone()).or_insert_with(new);
+        let expiry_ms = sample.interval_ms.saturating_mul(EXPIRY_INTERVALS);
+        let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
+        name.last_seen.retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
+        if let Some(at) = name.last_seen.iter().position(|(other, _)| other == instance) {
+            if at + 1 < name.last_seen.len() {
+                name.shared_ms = Some(now_ms);
+            }
+            name.last_seen.remove(at);
+        } else if name.last_seen.len() == INSTANCES_MAX {
+            name.last_seen.remove(0);
+        }
+        name.last_seen.push((instance.to_owned(), now_ms));
+        let others = if name.shared_ms.is_some_and(is_recent) {
+            (name.last_seen.len() - 1).max(1)
+        } else if is_recent(name.since_ms) {
+            return None;
+        } else {
+            0
+        };
+        Some(sample.with_number(DUPLICATES_FIELD, others))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Passes one sample to the detector for each character of `instances`, which identifies the producer process that
+    /// sent it. For each sample, returns how many other processes were found to use the same producer name. Also checks
+    /// that the result does not depend on the sampling interval.
+    fn counted(instances: &str) -> Vec<Option<f64>> {
+        let slow = counted_every(300_000, instances);
+        assert_eq!(slow, counted_every(10_000, instances));
+        slow
+    }
+
+    fn counted_every(interval_ms: usize, instances: &str) -> Vec<Option<f64>> {
+        let topic = Topic::new("metrics/docker/localhost/cost").expect("a topic");
+        let mut detector = DuplicateIdDetector::default();
+        let times = (0..).step_by(interval_ms);
+        instances
+            .chars()
+            .zip(times)
+            .map(|(instance, now_ms)| {
+                let text = format!(
+                    "{{\"value\":1,\"instance\":\"{instance}\",\"interval_ms\":{interval_ms}}}"
+                );
+                let sample = Sample::parse(text.as_bytes()).expect("a sample");
+                detector.count(&topic, &sample, now_ms)?.number(DUPLICATES_FIELD)
+            })
+            .collect()
+    }
+
+    #[test]
+    fn alternating_instances_are_duplicates_until_one_stops() {
+        let (none, one) = (None, Some(1.0));
+        assert_eq!(counted("abab"), [none, none, one, one]);
+        assert_eq!(counted("abcabc").last(), Some(&Some(2.0)));
+        assert_eq!(counted("ababbbbbbbb").last(), Some(&Some(0.0)));
+    }
+
+    #[test]
+    fn a_restarting_producer_is_not_a_duplicate() {
+        let counted = counted("aaabbcdefghhhhh");
+        assert_eq!(counted[..6], [None; 6]);
+        assert!(counted[6..].iter().all(|others| *others == Some(0.0)), "{counted:?}");
+    }
+
+    #[test]
+    fn spooled_samples_are_ignored() {
+        let topic = Topic::new("metrics/docker/localhost/cost").expect("a topic");
+        let late = Sample::parse(br#"{"value":1,"instance":"a","late":true}"#).expect("a sample");
+        assert_eq!(DuplicateIdDetector::default().count(&topic, &late, 0), None);
+    }
+}

@@ -1,0 +1,447 @@
+//! Keeps one state for each pair of a topic and a rule that matches the topic.
+//!
+//! A topic is matched against the rules once, when it is first seen. After that, a sample costs one look-up and one
+//! step of each of the topic's state machines. When the rules are replaced, rules that keep their names keep their
+//! state.
+//!
+//! Containers may define their own rules in labels ([`super::labels`]). These rules are added when the record that
+//! describes the container arrives (`info/docker/…`), and removed with the container. When a rule or a container is
+//! removed, its alerts end, and the removal is given as the reason.
+//!
+//! At most [`TOPICS_MAX`] topics are evaluated. Records of further topics are not evaluated, and this is reported once.
+//! Labels are kept for at most [`CONTAINERS_MAX`] containers.
+
+mod brokers;
+mod containers;
+mod inhibition;
+mod removal;
+mod staleness;
+pub mod warnings;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_common::{Pattern, Topic};
+use serde::{Deserialize, Serialize};
+
+use super::container::{belongs_to_host, container_of, host_of};
+use super::duplicate_ids::DuplicateIdDetector;
+use super::labels::{self, LabelRules};
+use super::state_machine::{
+    AlertPhase, Audience, ChangeKind, RuleInput, StateChange, TopicState, end, on_sample, on_tick,
+};
+use super::{Condition, Container, Rule, Severity};
+use crate::sample::Sample;
+
+/// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
+/// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
+pub const TOPICS_MAX: usize = 100_000;
+
+/// The maximum number of containers whose labels define rules. It is derived from the limit on topics, assuming nine
+/// topics for each container.
+pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
+
+/// The prefixes of the topics that consumers and users write to. Rules do not evaluate these topics, because an alert
+/// about an alert would cause an endless chain of alerts.
+const INTERNAL_PREFIXES: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
+
+/// The reason why an alert ends when its host is removed.
+const HOST_REMOVED: &str = "the host was removed";
+/// The reason that is reported when an alert about a silent consumer ends because a user removed that consumer.
+const CONSUMER_REMOVED: &str = "the consumer was removed";
+/// The reason why an alert ends when its rule is removed.
+const RULE_REMOVED: &str = "its rule was removed";
+
+/// A change that a rule reports about a topic: for example, the rule begins to fire.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AlertTransition {
+    /// The rule that reports the change.
+    pub rule: Arc<Rule>,
+    /// The topic that the change is about.
+    pub topic: Topic,
+    /// What changed, and which channels are notified of it.
+    pub change: StateChange,
+}
+
+/// One container's labels that define alert rules, as they are saved in the consumer's state file.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ContainerLabels {
+    /// The container that has the labels.
+    #[serde(flatten)]
+    pub container: Container,
+    /// The text of each label, by its name.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The labels of a container and the rules that they define.
+#[derive(Debug)]
+struct ContainerRules {
+    labels: BTreeMap<String, String>,
+    rules: Vec<Arc<Rule>>,
+    /// The settings that the labels define, such as the severity of the container's alerts.
+    settings: LabelRules,
+}
+
+/// The rules, and the state of every topic under each rule that matches it.
+#[derive(Debug, Default)]
+pub struct RuleEvaluator {
+    rules: Vec<Arc<Rule>>,
+    containers: BTreeMap<Container, ContainerRules>,
+    topics: BTreeMap<Topic, Vec<(Arc<Rule>, TopicState)>>,
+    duplicate_ids: DuplicateIdDetector,
+    /// The alert states of rules that were removed, each with its topic and its rule. The next call of `tick` ends
+    /// these alerts.
+    orphaned: Vec<(Topic, Arc<Rule>, TopicState)>,
+}
+
+/// The result of evaluating a sample.
+#[derive(Debug, PartialEq)]
+pub enum EvalResult {
+    /// The changes that the sample caused. The list is often empty.
+    Changed(Vec<AlertTransition>),
+    /// No rule matches the topic.
+    NoRule,
+    /// The sample was not checked, because its topic is new and the maximum number of topics is reached.
+    TooManyTopics,
+}
+
+impl RuleEvaluator {
+    /// Creates an evaluator for the given rules. No topic has a state yet.
+    #[must_use]
+    pub fn new(rules: Vec<Rule>) -> Self {
+        let rules = rules.into_iter().map(Arc::new).collect();
+        Self { rules, ..Self::default() }
+    }
+
+    /// Returns the rules. Those that are defined in the labels of containers are not included.
+    #[must_use]
+    pub fn rules(&self) -> &[Arc<Rule>] {
+        &self.rules
+    }
+
+    /// Whether any rule matches the topic.
+    #[must_use]
+    pub fn matches(&self, topic: &Topic) -> bool {
+        !self.new_states(topic).is_empty()
+    }
+
+    /// Evaluates a sample by every rule that matches its topic.
+    pub fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
+        if !self.topics.contains_key(topic) {
+            let states = self.new_states(topic);
+            if states.is_empty() {
+                return EvalResult::NoRule;
+            }
+            if self.topics.len() >= TOPICS_MAX {
+                return EvalResult::TooManyTopics;
+            }
+            self.topics.insert(topic.clone(), states);
+        }
+        let counted = self.duplicate_ids.count(topic, sample, now_ms);
+        let sample = counted.as_ref().unwrap_or(sample);
+        let mut transitions = Vec::new();
+        for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
+            (state.skipped, state.removed_ms) = (state.skipped.saturating_add(1), 0);
+            if sample.repeated && is_absence_rule(rule) && state.last_seen_ms > 0 {
+                continue;
+            }
+            let Some(reading) = RuleInput::new(rule, sample, now_ms) else { continue };
+            let (after, change) = on_sample(rule, state, reading, now_ms);
+            *state = after;
+            transitions.extend(change.map(|change| new_transition(rule, topic, change)));
+        }
+        self.inhibit(&mut transitions);
+        EvalResult::Changed(transitions)
+    }
+
+    /// Checks every topic for alerts that change just because time has passed, for example because its samples have
+    /// stopped. Also ends the alerts of rules that were removed.
+    pub fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
+        let mut transitions = Vec::new();
+        for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
+            let change = end_silently(&state, RULE_REMOVED, now_ms);
+            transitions.extend(change.map(|change| new_transition(&rule, &topic, change)));
+        }
+        self.topics.retain(|topic, states| {
+            if removal::is_removed(states) {
+                return removal::end_after_grace(topic, states, now_ms, &mut transitions);
+            }
+            for (rule, state) in states {
+                (state.absent_ms, state.checked_ms) =
+                    (state.absent_ms(now_ms, receiving_since_ms), now_ms);
+                let (after, change) = on_tick(rule, state, now_ms, receiving_since_ms);
+                *state = after;
+                transitions.extend(change.map(|change| new_transition(rule, topic, change)));
+            }
+            true
+        });
+        self.resolve_silent_sources(now_ms, receiving_since_ms, &mut transitions);
+        self.resolve_stale_series(now_ms, receiving_since_ms, &mut transitions);
+        transitions
+    }
+
+    /// Removes a host that users no longer want to watch, with its containers and all their states. Returns the alerts
+    /// that end because of that.
+    pub fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
+        self.containers.retain(|container, _| container.producer != producer);
+        let topics = self.topics.keys().filter(|topic| belongs_to_host(topic, producer));
+        self.end_all(&topics.cloned().collect::<Vec<_>>(), HOST_REMOVED, now_ms)
+    }
+
+    /// Stops monitoring a consumer that a user has removed, so that its missing status reports cause no alert. Returns
+    /// the alerts that end because of the removal.
+    pub fn remove_consumer(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
+        self.end_all(std::slice::from_ref(topic), CONSUMER_REMOVED, now_ms)
+    }
+
+    /// Returns the number of hosts and the number of containers whose samples are checked against the rules.
+    #[must_use]
+    pub fn monitored_counts(&self) -> (usize, usize) {
+        // The topics are sorted, so those of one host, and those of one container, are adjacent.
+        let (mut hosts, mut containers) = (0, 0);
+        let (mut host, mut container) = (None, None);
+        for (topic, _) in self.topics.iter().filter(|(_, states)| !removal::is_removed(states)) {
+            let (this_host, this_container) = (host_of(topic.as_str()), container_of(topic));
+            hosts += usize::from(this_host.is_some() && this_host != host);
+            containers += usize::from(this_container.is_some() && this_container != container);
+            (host, container) = (this_host, this_container);
+        }
+        (hosts, containers)
+    }
+
+    fn end_all(
+        &mut self,
+        topics: &[Topic],
+        reason: &'static str,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        let mut transitions = Vec::new();
+        for topic in topics {
+            for (rule, state) in self.topics.remove(topic).into_iter().flatten() {
+                let change = end(&state, reason, now_ms);
+                transitions.extend(change.map(|change| new_transition(&rule, topic, change)));
+            }
+        }
+        transitions
+    }
+
+    /// Records that an alert has changed but the message about it was suppressed, for example by a mute. The message is
+    /// sent as soon as messages are allowed again, unless the alert has changed back by then.
+    pub fn mark_suppressed(&mut self, rule: &str, topic: &Topic) {
+        if let Some(state) = self.state_mut(rule, topic) {
+            state.firing_notified = !state.is_firing();
+        }
+    }
+
+    /// Notes that a reminder of an alert was suppressed, for example because the alert is muted. The reminder is sent
+    /// as soon as messages are allowed again.
+    pub fn defer_reminder(&mut self, rule: &str, topic: &Topic) {
+        if let Some(state) = self.state_mut(rule, topic) {
+            state.reminder_pending = true;
+        }
+    }
+
+    /// Adjusts the timestamps in the states of all topics after the consumer's clock was changed by `by_ms`: see
+    /// [`TopicState::on_clock_jump`].
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
+        let states = self.topics.values_mut().flatten().map(|(_, state)| state);
+        for state in states.chain(self.orphaned.iter_mut().map(|(_, _, state)| state)) {
+            state.on_clock_jump(by_ms);
+        }
+    }
+
+    /// Returns the latest timestamp in any stored state, or 0 if there is none. Only timestamps that were taken from
+    /// the consumer's clock count.
+    #[must_use]
+    pub fn newest_ms(&self) -> u64 {
+        self.states().map(|(_, _, state)| state.latest_ms()).max().unwrap_or_default()
+    }
+
+    /// Returns the alert state that the rule called `rule` has for `topic`.
+    #[must_use]
+    pub fn state(&self, rule: &str, topic: &Topic) -> Option<&TopicState> {
+        let mut states = self.topics.get(topic)?.iter();
+        states.find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
+    }
+
+    /// Returns the rule called `name`, if it applies to `topic`.
+    #[must_use]
+    pub fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
+        let mut states = self.topics.get(topic)?.iter();
+        states.find(|(rule, _)| rule.name == name).map(|(rule, _)| &**rule)
+    }
+
+    /// Replaces the rules. A rule that keeps its name keeps its states. Alerts of rules that were removed end with the
+    /// next call of `tick`.
+    pub fn replace(&mut self, rules: Vec<Rule>) {
+        self.rules = rules.into_iter().map(Arc::new).collect();
+        for (topic, previous) in std::mem::take(&mut self.topics) {
+            let mut states = self.new_states(&topic);
+            set_last_seen(&mut states, last_seen(&previous));
+            for (rule, state) in previous {
+                match states.iter_mut().find(|(new, _)| new.name == rule.name) {
+                    Some((_, fresh)) => *fresh = state,
+                    None if state.phase == AlertPhase::Ok => {}
+                    None => self.orphaned.push((topic.clone(), rule, state)),
+                }
+            }
+            if !states.is_empty() {
+                self.topics.insert(topic, states);
+            }
+        }
+    }
+
+    /// Removes the states of all topics. The rules are kept.
+    pub fn clear_states(&mut self) {
+        self.topics.clear();
+        self.orphaned.clear();
+    }
+
+    /// Returns every topic that is firing, with its rule and state.
+    pub fn firing(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+        self.states().filter(|(_, _, state)| state.is_firing())
+    }
+
+    /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
+    /// the next call of `tick` ends the alert.
+    pub fn restore(&mut self, rule: &str, topic: &Topic, state: TopicState) {
+        if !self.topics.contains_key(topic) {
+            let mut fresh = self.new_states(topic);
+            set_last_seen(&mut fresh, (state.last_seen_ms, state.interval_ms));
+            if !fresh.is_empty() {
+                self.topics.insert(topic.clone(), fresh);
+            }
+        }
+        if let Some(previous) = self.state_mut(rule, topic) {
+            *previous = state;
+        } else if state.phase != AlertPhase::Ok
+            && let Some(rule) = placeholder_rule(rule, topic)
+        {
+            self.orphaned.push((topic.clone(), Arc::new(rule), state));
+        }
+    }
+
+    /// Records that a topic is in use, because another consumer has received samples of it. `interval_ms` is
+    /// the topic's sampling interval. Rules that fire on missing samples start to count the silence at
+    /// `now_ms`.
+    pub fn mark_seen(&mut self, topic: &Topic, interval_ms: u64, now_ms: u64) {
+        if self.topics.len() >= TOPICS_MAX {
+            return;
+        }
+        for (rule, _) in self.new_states(topic) {
+            if is_absence_rule(&rule) {
+                let state =
+                    TopicState { last_seen_ms: now_ms, interval_ms, ..TopicState::default() };
+                self.restore(&rule.name, topic, state);
+            }
+        }
+    }
+
+    /// Returns the alert states that are still needed after a restart. They are written to the state file.
+    pub fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &TopicState)> {
+        let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
+        orphaned.chain(self.topics.iter().flat_map(move |(topic, states)| {
+            states.iter().map(move |(rule, state)| (rule, topic, state)).filter(
+                |(rule, _, state)| {
+                    state.phase != AlertPhase::Ok
+                        || state.firing_notified
+                        || state.ended_ms > 0
+                        || !state.increase.is_empty()
+                        || (is_absence_rule(rule) && state.last_seen_ms > 0)
+                },
+            )
+        }))
+    }
+
+    /// Returns the labels that define rules, by container.
+    pub fn labels(&self) -> impl Iterator<Item = ContainerLabels> {
+        self.containers.iter().map(|(container, entry)| ContainerLabels {
+            container: container.clone(),
+            labels: entry.labels.clone(),
+        })
+    }
+
+    fn state_mut(&mut self, rule: &str, topic: &Topic) -> Option<&mut TopicState> {
+        let states = self.topics.get_mut(topic)?;
+        states.iter_mut().find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
+    }
+
+    fn topics_of(&self, container: &Container) -> Vec<Topic> {
+        self.topics.keys().filter(|topic| container.owns(topic)).cloned().collect()
+    }
+
+    /// Returns the rules that apply to a topic, each with a new state. A container's labels can add rules of their own.
+    /// A label's rule replaces any general rule about the same thing, such as memory use. Labels can also change the
+    /// severity and the channels of the general rules.
+    fn new_states(&self, topic: &Topic) -> Vec<(Arc<Rule>, TopicState)> {
+        if INTERNAL_PREFIXES.iter().any(|own| topic.as_str().starts_with(own)) {
+            return Vec::new();
+        }
+        let entry = match super::Subject::from_topic(topic) {
+            Some(super::Subject::Sample(container, _)) => self.containers.get(&container),
+            _ => None,
+        };
+        let general = self.rules.iter().filter(|rule| {
+            let own = entry.is_some_and(|entry| {
+                labels::aspect(rule, topic)
+                    .is_some_and(|aspect| entry.settings.overridden.contains(aspect))
+            });
+            !own
+        });
+        let matches = |rule: &&Arc<Rule>| rule.pattern.matches(topic.as_str());
+        let general = general.filter(matches).map(|rule| match entry {
+            Some(entry) if entry.settings.changes_rules() => {
+                Arc::new(entry.settings.applied_to(rule))
+            }
+            _ => Arc::clone(rule),
+        });
+        let labelled = entry.iter().flat_map(|entry| &entry.rules).filter(matches).cloned();
+        general.chain(labelled).map(|rule| (rule, TopicState::default())).collect()
+    }
+}
+
+fn is_absence_rule(rule: &Rule) -> bool {
+    matches!(rule.condition, Condition::Absent { .. })
+}
+
+/// Ends a topic's pending or firing alert without notifying anybody. This is used when the topic was renamed or the
+/// rule was removed. The problem may still exist, so a "resolved" message would be misleading.
+fn end_silently(state: &TopicState, reason: &'static str, now_ms: u64) -> Option<StateChange> {
+    let change = end(state, reason, now_ms)?;
+    Some(StateChange { kind: ChangeKind::Cancelled, audience: Audience::ConsoleOnly, ..change })
+}
+
+/// Returns a placeholder for a removed rule of which only the name is known, so that its alert can still be ended.
+fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
+    Some(Rule {
+        name: name.to_owned(),
+        pattern: Pattern::new(topic.as_str()).ok()?,
+        condition: Condition::Absent { after_ms: 0 },
+        repeat_ms: None,
+        severity: Severity::Warning,
+        notify: None,
+        fallback: Vec::new(),
+    })
+}
+
+/// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
+/// rule, and the values are taken from the state with the latest sample.
+fn last_seen(states: &[(Arc<Rule>, TopicState)]) -> (u64, u64) {
+    states
+        .iter()
+        .map(|(_, state)| (state.last_seen_ms, state.interval_ms))
+        .max()
+        .unwrap_or_default()
+}
+
+/// Copies the arrival time of a topic's last sample, and the topic's sampling interval, into the states of new rules.
+/// Otherwise a new rule would treat the samples of the topic as missing.
+fn set_last_seen(states: &mut [(Arc<Rule>, TopicState)], (last_seen_ms, interval_ms): (u64, u64)) {
+    for (_, state) in states {
+        (state.last_seen_ms, state.interval_ms) = (last_seen_ms, interval_ms);
+    }
+}
+
+fn new_transition(rule: &Arc<Rule>, topic: &Topic, change: StateChange) -> AlertTransition {
+    AlertTransition { rule: Arc::clone(rule), topic: topic.clone(), change }
+}

@@ -1,0 +1,98 @@
+//! Inhibition, as in Alertmanager: a container's failure alert suppresses notifications about its symptoms.
+//!
+//! In a crash loop, the container's restart count, health and memory use cross their limits in every period. Users who
+//! know that the container is failing need none of these notifications. The inhibited alerts are still recorded and
+//! printed. If one of them outlasts the failure alert, its next sample sends the notification. If one ended
+//! meanwhile, and users knew that it was firing, its end is sent together with the end of the failure.
+//!
+//! An alert is not inhibited if it is more severe than the failure alert, or has a channel that the failure alert lacks.
+
+use std::ops::Bound;
+
+use aklight_common::Topic;
+
+use super::{AlertTransition, RuleEvaluator, new_transition};
+use crate::rules::condition::FieldValue;
+use crate::rules::state_machine::{AlertPhase, Audience, ChangeKind, StateChange, end};
+use crate::rules::{Channel, Condition, Rule, Subject, labels};
+
+/// The aspects of a container (see [`labels::aspect`]) whose alerts are inhibited.
+const SYMPTOMS: [&str; 3] = ["restarts", "health", "memory"];
+
+impl RuleEvaluator {
+    /// Restricts the changes of inhibited alerts to the console, and marks their notifications as not sent.
+    pub(super) fn inhibit(&mut self, transitions: &mut Vec<AlertTransition>) {
+        let failure_end = transitions.iter().find(|AlertTransition { rule, change, .. }| {
+            is_failure(rule)
+                && change.kind == ChangeKind::Resolved
+                && change.audience != Audience::ConsoleOnly
+        });
+        if let Some(AlertTransition { topic, change, .. }) = failure_end.cloned() {
+            self.release(&topic, change.at_ms, transitions);
+        }
+        transitions.retain_mut(|AlertTransition { rule, topic, change }| {
+            let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
+                && change.audience != Audience::ConsoleOnly;
+            if !notifies || !self.is_inhibited(rule, topic) {
+                return true;
+            }
+            self.mark_suppressed(&rule.name, topic);
+            std::mem::replace(&mut change.audience, Audience::ConsoleOnly) == Audience::AllChannels
+        });
+    }
+
+    /// Adds the inhibited ends of the alerts of the container whose `state` topic is given.
+    fn release(
+        &mut self,
+        state_topic: &Topic,
+        now_ms: u64,
+        transitions: &mut Vec<AlertTransition>,
+    ) {
+        let Some(Subject::Sample(container, _)) = Subject::from_topic(state_topic) else { return };
+        let prefix = container.topic_of("");
+        let range = (Bound::Included(prefix.as_str()), Bound::Unbounded);
+        let topics = self.topics.range_mut::<str, _>(range);
+        for (topic, states) in topics.take_while(|(topic, _)| topic.as_str().starts_with(&prefix)) {
+            for (rule, state) in states {
+                // An alert that ended because its samples stopped is left to `resolve_stale`, which gives that reason.
+                if state.phase == AlertPhase::Ok
+                    && matches!(&rule.condition, Condition::Value(it) if it.clear.matches(FieldValue::Number(state.value)))
+                    && is_symptom(rule, topic)
+                    && let Some(change) = end(state, "", now_ms)
+                {
+                    state.firing_notified = false;
+                    transitions.push(new_transition(
+                        rule,
+                        topic,
+                        StateChange { reason: None, ..change },
+                    ));
+                }
+            }
+        }
+    }
+
+    fn is_inhibited(&self, rule: &Rule, topic: &Topic) -> bool {
+        let Some(Subject::Sample(container, _)) = Subject::from_topic(topic) else { return false };
+        if !is_symptom(rule, topic) {
+            return false;
+        }
+        let mut states =
+            self.topics.get(container.topic_of("state").as_str()).into_iter().flatten();
+        states.any(|(failure, state)| {
+            let mut channels = Channel::BY_NAME.into_iter().map(|(_, channel)| channel);
+            is_failure(failure)
+                && state.is_firing()
+                && state.firing_notified
+                && failure.severity >= rule.severity
+                && channels.all(|channel| failure.notifies(channel) || !rule.notifies(channel))
+        })
+    }
+}
+
+fn is_failure(rule: &Rule) -> bool {
+    matches!(&rule.condition, Condition::Value(measured) if measured.field == "failed")
+}
+
+fn is_symptom(rule: &Rule, topic: &Topic) -> bool {
+    labels::aspect(rule, topic).is_some_and(|aspect| SYMPTOMS.contains(&aspect))
+}

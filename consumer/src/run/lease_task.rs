@@ -1,0 +1,236 @@
+//! Decides when this consumer may check records against its alert rules. There are two conditions. First, the consumer
+//! must be the active one among the consumers with the same id. Second, its queue of records to be stored at a broker
+//! must not be full.
+
+use std::time::Duration;
+
+use aklight_common::client::{Client, ClientError, FetchRequest, Subscription};
+use aklight_common::wire::ErrorCode;
+use aklight_common::{Offset, Pattern};
+use anyhow::bail;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tracing::{error, info, warn};
+
+use super::MainLoop;
+use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
+use crate::rules::container::BROKERS;
+use crate::status::ConsumerStatus;
+use crate::takeover;
+
+/// The delay between a consumer's start and its first status log line. By then, the consumer has received samples from
+/// every host that sends once a second.
+const FIRST_STATUS_LOG_AFTER: Duration = Duration::from_secs(5);
+
+/// The minimum time between two status log lines. Containers start and stop often, and the log should not get a line
+/// for each of these changes.
+const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The task that acquires and renews the lease. The lease ensures that only one of several consumers
+/// with the same id is active.
+pub(super) struct LeaseTask {
+    pub(super) lease_status: watch::Receiver<LeaseStatus>,
+    pub(super) stop: oneshot::Sender<()>,
+    pub(super) handle: JoinHandle<()>,
+    /// Passes the consumer's status to the task, which writes it into each lease record.
+    pub(super) status_tx: watch::Sender<ConsumerStatus>,
+}
+
+impl MainLoop {
+    fn lease_status(&self) -> LeaseStatus {
+        match &self.lease_task {
+            Some(task) => *task.lease_status.borrow(),
+            None => LeaseStatus::Active { until_ms: u64::MAX, takeovers: 0 },
+        }
+    }
+
+    /// Whether this consumer may check records against the rules now.
+    pub(super) fn can_evaluate(&self) -> bool {
+        self.holds_lease() && !self.engine.is_full()
+    }
+
+    fn holds_lease(&self) -> bool {
+        match self.lease_status() {
+            LeaseStatus::Active { until_ms, .. } => self.clock.monotonic_ms() < until_ms,
+            LeaseStatus::Unknown | LeaseStatus::Standby => false,
+        }
+    }
+
+    /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
+    /// intervals, and at once if the mutes or the runtime rules have changed.
+    pub(super) fn report_status(&mut self) {
+        let status = self.engine.status();
+        let uptime = self.uptime();
+        let is_due = self.logged_status.as_ref().is_none_or(|(logged, at)| {
+            !logged.has_same_summary(&status) && uptime.saturating_sub(*at) >= STATUS_LOG_INTERVAL
+        });
+        if self.is_evaluating && uptime >= FIRST_STATUS_LOG_AFTER && is_due {
+            info!("{status}");
+            self.logged_status = Some((status.clone(), uptime));
+        }
+        let Some(task) = &self.lease_task else { return };
+        task.status_tx.send_if_modified(|before| {
+            let has_changed =
+                before.mutes != status.mutes || before.runtime_rules != status.runtime_rules;
+            *before = status;
+            has_changed
+        });
+    }
+
+    pub(super) fn uptime(&self) -> Duration {
+        Duration::from_millis(self.clock.monotonic_ms().saturating_sub(self.started_ms))
+    }
+
+    /// Returns the patterns of the topics to subscribe to. These are the topics that the user specified. If
+    /// the user specified none, they are the default topics plus the topics that the rules refer to. The consumer's own
+    /// lease records are always included, because they show that the subscription works.
+    pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
+        let mut patterns = self.args.patterns.clone();
+        let rule_patterns = self.engine.readable_patterns().cloned();
+        // The samples of brokers are not stored, and a key need not have permission to read their topics.
+        let rule_patterns = rule_patterns.filter(|pattern| {
+            !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
+        });
+        let lease = Pattern::new(&format!("consumers/{}", self.args.id)).ok();
+        for needed in rule_patterns.chain(lease.filter(|_| self.args.persistent)) {
+            if !patterns.iter().any(|pattern| pattern.covers(&needed)) {
+                patterns.push(needed);
+            }
+        }
+        patterns
+    }
+
+    /// Finds the patterns of rules that the consumer's key may not read, and subscribes without them. The broker ends
+    /// a subscription if one of its patterns is denied, so a single rule would otherwise stop all others.
+    pub(super) async fn drop_forbidden_patterns(&mut self) {
+        let Ok(mut client) = Client::connect(self.config.clone()).await else { return };
+        for pattern in self.subscribed.iter().filter(|it| !self.args.patterns.contains(it)) {
+            // A request beyond the end of the log reads nothing.
+            let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
+            let request = FetchRequest { pattern, offset, partition: None, max: 1, wait_ms: 0 };
+            if let Err(ClientError::Rejected(error)) = client.fetch(&request).await
+                && error.code == ErrorCode::Forbidden
+            {
+                self.engine.mark_forbidden(request.pattern);
+            }
+        }
+        self.resubscribe().await;
+    }
+
+    fn subscribe(&mut self) {
+        let patterns = self.subscription_patterns();
+        let list = patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        info!("subscribing to {list}");
+        let subscription =
+            Subscription::open(self.config.clone(), self.args.persistent, patterns.clone());
+        self.subscription = Some(subscription);
+        self.subscribed = patterns;
+    }
+
+    /// Subscribes again if the new rules need a different set of topics.
+    pub(super) async fn resubscribe(&mut self) {
+        if self.subscription.is_some() && self.subscription_patterns() != self.subscribed {
+            self.commit();
+            if let Some(subscription) = self.subscription.take() {
+                subscription.close().await;
+            }
+            self.engine.await_backlog();
+            self.subscribe();
+        }
+    }
+
+    /// Updates whether records may be processed now. Opens the subscription when this consumer becomes the active one
+    /// among the consumers with the same id.
+    pub(super) async fn check_lease(&mut self) -> anyhow::Result<()> {
+        let lease_status = self.lease_status();
+        let is_subscribed = self.subscription.is_some();
+        let taken_over = match lease_status {
+            LeaseStatus::Unknown => false,
+            LeaseStatus::Standby => true,
+            LeaseStatus::Active { takeovers, .. } => takeovers > self.takeovers,
+        };
+        if taken_over && is_subscribed {
+            bail!(
+                "another consumer '{}' took over while this one was paused or had no connection: start this one again, and it becomes the standby; to run both at the same time, give each its own --id",
+                self.args.id
+            );
+        }
+        match lease_status {
+            // It is not known yet which consumer holds the lease. Pending notifications are sent anyway, because they
+            // may be urgent. If the brokers are down, any other consumer's lease has expired by now, so they are not
+            // sent twice.
+            LeaseStatus::Unknown if self.uptime() > TAKEOVER_TIMEOUT => {
+                let now_ms = self.now_ms();
+                self.engine.activate(now_ms);
+            }
+            LeaseStatus::Standby if !std::mem::replace(&mut self.logged_standby, true) => {
+                let id = &self.args.id;
+                info!(id, "another consumer with this id is active: waiting as standby");
+            }
+            LeaseStatus::Active { takeovers, .. } if !is_subscribed => {
+                if takeovers > 0 && !self.take_over().await {
+                    return Ok(());
+                }
+                self.takeovers = takeovers;
+                let now_ms = self.now_ms();
+                self.engine.await_backlog();
+                self.engine.activate(now_ms);
+                self.subscribe();
+            }
+            _ => {}
+        }
+        let can_evaluate = self.can_evaluate();
+        if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
+        {
+            // This consumer processes records only while `can_evaluate` is true: it holds the lease, and not too many
+            // alert records wait for a broker. A pause in processing must not look like missing samples, so rules
+            // measure a topic's silence only from the time when processing resumed.
+            let receiving_since_ms = (can_evaluate && self.connected).then(|| self.now_ms());
+            self.engine.set_receiving_since(receiving_since_ms);
+            if can_evaluate {
+                info!("alerting resumed");
+            } else if !self.holds_lease() {
+                error!(
+                    "alerting paused: cannot renew the lease (a record under consumers/{}): does a broker run, may this consumer write, is the disk of the brokers full, does the subscription deliver records?",
+                    self.args.id
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Loads the alert states that another consumer with the same id has stored at the broker. Returns false
+    /// if they cannot be read yet.
+    async fn take_over(&mut self) -> bool {
+        let absence_patterns = self.engine.absence_patterns();
+        match takeover::read_predecessor_state(
+            &self.config,
+            &self.args.id,
+            absence_patterns,
+            &self.subscription_patterns(),
+        )
+        .await
+        {
+            Ok(predecessor) => {
+                let now_ms = self.now_ms();
+                self.engine.take_over(&predecessor, now_ms);
+                true
+            }
+            Err(error) => {
+                warn!(%error, "cannot read the state of the alerts: trying again");
+                false
+            }
+        }
+    }
+}
+
+/// Waits for a change of the lease status.
+pub(super) async fn lease_changed(task: &mut Option<LeaseTask>) {
+    let changed = match task {
+        Some(task) => task.lease_status.changed().await.is_ok(),
+        None => false,
+    };
+    if !changed {
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,99 @@
+//! The status that a consumer reports in its records under `consumers/{id}`: the numbers of hosts, containers and
+//! rules, the channels that it notifies, and the mutes. The web UI, `aklight top` and `aklight alerts list` use this
+//! status to show whether a consumer is watching.
+
+use std::fmt;
+
+use aklight_common::text::shorten;
+use serde::Serialize;
+
+use crate::alerts::actions::Mute;
+use crate::rules::Channel;
+use crate::rules::evaluator::warnings::RuleWarning;
+use crate::rules::runtime_rules::RuntimeRule;
+
+/// The maximum number of mutes that a consumer reports. If there are more, those that end last are reported.
+const MUTES_MAX: usize = 100;
+
+/// The maximum length of each text of a reported mute, in characters. The state of an older release may hold longer ones.
+const TEXT_CHARS_MAX: usize = 300;
+
+/// The maximum number of rule names that a consumer reports.
+pub const NAMES_MAX: usize = 100;
+
+/// The status that a consumer reports about itself: what it monitors, its rules and its channels.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct ConsumerStatus {
+    /// The number of hosts whose samples are evaluated.
+    #[serde(rename = "machines")]
+    pub hosts: usize,
+    /// The number of containers whose samples are checked against rules.
+    pub containers: usize,
+    /// The number of rules in effect.
+    pub rules: usize,
+    /// The names of the rules, at most `NAMES_MAX`.
+    pub rule_names: Vec<String>,
+    /// The rules that cannot fire, and why.
+    pub rule_warnings: Vec<RuleWarning>,
+    /// The rules that users added on the web UI.
+    #[serde(rename = "added")]
+    pub runtime_rules: Vec<RuntimeRule>,
+    /// The channels that are set up.
+    pub channels: Vec<Channel>,
+    /// The mutes in effect.
+    pub mutes: Vec<MuteStatus>,
+}
+
+impl ConsumerStatus {
+    /// Whether `self` and `other` have the same numbers of hosts, containers and rules, and the same channels.
+    #[must_use]
+    pub fn has_same_summary(&self, other: &Self) -> bool {
+        let summary = |it: &Self| (it.hosts, it.containers, it.rules, it.channels.clone());
+        summary(self) == summary(other)
+    }
+}
+
+impl fmt::Display for ConsumerStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = |number: usize, noun: &str| {
+            let suffix = if number == 1 { "" } else { "s" };
+            format!("{number} {noun}{suffix}")
+        };
+        let channels: Vec<_> = self.channels.iter().map(|channel| channel.as_str()).collect();
+        write!(
+            f,
+            "alerting active: {}, {}, {}; channels: {}",
+            count(self.containers, "container"),
+            count(self.hosts, "host"),
+            count(self.rules, "rule"),
+            channels.join(", ")
+        )
+    }
+}
+
+/// A user's request to mute alerts. The field names are the same as in the records of the topic `actions/alerts`.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct MuteStatus {
+    rule: String,
+    r#match: String,
+    by: String,
+    until: u64,
+    reason: String,
+}
+
+/// Converts mutes for the consumer's status report. If there are more than
+/// `MUTES_MAX`, those that end last are kept.
+#[must_use]
+pub fn mute_statuses(mutes: &[Mute]) -> Vec<MuteStatus> {
+    let mut mutes: Vec<_> = mutes.iter().collect();
+    mutes.sort_by_key(|mute| std::cmp::Reverse(mute.until_ms));
+    let short = |text: &str| shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned();
+    let statuses = mutes.into_iter().take(MUTES_MAX).map(|mute| MuteStatus {
+        rule: short(&mute.rule),
+        r#match: mute.pattern.to_string(),
+        by: short(&mute.by),
+        until: mute.until_ms,
+        reason: short(&mute.reason),
+    });
+    statuses.collect()
+}

@@ -1,0 +1,64 @@
+//! Reads a single chunk of a large batch, for callers that look for a few records among many. The body of a large batch
+//! consists of chunks of about 16 KiB, each of which can be decoded independently.
+//!
+//! The chunk is checked against its checksum in the index. If anything does not match, no chunk is returned. The caller
+//! then reads the whole batch and gets the error.
+
+use aklight_common::Offset;
+use aklight_common::record::RawRecords;
+use bytes::Bytes;
+
+use crate::buffer::ReadBuffer;
+use crate::disk::read_exact_at;
+use crate::report::Corruption;
+use crate::state::Shared;
+
+/// Records that were read without reading their whole batch.
+#[derive(Debug, Clone)]
+pub struct BatchChunk {
+    /// The offset of the first record.
+    pub base_offset: Offset,
+    /// The offset after the last record.
+    pub end_offset: Offset,
+    /// The encoded records: the bytes of this chunk, unchanged from the body of the batch. [`Self::stored_records`]
+    /// decodes them.
+    pub bytes: Bytes,
+}
+
+impl BatchChunk {
+    /// Returns the records in order. Their timestamps are relative to the batch's timestamp, which is not
+    /// stored in the chunk.
+    #[must_use]
+    pub fn stored_records<T: Copy>(&self) -> RawRecords<'_, T> {
+        RawRecords::new(&self.bytes, 0)
+    }
+}
+
+impl Shared {
+    /// Reads the chunk of a large batch that holds the offset `at`. Returns `None` if that chunk ends after `to`, if
+    /// the batch has no chunks, or if the whole batch is still in memory.
+    pub(crate) fn read_chunk(&self, at: Offset, to: Offset) -> Option<BatchChunk> {
+        let segment = {
+            let state = self.state.read();
+            if at < state.first_readable() || state.tail.since_offset(at).is_some() {
+                return None;
+            }
+            let next_segment = state.segments.partition_point(|segment| segment.base_offset <= at);
+            state.segments.get(next_segment.checked_sub(1)?)?.clone()
+        };
+        let is_lost = |corruption: &Corruption| (corruption.from..corruption.resume).contains(&at);
+        if segment.corruptions.lock().iter().any(is_lost) {
+            return None;
+        }
+        let (base_offset, chunk) = self.with_index(&segment, |index| index.chunk_of(at))??;
+        let end_offset = Offset(base_offset.0 + u64::from(chunk.records));
+        if at >= end_offset || end_offset > to {
+            return None;
+        }
+        let len = usize::try_from(chunk.len).ok()?;
+        let mut buffer = ReadBuffer::new(chunk.at, len);
+        read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.at).ok()?;
+        let is_valid = crc32c::crc32c(buffer.as_ref()) == chunk.crc;
+        is_valid.then(|| BatchChunk { base_offset, end_offset, bytes: buffer.into_bytes(len) })
+    }
+}

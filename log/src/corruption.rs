@@ -1,0 +1,125 @@
+//! Handles corrupt bytes in a segment: copies them to a file, reports them, and finds where the log continues.
+//!
+//! Nothing is repaired here. A copy of the corrupt bytes is written next to the segment as
+//! `<segment>.damaged-<position>`, because retention will remove the segment one day. If an earlier copy has that
+//! name, a number is appended. A read of corrupt entries returns an error that says where the corruption begins, where
+//! the log continues and where the copy is.
+
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+
+use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
+use crate::report::Corruption;
+use crate::scan::{BatchStart, next_valid_batch, read_rest};
+
+/// Corrupt bytes of a segment are copied to a separate file. The same position may be corrupt again after a repair, so
+/// this constant limits the number of copies per position.
+const COPIES_MAX: u32 = 100;
+
+/// Copies a range of a segment to a file in the same directory, and returns the path of the copy. If
+/// copying fails, returns the path of the segment, because the bytes are still there.
+pub(crate) fn quarantine(
+    disk: &dyn Disk,
+    segment: &Path,
+    file: &dyn DiskFile,
+    position: u64,
+    bytes: u64,
+) -> PathBuf {
+    match copy(disk, segment, file, position, bytes) {
+        Ok(copy_path) => copy_path,
+        Err(error) => {
+            tracing::warn!(segment = %segment.display(), position, bytes, %error,
+                "cannot copy corrupt bytes to a quarantine file");
+            segment.to_owned()
+        }
+    }
+}
+
+fn copy(
+    disk: &dyn Disk,
+    segment: &Path,
+    file: &dyn DiskFile,
+    position: u64,
+    bytes: u64,
+) -> io::Result<PathBuf> {
+    let mut corrupt_bytes = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
+    read_exact_at(file, &mut corrupt_bytes, position)?;
+    for number in 0..COPIES_MAX {
+        let mut copy_path = segment.as_os_str().to_owned();
+        copy_path.push(match number {
+            0 => format!(".damaged-{position}"),
+            _ => format!(".damaged-{position}-{number}"),
+        });
+        let copy_path = PathBuf::from(copy_path);
+        match read_whole(disk, &copy_path)? {
+            // The same bytes were already copied when the log was opened earlier.
+            Some(existing) if existing == corrupt_bytes => return Ok(copy_path),
+            Some(_) => continue,
+            None => {}
+        }
+        let copy = disk.create(&copy_path)?;
+        write_all_at(&*copy, &mut [IoSlice::new(&corrupt_bytes)], 0)?;
+        copy.sync()?;
+        disk.sync_dir(copy_path.parent().unwrap_or(Path::new(".")))?;
+        return Ok(copy_path);
+    }
+    Err(io::Error::other(format!("there are already {COPIES_MAX} other copies of this position")))
+}
+
+fn read_whole(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let file = match disk.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?,
+    };
+    let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
+    read_exact_at(&*file, &mut bytes, 0)?;
+    Ok(Some(bytes))
+}
+
+/// A position in a segment at which the data is corrupt.
+pub(crate) struct CorruptRange<'a> {
+    pub disk: &'a dyn Disk,
+    pub segment: &'a Path,
+    pub file: &'a dyn DiskFile,
+    pub position: u64,
+    /// The position in the file at which the segment's last batch ends.
+    pub end: u64,
+    /// The Raft index and the first offset that the batch at `position` should have.
+    pub from: BatchStart,
+    /// The Raft index and the offset at which the log continues after the segment.
+    pub segment_end: BatchStart,
+}
+
+impl CorruptRange<'_> {
+    /// Finds how far the corruption reaches, and copies the corrupt bytes to a file.
+    pub(crate) fn examine(&self) -> io::Result<Corruption> {
+        let rest = read_rest(self.file, self.position, self.end)?;
+        let found = next_valid_batch(&rest, 0, self.from);
+        let (bytes, resume) =
+            found.map_or((rest.len(), self.segment_end), |found| (found.at, found.next));
+        Ok(self.report(bytes as u64, resume))
+    }
+
+    /// Copies a corrupt range of a segment, `bytes` long, to a separate file. Logs the corruption and returns its
+    /// description.
+    pub(crate) fn report(&self, bytes: u64, resume: BatchStart) -> Corruption {
+        let file = match bytes {
+            0 => self.segment.to_owned(),
+            _ => quarantine(self.disk, self.segment, self.file, self.position, bytes),
+        };
+        let corruption = Corruption {
+            segment: self.segment.to_owned(),
+            position: self.position,
+            bytes,
+            from: self.from.offset,
+            resume: resume.offset,
+            from_index: self.from.index,
+            resume_index: resume.index,
+            file,
+        };
+        tracing::error!(segment = %corruption.segment.display(), position = corruption.position,
+            bytes = corruption.bytes, from = corruption.from.0, resume = corruption.resume.0,
+            file = %corruption.file.display(), "a range of the log is corrupt");
+        corruption
+    }
+}

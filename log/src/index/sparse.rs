@@ -1,0 +1,58 @@
+//! A sparse index is a reduced copy of a segment's index, which can only look up a time or an offset. It takes at most
+//! a fifth of the index's memory, so the sparse indexes of many more segments can be cached.
+
+use aklight_common::{Offset, RaftIndex};
+
+use super::{IndexBlock, SegmentIndex, SegmentSummary};
+
+/// The reduced index of a sealed segment: only the index blocks that begin at the start of a batch.
+pub(crate) struct SparseIndex {
+    pub summary: SegmentSummary,
+    starts: Box<[BlockStart]>,
+}
+
+/// A [`IndexBlock`] without its field `chunk`, which would double the size of this struct.
+#[derive(Clone, Copy)]
+struct BlockStart {
+    position: u64,
+    index: RaftIndex,
+    base_offset: Offset,
+    time_us_max: u64,
+}
+
+impl SparseIndex {
+    pub(crate) fn from_index(index: &SegmentIndex) -> Self {
+        let start = |&IndexBlock { position, index, base_offset, time_us_max, .. }| BlockStart {
+            position,
+            index,
+            base_offset,
+            time_us_max,
+        };
+        let blocks = index.blocks.iter().filter(|block| block.begins_batch());
+        Self { summary: index.summary, starts: blocks.map(start).collect() }
+    }
+
+    /// Returns the block at which to start searching for `time_us`, like [`SegmentIndex::block_of_time`].
+    pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
+        self.block(self.starts.partition_point(|start| start.time_us_max < time_us))
+    }
+
+    /// Returns the block at which to start searching for `offset`, like [`SegmentIndex::block_of_offset`].
+    pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
+        self.last_block(|start| start.base_offset <= offset)
+    }
+
+    /// Returns the last block that begins at or before a position in the segment.
+    pub(crate) fn block_of_position(&self, position: u64) -> Option<IndexBlock> {
+        self.last_block(|start| start.position <= position)
+    }
+
+    fn last_block(&self, is_before: impl Fn(&BlockStart) -> bool) -> Option<IndexBlock> {
+        self.block(self.starts.partition_point(is_before).checked_sub(1)?)
+    }
+
+    fn block(&self, nth: usize) -> Option<IndexBlock> {
+        let BlockStart { position, index, base_offset, time_us_max } = *self.starts.get(nth)?;
+        Some(IndexBlock { position, index, base_offset, time_us_max, chunk: None })
+    }
+}

@@ -1,0 +1,118 @@
+//! Builds a working log from what recovery found on disk. A working log consists of the shared state and
+//! the writer.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use aklight_common::clock::SharedClock;
+use crossbeam_channel::{Receiver, Sender};
+use parking_lot::{Condvar, Mutex, RwLock};
+
+use crate::disk::{Disk, DiskLock};
+use crate::error::OpenError;
+use crate::index_cache::IndexCache;
+use crate::options::LogOptions;
+use crate::recovery::RecoveredLog;
+use crate::report::OpenReport;
+use crate::state::{CommitPosition, LogState, Shared, WriterStatus};
+use crate::watermarks::LogPosition;
+use crate::writer::{LogWriter, WriterOp};
+
+pub(crate) type OpenedLog =
+    (Arc<Shared>, LogWriter, Sender<WriterOp>, OpenReport, Box<dyn DiskLock>);
+
+/// Creates the shared state and the writer from what recovery found on disk.
+pub(crate) fn open_recovered(
+    recovered: RecoveredLog,
+    disk: Arc<dyn Disk>,
+    dir: &Path,
+    options: LogOptions,
+    clock: SharedClock,
+    (sender, queue): (Sender<WriterOp>, Receiver<WriterOp>),
+) -> Result<OpenedLog, OpenError> {
+    let end = recovered.last.map(|(term, index)| LogPosition {
+        term,
+        index,
+        end_offset: recovered.end_offset,
+    });
+    let RecoveredLog {
+        lock,
+        vote,
+        purge,
+        mut hint_file,
+        mut hint,
+        segments,
+        allocated,
+        synced,
+        report,
+        ..
+    } = recovered;
+    let Some(open) = segments.last().cloned() else {
+        return Err(OpenError::Io {
+            operation: "find a segment in",
+            path: dir.to_owned(),
+            source: io::ErrorKind::NotFound.into(),
+        });
+    };
+    let size = open.summary().size;
+    let is_dirty = synced < size;
+    if report.missing_tail.is_none() && end > hint.acknowledged {
+        // `hint` is the content of the file `committed`, which records the last acknowledged entry. The file is synced
+        // only from time to time, so it may be out of date. Update it to the last entry that recovery found (`end`), so
+        // that a later loss of any recovered entry is detected.
+        hint.acknowledged = end;
+        // `hint_file` writes the file `committed`. The file must not reach the disk before the entries that it names,
+        // so it is not synced while the log has unsynced entries (`is_dirty`).
+        let result = hint_file.write(&hint.encode());
+        let result = result.and_then(|()| if is_dirty { Ok(()) } else { hint_file.sync() });
+        if let Err(error) = result {
+            tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");
+        }
+    }
+    let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
+    let flushed = recovered.last.map(|last| last.1);
+    let state = LogState::new(segments, recovered.purged, recovered.last, recovered.end_offset);
+    let shared = Arc::new(Shared {
+        disk,
+        dir: dir.to_owned(),
+        state: RwLock::new(state),
+        status: Mutex::new(WriterStatus { flushed, failed: None, vote: saved_vote }),
+        status_changed: Condvar::new(),
+        committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_new: false }),
+        found_corruption: AtomicBool::new(false),
+        queued_bytes: AtomicU64::new(0),
+        preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
+        indexes: IndexCache::default(),
+        compressing: Mutex::default(),
+        last_read: Mutex::default(),
+        options,
+        clock,
+    });
+    let writer = LogWriter {
+        queue,
+        vote,
+        purge,
+        hint_file,
+        hint,
+        open,
+        allocated,
+        synced,
+        recovered_bytes: size,
+        cannot_preallocate: false,
+        is_dirty,
+        last_sync_us: shared.clock.monotonic_us(),
+        avg_sync_us: None,
+        slow_until_us: 0,
+        is_hint_stale: false,
+        writes: Vec::new(),
+        append_waiters: Vec::new(),
+        syncer: None,
+        sync_in_flight: None,
+        sync_waiters: Vec::new(),
+        deferred: None,
+        shared: shared.clone(),
+    };
+    Ok((shared, writer, sender, report, lock))
+}

@@ -1,0 +1,209 @@
+//! Loads one segment when a log is opened. The segment's index is read from its index file, or is built by scanning the
+//! whole segment.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{Recovery, io_error};
+use crate::compressed::{self, SegmentFile};
+use crate::corruption::CorruptRange;
+use crate::disk::DiskFile;
+use crate::error::OpenError;
+use crate::index::{SegmentIndex, SegmentSummary};
+use crate::index_file;
+use crate::report::Corruption;
+use crate::scan::{
+    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, is_zeroed,
+    next_valid_batch, read_rest,
+};
+use crate::segment::SegmentName;
+
+/// A segment that was loaded during recovery.
+pub(super) struct LoadedSegment {
+    pub name: SegmentName,
+    pub path: PathBuf,
+    pub file: Arc<dyn DiskFile>,
+    pub compressed_bytes: Option<u64>,
+    pub summary: SegmentSummary,
+    /// The segment's index, if it was built by scanning the segment. `None` if the index file was used.
+    pub index: Option<SegmentIndex>,
+    pub corruptions: Vec<Corruption>,
+    /// The number of bytes that remain after the last valid batch. Trailing zeros do not count. Corruption that is
+    /// followed by a valid batch does not count either.
+    pub leftover: u64,
+    pub leftover_holds_batches: bool,
+    /// The number of bytes at the start of the segment that are known to be durable, because they were already synced
+    /// when the segment's last batch was written.
+    pub synced_upto: u64,
+}
+
+impl LoadedSegment {
+    pub(super) const fn next(&self) -> BatchStart {
+        BatchStart { index: self.summary.next_index, offset: self.summary.end_offset }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.summary.first_index == self.summary.next_index
+    }
+}
+
+impl Recovery<'_> {
+    /// Loads a segment. Uses its index file if possible, and otherwise scans the whole
+    /// segment.
+    pub(super) fn load(
+        &mut self,
+        name: SegmentName,
+        start: BatchStart,
+        last: bool,
+    ) -> Result<LoadedSegment, OpenError> {
+        let path = self.dir.join(name.file_name());
+        let opened = compressed::open(self.disk, &path).map_err(io_error("open", &path))?;
+        let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
+            // This compressed segment is now the last one, because the later segments no longer exist. New batches
+            // will be appended to it, so it must be decompressed.
+            Some(_) if last => {
+                self.decompress(&path, &*opened.file).map_err(io_error("rewrite", &path))?
+            }
+            _ => opened,
+        };
+        if !last
+            && self.trusts_index_files
+            && let Some(index) =
+                self.read_valid_index(&path, &*file).map_err(io_error("read", &path))?
+        {
+            let corruptions = index.corruptions().to_vec();
+            self.report.corruptions.extend_from_slice(&corruptions);
+            let summary = *index.summary();
+            let (leftover, leftover_holds_batches, synced_upto) = (0, false, summary.size);
+            let index = None;
+            return Ok(LoadedSegment {
+                name,
+                path,
+                file,
+                compressed_bytes,
+                summary,
+                index,
+                corruptions,
+                leftover,
+                leftover_holds_batches,
+                synced_upto,
+            });
+        }
+        let mut loaded =
+            self.scan(name, &path, file, start, last).map_err(io_error("read", &path))?;
+        loaded.compressed_bytes = compressed_bytes;
+        if !last {
+            self.report.indexes_rebuilt.push(path);
+            self.write_index_file(&loaded);
+        }
+        Ok(loaded)
+    }
+
+    fn decompress(&self, path: &Path, file: &dyn DiskFile) -> io::Result<SegmentFile> {
+        let file = compressed::write::decompress(self.disk, path, file, file.size()?)?;
+        Ok(SegmentFile { file, compressed_bytes: None })
+    }
+
+    /// Returns the index of a sealed segment from its file, if this file matches the segment.
+    fn read_valid_index(
+        &self,
+        path: &Path,
+        file: &dyn DiskFile,
+    ) -> io::Result<Option<SegmentIndex>> {
+        let Some(index) = index_file::read(self.disk, path)? else { return Ok(None) };
+        let summary = *index.summary();
+        if summary.size != file.size()? {
+            return Ok(None);
+        }
+        let first = BatchStart { index: summary.first_index, offset: summary.base_offset };
+        let mut begin = BatchCursor::new(file, 0, summary.size, Some(first), 0);
+        let mut end = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
+        let fits = matches!(begin.step()?, ScanStep::Batch(..))
+            && matches!(end.step()?, ScanStep::Batch(..))
+            && end.next()
+                == Some(BatchStart { index: summary.next_index, offset: summary.end_offset })
+            && end.position() == summary.size;
+        Ok(fits.then_some(index))
+    }
+
+    /// Reads a segment from start to end, and builds its index.
+    fn scan(
+        &mut self,
+        name: SegmentName,
+        path: &Path,
+        file: Arc<dyn DiskFile>,
+        start: BatchStart,
+        last: bool,
+    ) -> io::Result<LoadedSegment> {
+        let size = file.size()?;
+        let mut index = SegmentIndex::new(start.index, start.offset);
+        let (mut leftover, mut leftover_holds_batches) = (0, false);
+        let mut cursor = BatchCursor::new(&*file, 0, size, None, READ_CHUNK_BYTES);
+        loop {
+            match cursor.step()? {
+                ScanStep::Batch(position, batch) => {
+                    index.add(position, &batch);
+                    continue;
+                }
+                ScanStep::End => break,
+                ScanStep::Invalid => {}
+            }
+            let position = cursor.position();
+            if is_zeroed(&*file, position, size)? {
+                break;
+            }
+            let rest = read_rest(&*file, position, size)?;
+            let content = rest.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+            let next = cursor.next().unwrap_or(start);
+            let found = next_valid_batch(&rest[..content], 0, next);
+            let was_durable =
+                || !last || self.is_acknowledged(next) || is_known_synced(&rest[..content], next);
+            match found {
+                Some(found) if was_durable() => {
+                    let range = CorruptRange {
+                        disk: self.disk,
+                        segment: path,
+                        file: &*file,
+                        position,
+                        end: size,
+                        from: next,
+                        segment_end: found.next,
+                    };
+                    index.add_corruption(range.report(found.at as u64, found.next));
+                    cursor.seek(position + found.at as u64, found.next);
+                }
+                _ => {
+                    leftover = content as u64;
+                    leftover_holds_batches = found.is_some();
+                    break;
+                }
+            }
+        }
+        self.report.scanned_bytes += cursor.position();
+        let synced_upto = cursor.synced_upto();
+        self.report.corruptions.extend_from_slice(index.corruptions());
+        Ok(LoadedSegment {
+            name,
+            path: path.to_owned(),
+            summary: *index.summary(),
+            corruptions: index.corruptions().to_vec(),
+            index: Some(index),
+            file,
+            compressed_bytes: None,
+            leftover,
+            leftover_holds_batches,
+            synced_upto,
+        })
+    }
+
+    fn is_acknowledged(&self, next: BatchStart) -> bool {
+        self.acknowledged.is_some_and(|point| point.index >= next.index)
+    }
+
+    pub(super) fn write_index_file(&self, loaded: &LoadedSegment) {
+        if let Some(index) = &loaded.index {
+            index_file::write(self.disk, &loaded.path, index);
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! Checks whether entries from another broker fit into a gap of this log, and finds where
+//! they go.
+//!
+//! This uses Raft's log matching rule: if two logs hold an entry of the same index and term, they are the same up to
+//! that entry. The given entries are committed, so the log must hold them. They begin with the entry before the gap.
+//! Comparing that entry shows whether both logs are the same up to the gap. They may also include the entry after
+//! the gap. Comparing that entry shows whether this log's own entry after the gap is the committed one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_common::{Offset, RaftIndex};
+
+use super::gaps::{Gap, first_index};
+use super::{RepairError, io_error};
+use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
+use crate::recovery::RecoveredLog;
+use crate::report::Corruption;
+use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::segment::Segment;
+use crate::watermarks::LogPosition;
+
+/// Entries from another broker that fill a gap of this log, and the position of the gap.
+pub(super) struct MatchedEntries<'a> {
+    /// The corrupt range of this log. The entries in `run` replace this range.
+    pub corruption: Corruption,
+    pub run: &'a [Batch],
+    /// Whether the repair drops everything after the inserted entries. It does so if the log's later entries conflict
+    /// with the inserted ones, or if the missing entries were at the end of the log.
+    pub truncates_after: bool,
+    /// The index of the first existing entry that the inserted entries (`run`) replace, if they replace any.
+    pub replaces: Option<RaftIndex>,
+}
+
+/// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries with an index
+/// below `committed` are committed. The call fails if `run` and this log differ in such an entry.
+pub(super) fn match_entries<'a>(
+    recovered: &RecoveredLog,
+    gap: &Gap,
+    run: &'a [Batch],
+    committed: RaftIndex,
+) -> Result<Vec<MatchedEntries<'a>>, RepairError> {
+    check_run(run)?;
+    let Corruption { from, from_index, resume, resume_index, .. } = gap.corruption;
+    let mismatch = |header: &BatchHeader, reason| {
+        Err(RepairError::EntryMismatch { index: header.index, reason })
+    };
+    let local_from = run[0].header.index.min(RaftIndex(from_index.0.saturating_sub(1)));
+    let local_entries = entries(recovered, local_from, resume_index)?;
+    let overlap = run.partition_point(|batch| batch.header.index < from_index);
+    for (position, Batch { header, .. }) in run[..overlap].iter().enumerate() {
+        let Some(local) = local_entries.get(&header.index) else { continue };
+        if is_same(&local.header, header) {
+            continue;
+        }
+        if header.index < committed {
+            return mismatch(
+                header,
+                "the log has another entry there, which is committed".to_owned(),
+            );
+        }
+        // This log differs from the other broker's log here. The difference may begin earlier if this is the first
+        // supplied entry (`place == 0`) and this log has uncommitted entries before it. In that case, `Diverged` asks
+        // the caller to supply earlier entries.
+        if position == 0 && header.index > committed.max(first_index(recovered)) {
+            return Err(RepairError::Diverged(header.index));
+        }
+        let replaces = Some(header.index);
+        return Ok(vec![MatchedEntries {
+            corruption: local.as_corruption(),
+            run: &run[position..],
+            truncates_after: true,
+            replaces,
+        }]);
+    }
+    let fills = &run[overlap..];
+    let Some(first) = fills.first().map(|batch| batch.header) else {
+        return Err(RepairError::NoGap(run[0].header.index));
+    };
+    if first.base_offset != from {
+        return mismatch(
+            &first,
+            format!("it begins with offset {}, not {from}", first.base_offset),
+        );
+    }
+    if overlap == 0
+        && from_index > committed.max(first_index(recovered))
+        && local_entries.contains_key(&RaftIndex(from_index.0 - 1))
+    {
+        return mismatch(&first, "the entry before it must be given too".to_owned());
+    }
+    check_terms(recovered, &first)?;
+    if gap.missing_tail.is_some() {
+        check_end(gap, fills)?;
+        return Ok(vec![MatchedEntries {
+            corruption: gap.ranges[0].clone(),
+            run: fills,
+            truncates_after: true,
+            replaces: None,
+        }]);
+    }
+    let count = fills.partition_point(|batch| batch.header.index < resume_index);
+    let (fills, trailing) = fills.split_at(count);
+    let last = fills.last().map(|batch| batch.header);
+    let end = last.map_or(from, |last| last.end_offset());
+    let upto = run.last().map_or(from_index, |batch| batch.header.index);
+    let does_not_fill = || RepairError::GapNotFilled { upto, end, resume_index, resume };
+    let last = last.filter(|last| last.index.next() == resume_index && trailing.len() <= 1);
+    let last = last.ok_or_else(does_not_fill)?;
+    let differs = match local_entries.get(&resume_index) {
+        Some(local) => {
+            let differs = trailing.first().is_some_and(|b| !is_same(&local.header, &b.header));
+            differs || end != resume || last.term > local.header.term
+        }
+        // No readable entry follows the lost range, so there is no header to compare. The only possible check is that
+        // the replacement entries end at the same offset as the lost range (`resume`).
+        None => end != resume,
+    };
+    if !differs {
+        return Ok(by_segment(recovered, gap, fills));
+    }
+    if resume_index < committed {
+        return mismatch(
+            &last,
+            "the next entry here is committed, and does not follow it".to_owned(),
+        );
+    }
+    let corruption = gap.ranges[0].clone();
+    Ok(vec![MatchedEntries {
+        corruption,
+        run: fills,
+        truncates_after: true,
+        replaces: Some(resume_index),
+    }])
+}
+
+/// Returns the repair for a corrupt range in which no entry is missing. This repair only removes the corrupt
+/// bytes.
+pub(super) fn empty_match<'a>(gap: &Gap) -> MatchedEntries<'a> {
+    MatchedEntries {
+        corruption: gap.corruption.clone(),
+        run: &[],
+        truncates_after: false,
+        replaces: None,
+    }
+}
+
+/// Splits the entries for a gap that spans several segments, so that each segment gets its own entries.
+fn by_segment<'a>(
+    recovered: &RecoveredLog,
+    gap: &Gap,
+    run: &'a [Batch],
+) -> Vec<MatchedEntries<'a>> {
+    let begin = |range: &Corruption| {
+        let segment = recovered.segments.iter().find(|segment| segment.path == range.segment);
+        segment.map_or(range.from, |segment| segment.name.offset)
+    };
+    let truncates_after = gap.ranges[1..].iter().map(begin).chain([Offset(u64::MAX)]);
+    let mut rest = run;
+    let mut matches = Vec::new();
+    for (range, end) in gap.ranges.iter().zip(truncates_after) {
+        let (run, more) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
+        rest = more;
+        matches.push(MatchedEntries {
+            corruption: range.clone(),
+            run,
+            truncates_after: false,
+            replaces: None,
+        });
+    }
+    matches
+}
+
+/// Checks that the entries are valid and follow one another.
+fn check_run(run: &[Batch]) -> Result<(), RepairError> {
+    let mut before: Option<BatchHeader> = None;
+    for Batch { header, body } in run {
+        let mismatch =
+            |reason: String| Err(RepairError::EntryMismatch { index: header.index, reason });
+        if let Some(before) = before {
+            if header.index != before.index.next() {
+                return mismatch(format!("it comes after entry {}", before.index));
+            }
+            if header.base_offset != before.end_offset() {
+                let offset = before.end_offset();
+                return mismatch(format!(
+                    "it begins with offset {}, not {offset}",
+                    header.base_offset
+                ));
+            }
+            if header.term < before.term {
+                return mismatch(format!(
+                    "its term is {}, but {} came before",
+                    header.term, before.term
+                ));
+            }
+        }
+        if header.body_len as usize != body.len() || body.len() > BODY_BYTES_MAX {
+            return mismatch(format!("its body has {} bytes, not {}", body.len(), header.body_len));
+        }
+        if header.kind != BatchKind::Records && header.records > 0 {
+            return mismatch("it contains records, but entries of its kind have none".to_owned());
+        }
+        before = Some(*header);
+    }
+    Ok(())
+}
+
+/// Checks that the term does not decrease between the last purged entry and `first`. The check applies
+/// only if `first` directly follows that entry.
+fn check_terms(recovered: &RecoveredLog, first: &BatchHeader) -> Result<(), RepairError> {
+    let purged = recovered.purged.filter(|position| position.index.next() == first.index);
+    match purged.filter(|position| position.term > first.term) {
+        Some(position) => {
+            let reason = format!("its term is {}, but {} came before", first.term, position.term);
+            Err(RepairError::EntryMismatch { index: first.index, reason })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks entries that replace the lost entries at the end of the log. The last given entry must be at
+/// least as up to date, in Raft's sense, as the last entry that the log had acknowledged.
+fn check_end(gap: &Gap, run: &[Batch]) -> Result<(), RepairError> {
+    let (Some(lost), Some(last)) = (gap.missing_tail, run.last().map(|batch| batch.header)) else {
+        return Ok(());
+    };
+    if (last.term, last.index) < (lost.term, lost.upto_index) {
+        return Err(RepairError::TooFewEntries { upto: last.index, term: last.term, lost });
+    }
+    let resume = gap.corruption.resume;
+    let acknowledged = run.iter().map(|batch| batch.header);
+    let mut acknowledged =
+        acknowledged.filter(|h| (h.term, h.index) == (lost.term, lost.upto_index));
+    match acknowledged.find(|header| header.end_offset() != resume) {
+        Some(header) => {
+            let reason = format!("it ends with offset {}, not {resume}", header.end_offset());
+            Err(RepairError::EntryMismatch { index: header.index, reason })
+        }
+        None => Ok(()),
+    }
+}
+
+fn is_same(local: &BatchHeader, given: &BatchHeader) -> bool {
+    (local.term, local.end_offset()) == (given.term, given.end_offset())
+}
+
+/// An entry that the log under repair already holds, with its segment and its byte position in that segment.
+struct LocalEntry<'a> {
+    segment: &'a Arc<Segment>,
+    position: u64,
+    header: BatchHeader,
+}
+
+impl LocalEntry<'_> {
+    /// Returns a `Corruption` that marks the position of this entry. The repair removes the entry and all later ones.
+    fn as_corruption(&self) -> Corruption {
+        let BatchHeader { base_offset, index, .. } = self.header;
+        Corruption {
+            segment: self.segment.path.clone(),
+            position: self.position,
+            bytes: 0,
+            from: base_offset,
+            resume: self.header.end_offset(),
+            from_index: index,
+            resume_index: index.next(),
+            file: self.segment.path.clone(),
+        }
+    }
+}
+
+/// Whether this log has a readable entry with the index and the term of `position`. If so, by Raft's log matching rule,
+/// this log equals the other replica's log up to that entry.
+pub(super) fn contains_entry(
+    recovered: &RecoveredLog,
+    position: LogPosition,
+) -> Result<bool, RepairError> {
+    let local = entries(recovered, position.index, position.index)?;
+    Ok(local.get(&position.index).is_some_and(|local| local.header.term == position.term))
+}
+
+/// Returns the readable entries from `from` up to and including `upto`.
+fn entries(
+    recovered: &RecoveredLog,
+    from: RaftIndex,
+    upto: RaftIndex,
+) -> Result<BTreeMap<RaftIndex, LocalEntry<'_>>, RepairError> {
+    let mut entries = BTreeMap::new();
+    for segment in &recovered.segments {
+        let summary = segment.summary();
+        let Some(file) = segment.file() else { continue };
+        if summary.first_index > upto || summary.next_index <= from {
+            continue;
+        }
+        let mut cursor = BatchCursor::new(&**file, 0, summary.size, None, READ_CHUNK_BYTES);
+        loop {
+            match cursor.step().map_err(io_error("read", &segment.path))? {
+                ScanStep::Batch(_, batch) if batch.header.index > upto => break,
+                ScanStep::Batch(position, batch) if batch.header.index >= from => {
+                    let header = batch.header;
+                    entries.insert(header.index, LocalEntry { segment, position, header });
+                }
+                ScanStep::Batch(..) => {}
+                ScanStep::End => break,
+                ScanStep::Invalid => match segment.corruption_at(cursor.position()) {
+                    Some(corruption) if corruption.resume_index <= upto && corruption.bytes > 0 => {
+                        let next = BatchStart {
+                            index: corruption.resume_index,
+                            offset: corruption.resume,
+                        };
+                        cursor.seek(corruption.position + corruption.bytes, next);
+                    }
+                    _ => break,
+                },
+            }
+        }
+    }
+    Ok(entries)
+}

@@ -1,0 +1,128 @@
+//! The tail cache: the newest batches of a log, kept in memory. It holds the batches that are not yet on disk, and
+//! those that readers at the end of the log need next.
+//!
+//! Invariant: the entries follow one another without a gap, and the tail holds every batch that is not
+//! yet written. So if the tail exceeds its size limit, only written batches are removed, oldest first.
+
+use std::collections::VecDeque;
+
+use aklight_common::{Offset, RaftIndex};
+
+use crate::format::{Batch, HEADER_BYTES};
+
+/// The newest batches of a log, which are kept in memory.
+#[derive(Default)]
+pub(crate) struct TailCache {
+    batches: VecDeque<Batch>,
+    bytes: usize,
+}
+
+impl TailCache {
+    pub(crate) fn push(&mut self, batch: Batch) {
+        debug_assert!(
+            self.batches.back().is_none_or(|last| last.header.index.next() == batch.header.index),
+            "entries follow one another"
+        );
+        self.bytes += cached_size(&batch);
+        self.batches.push_back(batch);
+    }
+
+    /// Removes the oldest batches until at most `bytes_max` bytes are left. Batches after the entry `written` are kept,
+    /// because they are not in the segment file yet.
+    pub(crate) fn shrink(&mut self, written: Option<RaftIndex>, bytes_max: usize) {
+        while self.bytes > bytes_max {
+            match self.batches.front() {
+                Some(front) if Some(front.header.index) <= written => {
+                    self.bytes -= cached_size(front);
+                    self.batches.pop_front();
+                }
+                _ => break,
+            }
+        }
+        // Free memory if the queue was much longer before.
+        if self.batches.capacity() > 1024 && self.batches.len() < self.batches.capacity() / 4 {
+            self.batches.shrink_to(self.batches.len() * 2);
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Returns the batches, starting with the entry `index`. Returns `None` if the batches in memory begin later.
+    pub(crate) fn since_index(&self, index: RaftIndex) -> Option<impl Iterator<Item = &Batch>> {
+        let first = self.batches.front()?.header.index;
+        let skipped = usize::try_from(index.0.checked_sub(first.0)?).ok()?;
+        (skipped < self.batches.len()).then(|| self.batches.range(skipped..))
+    }
+
+    /// Returns the batches in memory, starting with the batch that holds `offset`. Returns `None` if that batch is not
+    /// in memory.
+    pub(crate) fn since_offset(&self, offset: Offset) -> Option<impl Iterator<Item = &Batch>> {
+        if offset < self.batches.front()?.header.base_offset {
+            return None;
+        }
+        let skipped = self.batches.partition_point(|batch| batch.header.end_offset() <= offset);
+        (skipped < self.batches.len()).then(|| self.batches.range(skipped..))
+    }
+
+    /// Returns all batches, oldest first.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Batch> {
+        self.batches.iter()
+    }
+}
+
+fn cached_size(batch: &Batch) -> usize {
+    batch.body.len() + HEADER_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::Term;
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::format::{BatchHeader, BatchKind};
+
+    fn tail(batches: u64) -> TailCache {
+        let mut tail = TailCache::default();
+        for n in 0..batches {
+            let header = BatchHeader {
+                index: RaftIndex(10 + n),
+                term: Term(1),
+                kind: BatchKind::Records,
+                base_offset: Offset(100 + 2 * n),
+                records: 2,
+                first_time_us: 0,
+                last_time_us: 0,
+                body_len: 36,
+            };
+            tail.push(Batch { header, body: Bytes::from_static(&[0; 36]) });
+        }
+        tail
+    }
+
+    fn first(found: Option<impl Iterator<Item = &'static Batch>>) -> Option<u64> {
+        found?.next().map(|batch| batch.header.index.0)
+    }
+
+    #[test]
+    fn unwritten_batches_are_not_evicted() {
+        let mut tail = tail(10);
+        tail.shrink(Some(RaftIndex(13)), 0);
+        assert_eq!(tail.all().next().map(|batch| batch.header.index), Some(RaftIndex(14)));
+        tail.shrink(Some(RaftIndex(19)), 250);
+        assert_eq!(tail.all().count(), 2);
+    }
+
+    #[test]
+    fn cached_batches_are_found_by_index_and_by_offset() {
+        let tail: &'static TailCache = Box::leak(Box::new(tail(3)));
+        assert_eq!(first(tail.since_index(RaftIndex(11))), Some(11));
+        assert_eq!(first(tail.since_index(RaftIndex(9))), None);
+        assert_eq!(first(tail.since_index(RaftIndex(13))), None);
+        assert_eq!(first(tail.since_offset(Offset(103))), Some(11));
+        assert_eq!(first(tail.since_offset(Offset(99))), None);
+        assert_eq!(first(tail.since_offset(Offset(106))), None);
+    }
+}

@@ -1,0 +1,67 @@
+//! Checks that a refused record is not stored. Also checks that every stored record was really sent, and
+//! still has the key and the topic with which it was sent.
+
+use super::Invariant;
+use crate::violation::{Rule, Violations};
+use crate::{Event, History};
+
+pub(super) struct NoPhantomRecords;
+
+impl Invariant for NoPhantomRecords {
+    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+        let Some(seen) = event.seen().filter(|seen| !seen.record.is_foreign()) else { return };
+        let position = format_args!("offset {} of partition {}", seen.offset, seen.partition);
+        match history.record(seen.record) {
+            None => {
+                let text = format!("{} at {position} was never sent", seen.record);
+                violations.add(Rule::NoPhantomRecords, text);
+            }
+            Some(sent) if (sent.key, sent.topic) != (seen.key, seen.topic) => {
+                let text = format!(
+                    "{} at {position} has key {} and topic {}; it was sent with key {} and topic {}",
+                    seen.record, seen.key, seen.topic, sent.key, sent.topic
+                );
+                violations.add(Rule::NoPhantomRecords, text);
+            }
+            Some(_) => {}
+        }
+    }
+
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        for (partition, ledger) in history.ledgers() {
+            for (offset, id) in ledger.iter() {
+                if history.record(id).is_some_and(|sent| sent.refused && !sent.resent) {
+                    let text = format!(
+                        "{id} was refused but is stored at offset {offset} of partition {partition}"
+                    );
+                    violations.add(Rule::NoPhantomRecords, text);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{HistoryBuilder, expect, seen};
+    use crate::{Event, ObservedRecord, Rule};
+
+    #[test]
+    fn a_refused_record_that_is_stored_is_found() {
+        expect(&[], HistoryBuilder::new().sent(1).refused(0).sent(1).acked(1, 0).replicas(&[1]));
+        expect(&[Rule::NoPhantomRecords], HistoryBuilder::new().sent(1).refused(0).replicas(&[0]));
+        expect(
+            &[],
+            HistoryBuilder::new().sent_once(1).refused(0).resent(0).unknown(0).replicas(&[0]),
+        );
+    }
+
+    #[test]
+    fn a_record_that_nobody_sent_is_found() {
+        expect(&[Rule::NoPhantomRecords], HistoryBuilder::new().sent(1).unknown(0).replicas(&[3]));
+        let other_key = ObservedRecord { key: 2, ..seen(0, 0) };
+        let read = |seen| HistoryBuilder::new().sent(1).unknown(0).event(Event::Read(seen));
+        expect(&[], read(ObservedRecord { key: 1, ..seen(0, 0) }));
+        expect(&[Rule::NoPhantomRecords], read(other_key));
+    }
+}

@@ -1,0 +1,57 @@
+//! Checks that a message is not delivered, or made a dead letter, while it is in flight.
+//!
+//! A message is in flight until its visibility timeout passes, until the worker sends a RETURN, or until the connection
+//! that received the message ends. The timeout starts no earlier than the worker's RECEIVE or its last confirmed HOLD.
+
+use crate::invariants::Invariant;
+use crate::violation::{Rule, Violations};
+use crate::{Event, History};
+
+pub(super) struct ExclusiveDelivery;
+
+impl Invariant for ExclusiveDelivery {
+    fn observe(&mut self, _event: &Event, _history: &History, _violations: &mut Violations) {}
+
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        let messages = history.messages();
+        for (first, next) in messages.iter().flat_map(|(_, message)| message.pairs()) {
+            let in_flight_us = messages.in_flight_until_us(first);
+            if next.follows(first) && next.at_us < in_flight_us {
+                let text = format!(
+                    "{} was in flight until {in_flight_us} µs, but {} was received at {} µs",
+                    first.task, next.task, next.at_us
+                );
+                violations.add(Rule::ExclusiveDelivery, text);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{dead, messages, task};
+    use crate::Rule;
+    use crate::invariants::fixtures::expect;
+
+    #[test]
+    fn a_redelivery_before_the_visibility_timeout_is_found() {
+        let in_flight = || messages(1).received(task(0, 1), 0, 30).open(500);
+        expect(&[], in_flight().received(task(0, 2), 40, 100));
+        expect(&[Rule::ExclusiveDelivery], in_flight().received(task(0, 2), 40, 98));
+        expect(&[Rule::ExclusiveDelivery], in_flight().received(dead(0, 9), 40, 98));
+        expect(
+            &[Rule::ExclusiveDelivery],
+            in_flight().extended(task(0, 1), 80).received(task(0, 2), 40, 170),
+        );
+        expect(&[], in_flight().extended(task(0, 1), 80).received(task(0, 2), 40, 180));
+    }
+
+    #[test]
+    fn a_return_and_the_end_of_the_connection_release_a_message() {
+        let twice = || messages(1).received(task(0, 1), 0, 1).received(task(0, 2), 40, 50);
+        expect(&[], twice().open(49));
+        expect(&[Rule::ExclusiveDelivery], twice().open(51));
+        expect(&[], twice().open(500).nack_sent(task(0, 1), 49));
+        expect(&[Rule::ExclusiveDelivery], twice().open(500).nack_sent(task(0, 1), 51));
+    }
+}

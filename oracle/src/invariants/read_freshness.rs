@@ -1,0 +1,111 @@
+//! Checks the replies to requests for the newest records. For each topic, the record in the reply must be at least as
+//! new as every record that was acknowledged, or shown to any client, before the request.
+//!
+//! Records are compared by their offsets, within one topic and partition only. Clients do not see when a record reached
+//! the broker, so they cannot determine which of two records in different partitions is newer.
+
+use std::collections::BTreeMap;
+
+use aklight_common::{Offset, PartitionId};
+
+use super::Invariant;
+use crate::event::ProduceOutcome;
+use crate::violation::{Rule, Violations};
+use crate::{Event, History, ObservedRecord};
+
+/// The maximum number of open requests that are remembered. It is limited because some requests get no response.
+const REQUESTS_MAX: usize = 1024;
+
+/// For each topic and partition, the highest offset that a broker has acknowledged or sent to any client.
+type Highest = BTreeMap<(u16, PartitionId), Offset>;
+
+#[derive(Default)]
+pub(super) struct ReadFreshness {
+    known: Highest,
+    /// For each open request for the newest records: the highest offsets that were known when the client sent it.
+    requests: BTreeMap<u64, Highest>,
+}
+
+impl ReadFreshness {
+    fn advance_known(&mut self, topic: u16, partition: PartitionId, offset: Offset) {
+        let highest = self.known.entry((topic, partition)).or_insert(offset);
+        *highest = (*highest).max(offset);
+    }
+
+    fn check_response(
+        &self,
+        request_id: u64,
+        newest: &[ObservedRecord],
+        violations: &mut Violations,
+    ) {
+        for ((topic, partition), known) in self.requests.get(&request_id).into_iter().flatten() {
+            let shown = newest.iter().find(|seen| seen.topic == *topic);
+            let shown = match shown {
+                None => "none".to_owned(),
+                Some(seen) if seen.partition == *partition && seen.offset < *known => {
+                    format!("offset {}", seen.offset)
+                }
+                Some(_) => continue,
+            };
+            let text = format!(
+                "a broker reported {shown} as the newest record of topic {topic}, although offset {known} of partition {partition} was known before the request"
+            );
+            violations.add(Rule::ReadFreshness, text);
+        }
+    }
+}
+
+impl Invariant for ReadFreshness {
+    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+        match event {
+            Event::ProduceCompleted {
+                record,
+                outcome: ProduceOutcome::Acked(partition, offset),
+                ..
+            } => {
+                if let Some(sent) = history.record(*record) {
+                    self.advance_known(sent.topic, *partition, *offset);
+                }
+            }
+            Event::Read(seen) | Event::Delivered { seen, .. } => {
+                self.advance_known(seen.topic, seen.partition, seen.offset);
+            }
+            Event::EndOffsetsRequested { request_id } => {
+                if self.requests.len() >= REQUESTS_MAX {
+                    self.requests.pop_first();
+                }
+                self.requests.insert(*request_id, self.known.clone());
+            }
+            Event::LatestObserved { request_id, latest: newest } => {
+                self.check_response(*request_id, newest, violations)
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{HistoryBuilder, expect, seen};
+    use crate::{Event, Rule};
+
+    #[test]
+    fn a_newest_record_that_is_older_than_a_known_one_is_found() {
+        let requested = Event::EndOffsetsRequested { request_id: 9 };
+        let newest = |newest: &[(u64, u64)]| Event::LatestObserved {
+            request_id: 9,
+            latest: newest.iter().map(|(offset, record)| seen(*offset, *record)).collect(),
+        };
+        let acked = || {
+            HistoryBuilder::new().sent(1).acked(0, 0).sent(2).acked(1, 1).event(requested.clone())
+        };
+        expect(&[], acked().event(newest(&[(1, 1)])));
+        expect(&[Rule::ReadFreshness], acked().event(newest(&[(0, 0)])));
+        expect(&[Rule::ReadFreshness], acked().event(newest(&[])));
+        let shown = || HistoryBuilder::new().sent(1).unknown(0).read(0, 0).event(requested.clone());
+        expect(&[], shown().event(newest(&[(0, 0)])));
+        expect(&[Rule::ReadFreshness], shown().event(newest(&[])));
+        let after = HistoryBuilder::new().event(requested.clone()).sent(1).acked(0, 0);
+        expect(&[], after.event(newest(&[])));
+    }
+}

@@ -1,0 +1,327 @@
+//! The kernel's files of one container. They are found once, kept open, and read for every measurement.
+//!
+//! The control groups of the host are below `/sys/fs/cgroup` of the host's root. Version 2 has one directory. Version 1
+//! has one directory for each controller, and often also the directory `unified`, which contains the pressure files.
+//! `mountinfo` is not used, because inside a container it shows that container's mounts and hides the host's paths.
+//!
+//! The path of a container's group is in the file `/proc/PID/cgroup` of its first process. If the
+//! producer runs in its own cgroup namespace, the path may begin with `..`. The producer cannot use such
+//! a path, and searches the tree of groups for the container's id instead. Docker and Podman always put
+//! the id into the directory's name, whichever driver (cgroupfs or systemd) and parent group they use. The
+//! producer cuts the path after the directory that contains the id, because groups below that level are
+//! managed inside the container.
+//!
+//! Invariant: a group is used only if its path contains the container's id. Otherwise, the files of an unrelated
+//! process could be read: if the engine runs on another host, its process ids belong to different processes on this
+//! host.
+
+use std::path::{Path, PathBuf};
+
+use super::reading::{ContainerLimits, ContainerReading, ThrottlingCounters};
+use crate::host::cgroup::Cgroup;
+use crate::host::cpu::{self, HostCpuTimes};
+use crate::host::file::KernelFile;
+use crate::host::memory::{self, MemoryUsage};
+use crate::host::{ClockReading, FsRoot, ReadError, disk, network, parse_value};
+
+const CGROUPS: &str = "/sys/fs/cgroup";
+
+/// The maximum depth of the search for a container's control group below `/sys/fs/cgroup`.
+/// `user.slice/user-1000.slice/user@1000.service/user.slice/pod-….slice/libpod-….scope` has a depth of six.
+const SEARCH_DEPTH_MAX: usize = 8;
+
+/// The maximum number of control groups that are examined in the search for one container's group.
+const SEARCH_GROUPS_MAX: usize = 20_000;
+
+/// The control group hierarchies of the host.
+#[derive(Debug)]
+pub struct CgroupHierarchies {
+    root: FsRoot,
+    /// The cgroup v1 hierarchies. Each entry holds the hierarchy's controllers, as listed in the name of its
+    /// directory, and the path of that directory.
+    v1: Vec<(String, PathBuf)>,
+    v2: Option<PathBuf>,
+    host_bytes: u64,
+    /// The inode that identifies the host's network namespace.
+    host_network: Option<u64>,
+}
+
+impl CgroupHierarchies {
+    /// Finds the control group hierarchies in the host's file tree.
+    #[must_use]
+    pub fn find(root: FsRoot) -> Self {
+        let top = Path::new(CGROUPS);
+        let host_bytes = memory::read_host(&root).map_or(u64::MAX, |whole| whole.limit_bytes);
+        let host_network = root.inode("/proc/1/net/dev");
+        let mut v1 = Vec::new();
+        let mut v2 = None;
+        if root.exists(&top.join("cgroup.controllers")) {
+            v2 = Some(top.to_owned());
+            return Self { root, v1, v2, host_bytes, host_network };
+        }
+        for name in root.subdirs(top) {
+            let dir = top.join(&name);
+            if root.exists(&dir.join("cgroup.controllers")) {
+                v2 = Some(dir);
+            } else {
+                v1.push((name, dir));
+            }
+        }
+        Self { root, v1, v2, host_bytes, host_network }
+    }
+
+    /// The root of the host's file tree.
+    #[must_use]
+    pub fn root(&self) -> &FsRoot {
+        &self.root
+    }
+
+    /// Returns where the measurements of containers come from: `cgroup v1`, `cgroup v2` or `engine`.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match (self.v1.is_empty(), &self.v2) {
+            (false, _) => "cgroup v1",
+            (true, Some(_)) => "cgroup v2",
+            (true, None) => "engine",
+        }
+    }
+
+    /// Opens the kernel's files of a container. Returns `None` if the container's control group is not visible to this
+    /// process.
+    #[must_use]
+    pub fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
+        let proc_cgroup = self.root.read(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let proc_cgroup = if proc_cgroup.contains(id) { proc_cgroup } else { String::new() };
+        let find = |controller| self.group(controller, id, &proc_cgroup);
+        let memory = find("memory")?;
+        let usage = find("cpuacct")?;
+        let v2 = matches!(memory, Cgroup::V2(_));
+        let open = |path: PathBuf| KernelFile::open(&self.root, path);
+        let in_group = |group: &Cgroup, file: &str| open(group.dir().join(file));
+        // With cgroup v1, the CPU throttling counters are read from the `cpu` control group. With v2, they are in the
+        // same file as the CPU time.
+        let quota = find("cpu");
+        let blkio = find("blkio").and_then(|group| {
+            let file = open(disk::group_file(&self.root, &group)?)?;
+            Some((group, file))
+        });
+        let pids = find("pids");
+        // Pressure files exist only in cgroup v2. So a cgroup v1 host has them only if it also mounts a v2
+        // hierarchy, which then has no controllers.
+        let unified = self
+            .v2
+            .as_ref()
+            .and_then(|mount_point| self.container_dir(mount_point, "", id, &proc_cgroup));
+        let pressure =
+            |resource: &str| open(unified.as_ref()?.join(format!("{resource}.pressure")));
+        let network = PathBuf::from(format!("/proc/{pid}/net/dev"));
+        let files = ContainerFiles {
+            cpu: open(cpu::usage_file(&usage))?,
+            throttling: quota
+                .as_ref()
+                .filter(|_| !v2)
+                .and_then(|group| in_group(group, "cpu.stat")),
+            memory_usage: open(memory::usage_file(&memory))?,
+            memory_stat: in_group(&memory, "memory.stat")?,
+            swap: in_group(&memory, "memory.swap.current").filter(|_| v2),
+            oom: in_group(&memory, if v2 { "memory.events" } else { "memory.oom_control" }),
+            disk: blkio,
+            pids: pids.as_ref().and_then(|group| in_group(group, "pids.current")),
+            pressure: ["cpu", "memory", "io"].map(pressure),
+            network_inodes: self.root.inode(&network).zip(self.host_network),
+            network: Some(network).filter(|_| !proc_cgroup.is_empty()),
+            has_own_network: true,
+            limits: ContainerLimits::default(),
+            usage,
+            quota,
+            memory,
+            pids_group: pids,
+        };
+        Some(files)
+    }
+
+    /// Reads a container's limits, which may change while it runs. Returns the CPU limit in CPUs and the memory
+    /// limit in bytes. Each is 0 if there is no limit.
+    pub fn read_limits(&self, files: &mut ContainerFiles) -> (f64, u64) {
+        let pids = files.pids_group.as_ref();
+        let pids = pids.and_then(|group| self.root.read(group.dir().join("pids.max")).ok());
+        files.limits = ContainerLimits {
+            cpus: files.quota.as_ref().and_then(|group| cpu::quota_cpus(&self.root, group)),
+            bytes: memory::limit_bytes(&self.root, &files.memory, self.host_bytes),
+            // If there is no limit, `pids.max` contains "max" (in cgroup v1 and v2). Parsing then fails, which gives
+            // `None`.
+            pids: pids.and_then(|text| text.trim().parse().ok()),
+        };
+        let ContainerLimits { cpus, bytes, .. } = files.limits;
+        (cpus.unwrap_or(0.0), if bytes < self.host_bytes { bytes } else { 0 })
+    }
+
+    fn group(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {
+        let has_controller = |names: &str| names.split(',').any(|name| name == controller);
+        if let Some((_, mount_point)) = self.v1.iter().find(|(names, _)| has_controller(names)) {
+            return self.container_dir(mount_point, controller, id, proc_cgroup).map(Cgroup::V1);
+        }
+        self.container_dir(self.v2.as_ref()?, "", id, proc_cgroup).map(Cgroup::V2)
+    }
+
+    /// Returns a container's directory below the mount point of a control group hierarchy.
+    fn container_dir(
+        &self,
+        mount_point: &Path,
+        controller: &str,
+        id: &str,
+        proc_cgroup: &str,
+    ) -> Option<PathBuf> {
+        let proc_cgroup = cgroup_path(proc_cgroup, controller).filter(|path| !path.contains("/.."));
+        let dir = proc_cgroup
+            .and_then(|path| truncate_after_id(path, id))
+            .map(|path| mount_point.join(path));
+        match dir {
+            Some(dir) if self.root.exists(&dir) => Some(dir),
+            _ => self.search(mount_point, id),
+        }
+    }
+
+    fn search(&self, mount_point: &Path, id: &str) -> Option<PathBuf> {
+        let mut level = vec![mount_point.to_owned()];
+        let mut left = SEARCH_GROUPS_MAX;
+        for _ in 0..SEARCH_DEPTH_MAX {
+            let mut below = Vec::new();
+            for dir in level {
+                for name in self.root.subdirs(&dir) {
+                    // The group of Podman's monitor process also has the container's id in its name:
+                    // `libpod-conmon-ID.scope`.
+                    if name.contains(id) && !name.contains("conmon") {
+                        return Some(dir.join(name));
+                    }
+                    left = left.checked_sub(1)?;
+                    below.push(dir.join(name));
+                }
+            }
+            level = below;
+        }
+        None
+    }
+}
+
+/// Returns the path of the process's control group for `controller`, from the text of
+/// `/proc/PID/cgroup`. For cgroup v2, `controller` is empty.
+fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
+    proc_cgroup.lines().find_map(|line| {
+        let (names, path) = line.split_once(':')?.1.split_once(':')?;
+        names.split(',').any(|name| name == controller).then_some(path)
+    })
+}
+
+/// Returns `path` up to and including the directory whose name contains the container's id, without the leading slash.
+fn truncate_after_id<'a>(path: &'a str, id: &str) -> Option<&'a str> {
+    let path = path.trim_start_matches('/');
+    let end = path.find(id)? + id.len();
+    let rest = path[end..].find('/').unwrap_or(path.len() - end);
+    Some(&path[..end + rest])
+}
+
+/// The kernel's files of one container, which are kept open.
+#[derive(Debug)]
+pub struct ContainerFiles {
+    usage: Cgroup,
+    quota: Option<Cgroup>,
+    memory: Cgroup,
+    pids_group: Option<Cgroup>,
+    cpu: KernelFile,
+    throttling: Option<KernelFile>,
+    memory_usage: KernelFile,
+    memory_stat: KernelFile,
+    /// The file with the swap use in version 2 of control groups. Version 1 has the value in `memory_stat`.
+    swap: Option<KernelFile>,
+    oom: Option<KernelFile>,
+    disk: Option<(Cgroup, KernelFile)>,
+    pids: Option<KernelFile>,
+    pressure: [Option<KernelFile>; 3],
+    network: Option<PathBuf>,
+    /// The inodes that identify the network namespaces of the container and of the host.
+    pub(super) network_inodes: Option<(u64, u64)>,
+    /// Whether the container uses its own network, so that the network's counters belong to this container.
+    pub(super) has_own_network: bool,
+    limits: ContainerLimits,
+}
+
+impl ContainerFiles {
+    /// Returns the name of the cgroup version from which the measurements are read.
+    #[must_use]
+    pub fn source(&self) -> &'static str {
+        match self.memory {
+            Cgroup::V1(_) => "cgroup v1",
+            Cgroup::V2(_) => "cgroup v2",
+        }
+    }
+
+    /// Reads the current values of the container. If `include_slow` is `false`, leaves out the metrics that the
+    /// producer reports only every few seconds.
+    ///
+    /// # Errors
+    /// When the control group no longer exists, because the container has ended.
+    pub fn read(
+        &self,
+        root: &FsRoot,
+        buffer: &mut Vec<u8>,
+        now: ClockReading,
+        host_cpu: &HostCpuTimes,
+        include_slow: bool,
+    ) -> Result<ContainerReading, ReadError> {
+        let text = self.cpu.read(buffer)?;
+        let used = cpu::usage_ns(&self.usage, text);
+        let used = used.ok_or_else(|| self.cpu.invalid_content("CPU time"))?;
+        let mut throttled = ThrottlingCounters::parse(text).filter(|_| include_slow);
+        if let Some(file) = self.throttling.as_ref().filter(|_| include_slow) {
+            throttled = ThrottlingCounters::parse(file.read(buffer)?);
+        }
+        let usage = self.memory_usage.read(buffer)?.trim().parse();
+        let usage = usage.map_err(|_| self.memory_usage.invalid_content("number of bytes"))?;
+        let stat = self.memory_stat.read(buffer)?;
+        let memory = MemoryUsage::from_cgroup(&self.memory, usage, stat, self.limits.bytes);
+        let mut swap = parse_value(stat, "total_swap").filter(|_| include_slow);
+        if let Some(file) = self.swap.as_ref().filter(|_| include_slow) {
+            swap = file.read(buffer).ok().and_then(|text| text.trim().parse().ok());
+        }
+        let oom_kills = self.oom.as_ref();
+        let oom_kills = oom_kills.and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
+        let pids = self.pids.as_ref().filter(|_| include_slow);
+        let pids = pids.and_then(|file| file.read(buffer).ok()?.trim().parse().ok());
+        let disk = self
+            .disk
+            .as_ref()
+            .and_then(|(group, file)| Some(disk::parse(group, file.read(buffer).ok()?)));
+        let mut pressure = |file: &Option<KernelFile>| {
+            let file = file.as_ref().filter(|_| include_slow)?;
+            some_avg10(file.read(buffer).ok()?)
+        };
+        let [cpu, memory_pressure, io] = &self.pressure;
+        let pressure = [pressure(cpu), pressure(memory_pressure), pressure(io)];
+        let network = self.network.as_ref().filter(|_| self.has_own_network);
+        let network = network.and_then(|path| KernelFile::open(root, path));
+        let network = network.and_then(|file| file.read(buffer).ok().map(network::parse));
+        Ok(ContainerReading {
+            time: now,
+            cpu: Some(host_cpu.times(used)),
+            limits: self.limits,
+            memory: Some(memory),
+            disk,
+            network,
+            pids,
+            throttled,
+            pressure,
+            swap,
+            oom_kills,
+        })
+    }
+}
+
+/// Parses `some avg10=7.97 avg60=1.43 …`. Returns the percentage of the last ten seconds in which a task waited.
+fn some_avg10(text: &str) -> Option<f64> {
+    let some = text.lines().find_map(|line| line.strip_prefix("some avg10="))?;
+    some.split(' ').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,175 @@
+//! A request to the container engine for information about one container, and the reply.
+//!
+//! If a container exited abnormally before the producer began to watch it, the engine's past events show whether a stop
+//! was requested. Docker retains the last 256 events in total, for all containers together, and loses them when it
+//! restarts. Those events also contain the previous exit code of a container that was restarted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::api_types::{ContainerInspect, ContainerStats};
+use super::client::{DockerClient, EngineError};
+use super::details::{ContainerDetails, EXIT_CODE_SIGKILL};
+use super::events::{ContainerEvent, EVENT_FILTERS, EventAction};
+use super::stop_reason::StopRequests;
+
+/// The timeout for each event while the container engine replays past events. If no event arrives in
+/// this time, the engine is assumed to have sent all events that it remembers.
+pub const REPLAY_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The maximum number of past events that are read. Docker remembers 256.
+pub const PAST_EVENTS_MAX: usize = 1024;
+
+/// A query for a container's past events also covers this many milliseconds after the container ended. This margin is
+/// needed because Docker reports the `stop` event slightly after the container has ended.
+const STOP_AFTER_END_MS: u64 = 1_000;
+
+/// The events about the previous exit of a restarted container are searched from this many milliseconds before that
+/// exit. The `oom` event comes shortly before it.
+const OOM_BEFORE_END_MS: u64 = 10_000;
+
+const NANOS_PER_MS: u64 = 1_000_000;
+
+/// A request for information about a container.
+#[derive(Debug, Clone)]
+pub enum DockerRequest {
+    /// Requests the container's details. If an event caused the request, the value is that event.
+    Inspect(Option<ContainerEvent>),
+    /// Requests the container's measurements.
+    Stats,
+}
+
+/// The container engine's reply about a container. Each variant contains `None` if the container no longer exists.
+#[derive(Debug)]
+pub enum ContainerReply {
+    /// The container's details.
+    Details(Option<Box<ContainerDetails>>),
+    /// The container's measurements.
+    Stats(Option<Box<ContainerStats>>),
+}
+
+/// The result of a request for information about a container.
+#[derive(Debug)]
+pub struct DockerResponse {
+    /// The id of the container.
+    pub id: String,
+    /// The request.
+    pub request: DockerRequest,
+    /// The container engine's reply, or the error.
+    pub reply: Result<ContainerReply, EngineError>,
+    /// How many requests the container engine had completed when this request was sent. If this request times out, the
+    /// count shows whether the engine completed others in the meantime.
+    pub reply_count: u64,
+}
+
+impl DockerRequest {
+    /// Sends the request. With `with_logs`, also requests the last output of a container that ended abnormally.
+    pub async fn send(
+        self,
+        client: Arc<DockerClient>,
+        id: String,
+        reply_count: u64,
+        with_logs: bool,
+    ) -> DockerResponse {
+        let reply = match &self {
+            Self::Inspect(cause) => inspect(&client, &id, cause.as_ref(), with_logs).await,
+            Self::Stats => {
+                let path = format!("/containers/{id}/stats?stream=false&one-shot=true");
+                let stats = client.get::<ContainerStats>(&path).await;
+                stats.map(|stats| ContainerReply::Stats(stats.map(Box::new)))
+            }
+        };
+        DockerResponse { id, request: self, reply, reply_count }
+    }
+}
+
+async fn inspect(
+    client: &DockerClient,
+    id: &str,
+    cause: Option<&ContainerEvent>,
+    with_logs: bool,
+) -> Result<ContainerReply, EngineError> {
+    let inspected = client.get::<ContainerInspect>(&format!("/containers/{id}/json")).await?;
+    let mut details = inspected.map(|inspected| Box::new(ContainerDetails::new(inspected)));
+    // A container's events show whether a stop was requested. If this call was caused by the container's `die`
+    // event (`end`), the earlier events have already been received. Otherwise they may have to be fetched from the
+    // container engine.
+    let end = cause.filter(|cause| matches!(cause.action, EventAction::Die(_)));
+    if let Some(details) = &mut details {
+        if !with_logs {
+            details.health_output.clear();
+        }
+        match end {
+            // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
+            // event, because `details` may already describe the restarted container.
+            Some(end) if with_logs && end.action != EventAction::Die(Some(0)) => {
+                // The container's start time is ignored if it is later than the time at which the container ended. That
+                // happens if the container has been started again.
+                let started_ms = details.started_ms.filter(|started| *started <= end.ts_ms);
+                details.last_logs = client.last_logs(id, started_ms, end.ts_ms).await;
+            }
+            None if details.exited_abnormally() => {
+                let until_ms = details.finished_ms.map(|ms| ms.saturating_add(STOP_AFTER_END_MS));
+                let past =
+                    past_events(client, id, details.started_ms.unwrap_or_default(), until_ms)
+                        .await?;
+                details.stop_requested =
+                    StopRequests::was_last_exit_requested(&past, details.stop_signal);
+            }
+            _ => {}
+        }
+        // Without an event, the container may have exited while it was not watched.
+        if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
+            if details.was_restarted() {
+                let since_ms = finished_ms.saturating_sub(OOM_BEFORE_END_MS);
+                let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
+                details.previous_exit =
+                    last_exit(&past_events(client, id, since_ms, until_ms).await?);
+            }
+            let has_failed =
+                details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
+            if with_logs && has_failed {
+                let started_ms = details.started_ms.filter(|started| *started < finished_ms);
+                details.last_logs = client.last_logs(id, started_ms, finished_ms).await;
+            }
+        }
+    }
+    Ok(ContainerReply::Details(details))
+}
+
+/// Returns the code of the last exit among a container's events, and whether it was a kill for lack of memory.
+fn last_exit(past: &[ContainerEvent]) -> Option<(i64, bool)> {
+    let mut runs = past.rsplit(|it| it.action == EventAction::Start);
+    runs.find_map(|run| {
+        let code = run.iter().find_map(|it| match it.action {
+            EventAction::Die(code) => code,
+            _ => None,
+        })?;
+        Some((
+            code,
+            code == EXIT_CODE_SIGKILL && run.iter().any(|it| it.action == EventAction::Oom),
+        ))
+    })
+}
+
+/// Returns the events of a container between two Unix times, as far as the container engine remembers them.
+async fn past_events(
+    client: &DockerClient,
+    id: &str,
+    since_ms: u64,
+    until_ms: Option<u64>,
+) -> Result<Vec<ContainerEvent>, EngineError> {
+    let since = since_ms.saturating_mul(NANOS_PER_MS);
+    let until = until_ms.map(|ms| ms.saturating_mul(NANOS_PER_MS));
+    let mut events = client.events(EVENT_FILTERS, Some(since), until).await?;
+    let mut past = Vec::new();
+    for _ in 0..PAST_EVENTS_MAX {
+        let Ok(Ok(event)) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else { break };
+        if event.actor.id == id {
+            past.push(ContainerEvent::new(&event));
+        }
+    }
+    Ok(past)
+}

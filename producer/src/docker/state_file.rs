@@ -1,0 +1,139 @@
+//! A file that stores what the next producer process must know about containers.
+//!
+//! Containers may be removed or renamed while no producer runs. Without this file, the next producer process could not
+//! report them as gone, and their alerts would never be resolved. The next process compares the file with the container
+//! engine's first list of containers. The file also stores whether a container's end was requested, because the engine
+//! forgets this, and when the container last exited, so that the next process can report an exit that it missed.
+//!
+//! The file is a JSON object with container ids as keys. It is in the spool directory, next to the records that
+//! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the directory is not
+//! writable, there is no file, and the next process knows nothing about earlier containers.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use tracing::debug;
+
+use super::details::ContainerDetails;
+
+/// The name of the file that stores the known containers. It is in the spool directory, next to the unsent records.
+pub const FILE_NAME: &str = "containers";
+
+/// What the producer stores on disk about a container, for use after a restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedContainer {
+    /// The container's name.
+    pub name: String,
+    started_ms: Option<u64>,
+    #[serde(rename = "on_purpose")]
+    stop_requested: Option<bool>,
+    /// When the container last exited, in Unix milliseconds, or 0 if it never did. `None` in files of earlier versions.
+    #[serde(default)]
+    finished_ms: Option<u64>,
+}
+
+impl SavedContainer {
+    fn new(details: &ContainerDetails) -> Self {
+        let ContainerDetails { name, started_ms, stop_requested, .. } = details;
+        let finished_ms = Some(details.finished_ms.unwrap_or(0));
+        Self {
+            name: name.clone(),
+            started_ms: *started_ms,
+            stop_requested: *stop_requested,
+            finished_ms,
+        }
+    }
+
+    /// Copies the stored flag `on_purpose` into `details`. The flag shows whether the container was stopped on request.
+    /// Does nothing if the container has been started again since it stopped.
+    pub fn apply_to(&self, details: &mut ContainerDetails) {
+        if details.started_ms == self.started_ms {
+            details.stop_requested = details.stop_requested.max(self.stop_requested);
+        }
+    }
+}
+
+/// The saved data of each container, by container id.
+type SavedContainers = BTreeMap<String, SavedContainer>;
+
+/// The file in which a producer stores the containers that it knows, for the next producer process.
+#[derive(Debug)]
+pub struct StateFile {
+    path: PathBuf,
+    /// The containers that an earlier producer process stored in the file. A container is removed from this map when
+    /// the current process has found it again or has noticed that it is gone.
+    previous: SavedContainers,
+    written: SavedContainers,
+    /// When the earlier process last wrote the file, in Unix milliseconds; `None` if there was no valid file.
+    saved_ms: Option<u128>,
+}
+
+impl StateFile {
+    /// Reads the file in `dir`.
+    #[must_use]
+    pub fn open(dir: &Path) -> Self {
+        let path = dir.join(FILE_NAME);
+        let text = fs::read(&path).unwrap_or_default();
+        let previous = serde_json::from_slice::<SavedContainers>(&text).ok();
+        let modified = previous.as_ref().and_then(|_| fs::metadata(&path).ok()?.modified().ok());
+        let saved_ms =
+            modified.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_millis()));
+        let previous = previous.unwrap_or_default();
+        Self { path, written: previous.clone(), previous, saved_ms }
+    }
+
+    /// Whether a container has exited since the earlier producer process ended. Call it before [`Self::take`]. Without
+    /// an earlier process the result is false, so that a new installation does not report old exits.
+    #[must_use]
+    pub fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
+        let Some(finished_ms) = details.finished_ms else { return false };
+        match self.previous.get(&details.id) {
+            Some(SavedContainer { finished_ms: Some(saved_finished_ms), .. }) => {
+                *saved_finished_ms != finished_ms
+            }
+            Some(saved) => saved.started_ms != details.started_ms,
+            None => self.saved_ms.is_some_and(|ms| ms < u128::from(details.created_ms)),
+        }
+    }
+
+    /// Removes and returns the data that an earlier run of the producer saved about a container.
+    pub fn take(&mut self, id: &str) -> Option<SavedContainer> {
+        self.previous.remove(id)
+    }
+
+    /// Goes through the containers saved by an earlier run of the producer. Removes and returns those that are not in
+    /// `ids`.
+    pub fn take_missing(
+        &mut self,
+        ids: &HashSet<String>,
+    ) -> impl Iterator<Item = (String, SavedContainer)> + use<> {
+        let previous = std::mem::take(&mut self.previous).into_iter();
+        let (present, missing): (SavedContainers, SavedContainers) =
+            previous.partition(|(id, _)| ids.contains(id));
+        self.previous = present;
+        missing.into_iter()
+    }
+
+    /// Saves the known containers in a file for the next producer process, if anything has changed since the last
+    /// write.
+    pub fn write<'a>(&mut self, containers: impl Iterator<Item = &'a ContainerDetails>) {
+        let mut all = self.previous.clone();
+        all.extend(containers.map(|details| (details.id.clone(), SavedContainer::new(details))));
+        if all == self.written {
+            return;
+        }
+        if let Err(error) = self.replace(&all) {
+            debug!("{} cannot be written: {error}", self.path.display());
+        }
+        self.written = all;
+    }
+
+    fn replace(&self, all: &SavedContainers) -> io::Result<()> {
+        let temp_path = self.path.with_extension("new");
+        fs::write(&temp_path, serde_json::to_vec(all)?)?;
+        fs::rename(&temp_path, &self.path)
+    }
+}

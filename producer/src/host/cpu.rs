@@ -1,0 +1,342 @@
+//! CPU: percent of one CPU, as `docker stats` computes it.
+//!
+//! In a container, the value is `group time / total time × number of processors`, in percent. The group time is the CPU
+//! time of the container's control group. The total time is the busy and idle time of all CPUs of the host in
+//! the same period. Outside a container, the busy time of the host's CPUs replaces the group time. Four busy
+//! CPUs are 400 percent.
+//!
+//! The limit is the group's quota (`cpu.max`, or `cpu.cfs_quota_us`), in CPUs. Without a quota, it is all
+//! CPUs of the host. `limit_percent` is the CPU use as a percentage of the limit. The sample's field
+//! `usage_us` is the total CPU time so far, for clients that compute their own rates. A limit by cpuset is ignored.
+
+use std::path::{Path, PathBuf};
+
+use super::cgroup::{Cgroup, ProcessCgroups};
+use super::{FsRoot, ReadError, parse_value};
+use crate::sample::Sample;
+
+const STAT: &str = "/proc/stat";
+
+/// The length of a tick in `/proc/stat`. It is 1/100 s on every architecture that Linux runs on today (`USER_HZ`,
+/// proc(5)).
+const TICK_NS: u64 = 10_000_000;
+
+/// Measures the CPU use of a container or a host.
+#[derive(Debug)]
+pub struct CpuReader {
+    root: FsRoot,
+    usage: UsageSource,
+    quota: Option<Cgroup>,
+    counter: CpuCounter,
+}
+
+#[derive(Debug)]
+enum UsageSource {
+    Host,
+    Group(Cgroup),
+}
+
+/// One reading of the CPU time counters, in nanoseconds. The CPU use is computed from two such readings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CpuTimes {
+    /// The CPU time that the control group or the host used.
+    pub used: u64,
+    /// The time of all CPUs of the host, busy and idle.
+    pub total: u64,
+    /// The number of CPUs of the host.
+    pub cpus: u32,
+}
+
+/// Computes the CPU use between two readings.
+#[derive(Debug, Default)]
+pub struct CpuCounter {
+    last: Option<CpuTimes>,
+}
+
+impl CpuCounter {
+    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and when a counter
+    /// has restarted.
+    pub fn update(
+        &mut self,
+        wall_ms: u64,
+        times: CpuTimes,
+        limit_cpus: Option<f64>,
+    ) -> Option<Sample> {
+        let last = self.last.replace(times)?;
+        let used = times.used.checked_sub(last.used)?;
+        let total = times.total.checked_sub(last.total).filter(|total| *total > 0)?;
+        let cpus = f64::from(times.cpus);
+        let value = super::percent(used, total) * cpus;
+        let limit_cpus = limit_cpus.unwrap_or(cpus);
+        Some(
+            Sample::new(wall_ms, value, "percent")
+                .with("cpus", u64::from(times.cpus))
+                .with("limit_cpus", limit_cpus)
+                .with("limit_percent", value / limit_cpus)
+                .with("usage_us", times.used / 1000),
+        )
+    }
+}
+
+impl CpuReader {
+    /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
+    /// host.
+    #[must_use]
+    pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
+        let own = groups.container.then(|| groups.cpuacct.clone()).flatten();
+        let quota = groups.container.then(|| groups.cpu.clone()).flatten();
+        let usage = own.map_or(UsageSource::Host, UsageSource::Group);
+        Self { root, usage, quota, counter: CpuCounter::default() }
+    }
+
+    /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and when a counter
+    /// has restarted.
+    ///
+    /// # Errors
+    /// When a file cannot be read or has unexpected content.
+    pub fn read(&mut self, wall_ms: u64) -> Result<Option<Sample>, ReadError> {
+        let host = HostCpuTimes::read(&self.root)?;
+        let used = match &self.usage {
+            UsageSource::Host => host.busy,
+            UsageSource::Group(group) => {
+                let path = usage_file(group);
+                let used = usage_ns(group, &self.root.read(&path)?);
+                used.ok_or_else(|| self.root.invalid_content(path, "CPU time"))?
+            }
+        };
+        let limit_cpus = self.quota.as_ref().and_then(|group| quota_cpus(&self.root, group));
+        Ok(self.counter.update(wall_ms, host.times(used), limit_cpus))
+    }
+}
+
+/// Returns how many CPUs a control group may use: the lowest quota of the group and the groups above it. Returns
+/// `None` if none of them has a quota.
+#[must_use]
+pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
+    let quota = |dir: &Path| -> Option<Option<f64>> {
+        // A directory without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
+        // through the parent directories.
+        let text = match group {
+            Cgroup::V1(_) => {
+                let read = |file| root.read(dir.join(file)).ok();
+                read("cpu.cfs_quota_us")? + " " + &read("cpu.cfs_period_us")?
+            }
+            Cgroup::V2(_) => root.read(dir.join("cpu.max")).ok()?,
+        };
+        let mut numbers = text.split_ascii_whitespace().map(str::parse::<f64>);
+        // A value that is not a number means that there is no quota: cgroup v2 writes "max" in that case. (cgroup v1
+        // writes -1, which is handled below.)
+        let (Some(Ok(quota)), Some(Ok(period))) = (numbers.next(), numbers.next()) else {
+            return Some(None);
+        };
+        Some((quota > 0.0 && period > 0.0).then(|| quota / period))
+    };
+    group.dir().ancestors().map_while(quota).flatten().reduce(f64::min)
+}
+
+/// Returns the path of the file that counts a control group's CPU time.
+#[must_use]
+pub fn usage_file(group: &Cgroup) -> PathBuf {
+    group.dir().join(match group {
+        Cgroup::V1(_) => "cpuacct.usage",
+        Cgroup::V2(_) => "cpu.stat",
+    })
+}
+
+/// Parses the total CPU time of a group from the text of its [`usage_file`].
+#[must_use]
+pub fn usage_ns(group: &Cgroup, text: &str) -> Option<u64> {
+    match group {
+        Cgroup::V1(_) => text.trim().parse().ok(),
+        Cgroup::V2(_) => parse_value(text, "usage_usec").map(|us| us.wrapping_mul(1000)),
+    }
+}
+
+/// The CPU times in the first lines of `/proc/stat`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostCpuTimes {
+    busy: u64,
+    total: u64,
+    cpus: u32,
+}
+
+impl HostCpuTimes {
+    /// Reads the total CPU times of the host.
+    ///
+    /// # Errors
+    /// When the file cannot be read or has unexpected content.
+    pub fn read(root: &FsRoot) -> Result<Self, ReadError> {
+        let stat = root.read(STAT)?;
+        Self::parse(&stat).ok_or_else(|| root.invalid_content(STAT, "line of CPU times"))
+    }
+
+    /// Combines the CPU time that a control group used with the times of the host.
+    #[must_use]
+    pub fn times(&self, used: u64) -> CpuTimes {
+        CpuTimes { used, total: self.total, cpus: self.cpus }
+    }
+
+    fn parse(stat: &str) -> Option<Self> {
+        // The fields that are summed, as in `docker stats`: user, nice, system, idle, iowait, irq and softirq.
+        // Steal time is left out because this host did not get that time. Guest time is left out because it
+        // is already part of user time.
+        const FIELDS: usize = 7;
+        const IDLE: usize = 3;
+        const IO_WAIT: usize = 4;
+        let sum = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
+        let ticks: Vec<u64> =
+            sum.split_ascii_whitespace().take(FIELDS).map_while(|n| n.parse().ok()).collect();
+        if ticks.len() < FIELDS {
+            return None;
+        }
+        // The sums are allowed to wrap around. On a host with 256 CPUs, the total time in nanoseconds overflows
+        // after two years. Only differences between readings are used, so an overflow loses only one sample.
+        let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
+        let (total, idle) = (sum(&ticks), sum(&[ticks[IDLE], ticks[IO_WAIT]]));
+        let one_cpu = |line: &str| {
+            line.strip_prefix("cpu")
+                .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+        };
+        let cpus = u32::try_from(stat.lines().filter(|line| one_cpu(line)).count()).ok()?;
+        Some(Self {
+            busy: total.wrapping_sub(idle).wrapping_mul(TICK_NS),
+            total: total.wrapping_mul(TICK_NS),
+            cpus: cpus.max(1),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cgroup::CgroupLayout;
+    use super::super::fixture::FakeFs;
+    use super::*;
+
+    const NONE: ProcessCgroups = ProcessCgroups {
+        layout: CgroupLayout::Absent,
+        container: false,
+        cpu: None,
+        cpuacct: None,
+        memory: None,
+        blkio: None,
+    };
+
+    /// Returns `/proc/stat` of a host with two CPUs. `busy` and `idle` are in ticks.
+    fn stat(busy: u64, idle: u64) -> String {
+        format!("cpu  {busy} 0 0 {idle} 0 0 0 999 0 0\ncpu0 1 0 0 1\ncpu1 1 0 0 1\nintr 1 2 3\n")
+    }
+
+    fn in_group(group: Cgroup) -> ProcessCgroups {
+        ProcessCgroups { container: true, cpu: Some(group.clone()), cpuacct: Some(group), ..NONE }
+    }
+
+    #[test]
+    fn host_usage_is_in_percent_of_one_cpu() {
+        let tree = FakeFs::new(&[("/proc/stat", &stat(1000, 1000))]);
+        let mut reader = CpuReader::new(tree.root(), &NONE);
+        assert_eq!(reader.read(1).expect("read"), None);
+        // 150 of 200 ticks of the two CPUs were busy.
+        tree.put("/proc/stat", &stat(1150, 1050));
+        let sample = reader.read(2).expect("read").expect("a sample");
+        assert_eq!(sample.value(), 150.0);
+        assert_eq!(sample.field("cpus"), Some(2.0));
+        assert_eq!(sample.field("limit_cpus"), Some(2.0));
+        assert_eq!(sample.field("limit_percent"), Some(75.0));
+    }
+
+    /// With 256 CPUs, the total CPU time in nanoseconds overflows a 64-bit number after two and a
+    /// quarter years.
+    #[test]
+    fn a_large_host_is_measured_across_an_overflow() {
+        const LONG: u64 = 1_844_674_407_370;
+        let tree = FakeFs::new(&[("/proc/stat", &stat(1000, LONG - 1100))]);
+        let mut reader = CpuReader::new(tree.root(), &NONE);
+        assert_eq!(reader.read(1).expect("read"), None);
+        tree.put("/proc/stat", &stat(1150, LONG - 1050));
+        assert_eq!(reader.read(2).expect("read"), None, "a new baseline");
+        tree.put("/proc/stat", &stat(1300, LONG - 1000));
+        assert_eq!(reader.read(3).expect("read").expect("a sample").value(), 150.0);
+    }
+
+    #[test]
+    fn a_v2_cgroup_is_measured_against_the_host_and_its_quota() {
+        let tree = FakeFs::new(&[
+            ("/proc/stat", &stat(0, 1000)),
+            ("/sys/fs/cgroup/cpu.stat", "usage_usec 500000\nuser_usec 1\n"),
+            ("/sys/fs/cgroup/cpu.max", "50000 100000\n"),
+        ]);
+        let group = Cgroup::V2(PathBuf::from("/sys/fs/cgroup"));
+        let mut reader = CpuReader::new(tree.root(), &in_group(group));
+        assert_eq!(reader.read(1).expect("read"), None);
+        // One second has passed (200 ticks of two CPUs), and the group has used 0.25 s.
+        tree.put("/proc/stat", &stat(100, 1100));
+        tree.put("/sys/fs/cgroup/cpu.stat", "usage_usec 750000\n");
+        let sample = reader.read(2).expect("read").expect("a sample");
+        assert_eq!(sample.value(), 25.0);
+        assert_eq!(sample.field("usage_us"), Some(750_000.0));
+        assert_eq!(sample.field("limit_cpus"), Some(0.5));
+        assert_eq!(sample.field("limit_percent"), Some(50.0));
+    }
+
+    #[test]
+    fn no_quota_is_all_processors_in_both_versions() {
+        let tree = FakeFs::new(&[
+            ("/proc/stat", &stat(0, 1000)),
+            ("/v2/cpu.stat", "usage_usec 0\n"),
+            ("/v2/cpu.max", "max 100000\n"),
+            ("/v1/cpuacct.usage", "0\n"),
+            ("/v1/cpu.cfs_quota_us", "-1\n"),
+            ("/v1/cpu.cfs_period_us", "100000\n"),
+        ]);
+        for group in [Cgroup::V1(PathBuf::from("/v1")), Cgroup::V2(PathBuf::from("/v2"))] {
+            tree.put("/proc/stat", &stat(0, 1000));
+            let mut reader = CpuReader::new(tree.root(), &in_group(group));
+            reader.read(1).expect("read");
+            tree.put("/proc/stat", &stat(0, 1200));
+            let sample = reader.read(2).expect("read").expect("a sample");
+            assert_eq!(sample.field("limit_cpus"), Some(2.0));
+        }
+    }
+
+    #[test]
+    fn a_v1_group_counts_in_nanoseconds() {
+        let tree = FakeFs::new(&[
+            ("/proc/stat", &stat(0, 1000)),
+            ("/v1/cpuacct.usage", "1000000000\n"),
+            ("/v1/cpu.cfs_quota_us", "150000\n"),
+            ("/v1/cpu.cfs_period_us", "100000\n"),
+        ]);
+        let mut reader = CpuReader::new(tree.root(), &in_group(Cgroup::V1(PathBuf::from("/v1"))));
+        reader.read(1).expect("read");
+        tree.put("/proc/stat", &stat(200, 1000));
+        tree.put("/v1/cpuacct.usage", "2500000000\n");
+        let sample = reader.read(2).expect("read").expect("a sample");
+        assert_eq!(sample.field("usage_us"), Some(2_500_000.0));
+        assert_eq!(sample.value(), 150.0);
+        assert_eq!(sample.field("limit_percent"), Some(100.0));
+    }
+
+    #[test]
+    fn a_counter_that_restarted_is_a_new_baseline() {
+        let tree = FakeFs::new(&[("/proc/stat", &stat(0, 1000)), ("/v1/cpuacct.usage", "5000\n")]);
+        let mut reader = CpuReader::new(tree.root(), &in_group(Cgroup::V1(PathBuf::from("/v1"))));
+        reader.read(1).expect("read");
+        tree.put("/proc/stat", &stat(0, 1200));
+        tree.put("/v1/cpuacct.usage", "10\n");
+        assert_eq!(reader.read(2).expect("read"), None);
+        tree.put("/proc/stat", &stat(0, 1400));
+        tree.put("/v1/cpuacct.usage", "1000000010\n");
+        let sample = reader.read(3).expect("read").expect("a sample");
+        assert_eq!(sample.value(), 100.0);
+    }
+
+    #[test]
+    fn a_missing_or_odd_file_is_an_error_that_names_it() {
+        let tree = FakeFs::new(&[]);
+        let error = CpuReader::new(tree.root(), &NONE).read(1).expect_err("no file");
+        assert!(error.to_string().contains("/proc/stat"), "{error}");
+        tree.put("/proc/stat", "cpu what\n");
+        let error = CpuReader::new(tree.root(), &NONE).read(1).expect_err("odd file");
+        assert!(matches!(error, ReadError::InvalidContent { .. }), "{error}");
+    }
+}

@@ -1,0 +1,348 @@
+//! Disk: bytes read and written per second, and how full the file system is.
+//!
+//! In a container, the bytes are those that its group read and wrote on all devices, as `docker stats` adds them up
+//! (`io.stat`, or `blkio.throttle.io_service_bytes` and its recursive form). On a host, they are the sectors in
+//! `/proc/diskstats`, of whole disks only. Partitions and loop, ram, zram, optical and floppy devices do not count.
+//! Devices that are built from other devices (device mapper, RAID, multipath) do not count either, because their bytes
+//! are already counted for the underlying devices.
+//!
+//! `fs_used_percent` describes the file system at `/`, or at `/var` if `/` is a read-only system image
+//! ([`super::file_systems`]). It is computed as by `df`: `used / (used + available)` in percent, where
+//! `available` is the number of blocks that an ordinary user may still fill. If the group does not count
+//! disk use (a rootless container engine without the io controller), the sample has no counters and its
+//! value is 0.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use super::cgroup::{Cgroup, ProcessCgroups};
+use super::counters::{CounterRates, DeviceCounters};
+use super::file_systems::DiskConfig;
+use super::{ClockReading, FsRoot, ReadError};
+use crate::sample::Sample;
+
+const DISKSTATS: &str = "/proc/diskstats";
+
+/// The number of bytes in a sector of `/proc/diskstats`. It does not depend on the device's own sector size (kernel
+/// documentation, block/stat).
+const SECTOR_BYTES: u64 = 512;
+
+/// The position of the "bytes read" counter in a device's array of counters.
+pub const READ: usize = 0;
+/// The position of the "bytes written" counter in a device's array of counters.
+pub const WRITTEN: usize = 1;
+
+/// Bytes read and written, by device.
+pub type DeviceBytes = HashMap<String, [u64; 2]>;
+
+/// Measures the disk traffic of a container or a host, and how full its file system is.
+pub struct DiskReader {
+    root: FsRoot,
+    group: Option<Cgroup>,
+    container: bool,
+    counters: DeviceCounters<2>,
+    /// Measures how full the main file system is (the one at `/`, or at `/var`). `None` if the settings exclude that
+    /// file system or it was not found.
+    disks: Option<DiskConfig>,
+}
+
+impl DiskReader {
+    /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
+    /// Otherwise it measures the host.
+    #[must_use]
+    pub fn new(root: FsRoot, groups: &ProcessCgroups, disks: DiskConfig) -> Self {
+        let is_selected = disks.primary().is_some_and(|(point, _)| disks.is_selected(point));
+        Self {
+            disks: is_selected.then_some(disks),
+            root,
+            group: groups.container.then(|| groups.blkio.clone()).flatten(),
+            container: groups.container,
+            counters: DeviceCounters::new(),
+        }
+    }
+
+    /// Returns a sample of the disk use since the last reading, or `None` at the first reading.
+    ///
+    /// # Errors
+    /// When a file cannot be read.
+    pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
+        let devices = match (&self.group, self.container) {
+            (Some(group), _) => group_bytes(&self.root, group)?,
+            (None, true) => None,
+            (None, false) => Some(host_bytes(&self.root)?),
+        };
+        let sample = match devices {
+            None => Sample::new(now.wall_ms, 0_u64, "bytes/s"),
+            Some(devices) => {
+                let Some(rates) = self.counters.update(now, devices) else { return Ok(None) };
+                sample(now, rates)
+            }
+        };
+        Ok(Some(match self.disks.as_ref().and_then(DiskConfig::primary) {
+            Some((_, space)) => space.add_to(sample),
+            None => sample,
+        }))
+    }
+}
+
+/// Creates a sample from the rates of the counters.
+#[must_use]
+pub fn sample(now: ClockReading, rates: CounterRates<2>) -> Sample {
+    let [read_s, written_s] = rates.per_second;
+    Sample::new(now.wall_ms, read_s.saturating_add(written_s), "bytes/s")
+        .with("read_bytes_s", read_s)
+        .with("written_bytes_s", written_s)
+        .with("read_bytes", rates.total[READ])
+        .with("written_bytes", rates.total[WRITTEN])
+}
+
+/// Returns the number of bytes read and written for each device, or `None` if the control group does not count disk
+/// use.
+fn group_bytes(root: &FsRoot, group: &Cgroup) -> Result<Option<DeviceBytes>, ReadError> {
+    let Some(path) = group_file(root, group) else { return Ok(None) };
+    Ok(Some(parse(group, &root.read(path)?)))
+}
+
+/// Returns the path of the file that counts a control group's disk traffic, or `None` if there is no
+/// such file.
+#[must_use]
+pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
+    // The file whose name ends in `_recursive` does not exist before Linux 4.17.
+    let files: &[&str] = match group {
+        Cgroup::V1(_) => {
+            &["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes"]
+        }
+        Cgroup::V2(_) => &["io.stat"],
+    };
+    files.iter().map(|file| group.dir().join(file)).find(|path| root.exists(path))
+}
+
+/// Parses the text of a [`group_file`]. Returns the bytes read and written for each device.
+#[must_use]
+pub fn parse(group: &Cgroup, text: &str) -> DeviceBytes {
+    match group {
+        Cgroup::V1(_) => blkio_bytes(text),
+        Cgroup::V2(_) => io_stat_bytes(text),
+    }
+}
+
+/// Parses lines such as `8:0 Read 4096`, one per device and operation.
+fn blkio_bytes(text: &str) -> DeviceBytes {
+    let mut devices = DeviceBytes::new();
+    for line in text.lines() {
+        let mut fields = line.split_ascii_whitespace();
+        let (Some(device), Some(operation), Some(bytes)) =
+            (fields.next(), fields.next(), fields.next().and_then(|n| n.parse::<u64>().ok()))
+        else {
+            continue;
+        };
+        let counter = match operation {
+            "Read" => READ,
+            "Write" => WRITTEN,
+            _ => continue,
+        };
+        let counted = &mut devices.entry(device.to_owned()).or_default()[counter];
+        *counted = counted.wrapping_add(bytes);
+    }
+    devices
+}
+
+/// Parses lines such as `8:0 rbytes=4096 wbytes=0 rios=1 …`, one per device.
+fn io_stat_bytes(text: &str) -> DeviceBytes {
+    text.lines()
+        .filter_map(|line| {
+            let mut fields = line.split_ascii_whitespace();
+            let device = fields.next()?;
+            let mut bytes = [0; 2];
+            for (name, value) in fields.filter_map(|word| word.split_once('=')) {
+                match name {
+                    "rbytes" => bytes[READ] = value.parse().ok()?,
+                    "wbytes" => bytes[WRITTEN] = value.parse().ok()?,
+                    _ => {}
+                }
+            }
+            Some((device.to_owned(), bytes))
+        })
+        .collect()
+}
+
+fn host_bytes(root: &FsRoot) -> Result<DeviceBytes, ReadError> {
+    let text = root.read(DISKSTATS)?;
+    Ok(text
+        .lines()
+        .filter_map(|line| {
+            let mut fields = line.split_ascii_whitespace().skip(2);
+            let device = fields.next()?;
+            // The next fields are: reads, merged reads, sectors read, milliseconds, writes, merged writes, sectors
+            // written.
+            let read: u64 = fields.nth(2)?.parse().ok()?;
+            let written: u64 = fields.nth(3)?.parse().ok()?;
+            is_whole_disk(root, device).then(|| {
+                (
+                    device.to_owned(),
+                    [read, written].map(|sectors| sectors.wrapping_mul(SECTOR_BYTES)),
+                )
+            })
+        })
+        .collect())
+}
+
+/// Returns whether a device is a whole disk. Only the traffic of whole disks is counted. A whole disk has a directory
+/// directly in `/sys/block`, whereas a partition's directory is inside that of its disk. A device that is built from
+/// other devices, such as a RAID, does not count. It is recognized by entries in its directory `slaves`.
+fn is_whole_disk(root: &FsRoot, device: &str) -> bool {
+    const IGNORED_DEVICES: [&str; 5] = ["loop", "ram", "zram", "sr", "fd"];
+    let numbered = |kind: &str| {
+        device.strip_prefix(kind).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
+    };
+    if IGNORED_DEVICES.into_iter().any(numbered) {
+        return false;
+    }
+    // The directory of `cciss/c0d0` is named `cciss!c0d0`.
+    let dir = Path::new("/sys/block").join(device.replace('/', "!"));
+    let is_stacked = std::fs::read_dir(root.path(&dir.join("slaves")))
+        .is_ok_and(|mut slaves| slaves.next().is_some());
+    root.exists(&dir) && !is_stacked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cgroup::CgroupLayout;
+    use super::super::fixture::FakeFs;
+    use super::*;
+
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+    }
+
+    fn groups(container: bool, blkio: Option<Cgroup>) -> ProcessCgroups {
+        ProcessCgroups {
+            layout: CgroupLayout::V2,
+            container,
+            cpu: None,
+            cpuacct: None,
+            memory: None,
+            blkio,
+        }
+    }
+
+    fn disks() -> DiskConfig {
+        let filter = super::super::file_systems::MountFilter::default();
+        DiskConfig { producer: "p".to_owned(), host: FsRoot::system(), filter }
+    }
+
+    fn check(sample: Option<Sample>, value: f64, fields: [(&str, f64); 4]) {
+        let sample = sample.expect("a sample");
+        assert_eq!(sample.value(), value);
+        for (name, expect) in fields {
+            assert_eq!(sample.field(name), Some(expect), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_v2_group_sums_its_devices() {
+        let tree = FakeFs::new(&[(
+            "/g/io.stat",
+            "8:0 rbytes=1000 wbytes=0 rios=1 wios=0 dbytes=0 dios=0\n254:0 rbytes=1 wbytes=2\n",
+        )]);
+        let groups = groups(true, Some(Cgroup::V2(PathBuf::from("/g"))));
+        let mut reader = DiskReader::new(tree.root(), &groups, disks());
+        assert_eq!(reader.read(at(0)).expect("read"), None);
+        tree.put("/g/io.stat", "8:0 rbytes=3000 wbytes=0\n254:0 rbytes=1 wbytes=402\n");
+        check(
+            reader.read(at(2)).expect("read"),
+            1200.0,
+            [
+                ("read_bytes_s", 1000.0),
+                ("written_bytes_s", 200.0),
+                ("read_bytes", 3001.0),
+                ("written_bytes", 402.0),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_v1_group_is_read_recursively_where_the_kernel_can() {
+        let plain = "8:0 Read 9\n8:0 Write 9\nTotal 18\n";
+        let recursive = |read| format!("8:0 Read {read}\n8:0 Write 50\n8:0 Sync 7\nTotal 57\n");
+        let tree = FakeFs::new(&[
+            ("/g/blkio.throttle.io_service_bytes", plain),
+            ("/g/blkio.throttle.io_service_bytes_recursive", &recursive(100)),
+        ]);
+        let groups = groups(true, Some(Cgroup::V1(PathBuf::from("/g"))));
+        let mut reader = DiskReader::new(tree.root(), &groups, disks());
+        reader.read(at(0)).expect("read");
+        tree.put("/g/blkio.throttle.io_service_bytes_recursive", &recursive(300));
+        check(
+            reader.read(at(1)).expect("read"),
+            200.0,
+            [
+                ("read_bytes_s", 200.0),
+                ("written_bytes_s", 0.0),
+                ("read_bytes", 300.0),
+                ("written_bytes", 50.0),
+            ],
+        );
+        tree.remove("/g/blkio.throttle.io_service_bytes_recursive");
+        let sample = reader.read(at(2)).expect("read").expect("a sample");
+        assert_eq!(sample.field("read_bytes"), Some(9.0));
+        assert_eq!(sample.value(), 0.0, "the lower counter is a new baseline");
+    }
+
+    #[test]
+    fn a_group_without_accounting_has_no_counters_but_a_file_system() {
+        let tree = FakeFs::new(&[]);
+        for blkio in [None, Some(Cgroup::V2(PathBuf::from("/g")))] {
+            let mut reader = DiskReader::new(tree.root(), &groups(true, blkio), disks());
+            let sample = reader.read(at(0)).expect("read").expect("a sample");
+            assert_eq!(sample.value(), 0.0);
+            assert_eq!(sample.field("read_bytes"), None);
+        }
+    }
+
+    #[test]
+    fn a_host_counts_whole_disks_once() {
+        let line = |name: &str, read: u64, written: u64| {
+            format!("   8       0 {name} 10 0 {read} 5 20 0 {written} 9 0 1 1 0 0 0 0 0 0\n")
+        };
+        let stats = |read| {
+            ["sda", "sda1", "nvme0n1", "dm-0", "md0", "loop0", "ram1", "zram0", "sr0"]
+                .map(|name| line(name, read, 0))
+                .concat()
+        };
+        let tree = FakeFs::new(&[
+            ("/proc/diskstats", &stats(0)),
+            ("/sys/block/sda/size", ""),
+            ("/sys/block/nvme0n1/size", ""),
+            ("/sys/block/dm-0/slaves/sda1/size", ""),
+            ("/sys/block/md0/slaves/sda/size", ""),
+            ("/sys/block/loop0/size", ""),
+            ("/sys/block/ram1/size", ""),
+            ("/sys/block/zram0/size", ""),
+            ("/sys/block/sr0/size", ""),
+        ]);
+        let mut reader = DiskReader::new(tree.root(), &groups(false, None), disks());
+        assert_eq!(reader.read(at(0)).expect("read"), None);
+        tree.put("/proc/diskstats", &stats(10));
+        check(
+            reader.read(at(1)).expect("read"),
+            // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
+            // sectors of 512 bytes.
+            10_240.0,
+            [
+                ("read_bytes_s", 10_240.0),
+                ("written_bytes_s", 0.0),
+                ("read_bytes", 10_240.0),
+                ("written_bytes", 0.0),
+            ],
+        );
+    }
+
+    #[test]
+    fn this_hosts_root_is_between_empty_and_full() {
+        let mut reader = DiskReader::new(FsRoot::system(), &groups(true, None), disks());
+        let sample = reader.read(at(0)).expect("read").expect("a sample");
+        let used = sample.field("fs_used_percent").expect("a file system at /");
+        assert!(used > 0.0 && used <= 100.0, "{used}");
+    }
+}

@@ -1,0 +1,441 @@
+//! File systems: measures how full each one is.
+//!
+//! The kernel lists the mounts in `/proc/PID/mountinfo` (proc_pid_mountinfo(5)). By default, every writable file system
+//! on a disk of this host is measured, and only once if it is mounted several times. File systems in memory, network
+//! file systems, images and overlays of containers are not measured. The file system at `/` is part of the producer's
+//! `disk` sample ([`DiskConfig::primary`]). Each of the other file systems has its own topic,
+//! `metrics/docker/{producer}/disk/fs/{mount point}`.
+//!
+//! Some systems (Fedora CoreOS, OpenShift, live systems) run from an image: their root is read-only and has no free
+//! block. Such systems write their data to `/var`, so `/var` is then part of the `disk` sample. A container's root may
+//! be read-only too, but it has free blocks and so is not mistaken for an image. In such a container, the `disk` sample
+//! describes the disk that holds the container's root.
+//!
+//! `--host-root` names the directory where the host's files are mounted in the producer's container. The host's mounts
+//! are then listed instead of the container's. A mount can be measured if it is visible below that directory, for
+//! example because the host's `/` is mounted there.
+//!
+//! A request to a network file system whose server is down blocks until the server is back. Each request that may block
+//! therefore runs in its own thread, with at most one thread per file system. Only a process that does not fork may
+//! start threads, and the disk collector is such a process.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::thread;
+
+use nix::sys::statvfs::{FsFlags, statvfs};
+
+use super::{FsRoot, ReadError, percent};
+use crate::docker::filter::glob_matches;
+use crate::docker::topics::{LONGEST_PREFIX, level};
+use crate::sample::Sample;
+
+/// The maximum number of file systems that are measured. Mount points are easy to create, and each has its own topic.
+const FILE_SYSTEMS_MAX: usize = 64;
+
+/// The types of file systems that are stored on a disk, although their mount source is not a device file.
+const TYPES_ON_DISKS: [&str; 3] = ["zfs", "ubifs", "jffs2"];
+
+/// The files that a container engine mounts into a container. They are stored on the same disk as the container's root.
+const ENGINE_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
+
+/// A pattern that selects file systems.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MountPattern {
+    /// Selects by mount point.
+    Mount(String),
+    /// Selects by type.
+    Type(String),
+}
+
+impl FromStr for MountPattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once('=') {
+            Some(("type", kind)) if !kind.is_empty() => Ok(Self::Type(kind.to_owned())),
+            _ if text.starts_with(['/', '*']) => Ok(Self::Mount(text.to_owned())),
+            _ => Err("write a mount point or a type, as in /data, /mnt/* or type=nfs4".to_owned()),
+        }
+    }
+}
+
+/// Selects the file systems to measure.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MountFilter {
+    /// The patterns to include. If there are any, a file system must match one of them, and the default selection does
+    /// not apply.
+    pub include: Vec<MountPattern>,
+    /// A file system that matches one of these patterns is not measured.
+    pub exclude: Vec<MountPattern>,
+}
+
+/// The settings of the disk collector.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskConfig {
+    /// The producer's name.
+    pub producer: String,
+    /// The root of the host's file tree.
+    pub host: FsRoot,
+    /// The filter that selects file systems.
+    pub filter: MountFilter,
+}
+
+/// A mount, as a line of `/proc/PID/mountinfo` describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Mount {
+    /// An identifier that all mounts of one file system share.
+    system: String,
+    point: String,
+    kind: String,
+    source: String,
+    /// Whether this mount shows the whole file system, and not only a subdirectory as a bind mount may.
+    is_complete: bool,
+    /// Whether this mount can be written to.
+    is_writable: bool,
+    /// Whether the file system is writable, through this mount or another.
+    has_writers: bool,
+}
+
+/// How full a file system is.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct FsUsage {
+    /// Bytes in use.
+    pub used: u64,
+    /// The bytes in use plus the bytes that an ordinary user may still fill. `df` treats this sum as 100 %.
+    pub total: u64,
+    /// The percentage of inodes in use, or `None` if the file system does not report them.
+    pub inodes_percent: Option<f64>,
+    is_image: bool,
+}
+
+impl FsUsage {
+    /// Measures the file system at a path. Returns `None` if the file system has no size of its own.
+    #[must_use]
+    pub fn from_path(path: &Path) -> Option<Self> {
+        let fs = statvfs(path).ok()?;
+        let used = fs.blocks().saturating_sub(fs.blocks_free());
+        let total = used.saturating_add(fs.blocks_available());
+        let files = fs.files();
+        (total > 0).then(|| Self {
+            used: used.saturating_mul(fs.fragment_size()),
+            total: total.saturating_mul(fs.fragment_size()),
+            inodes_percent: (files > 0)
+                .then(|| percent(files.saturating_sub(fs.files_free()), files)),
+            is_image: fs.flags().contains(FsFlags::ST_RDONLY) && fs.blocks_free() == 0,
+        })
+    }
+
+    /// Adds two fields to a sample: the percentage of this file system's space that is in use, and that of its inodes.
+    #[must_use]
+    pub fn add_to(self, sample: Sample) -> Sample {
+        let sample = sample.with("fs_used_percent", percent(self.used, self.total));
+        sample.with_some("fs_inodes_percent", self.inodes_percent)
+    }
+}
+
+impl DiskConfig {
+    /// Returns the mount point and the size of the file system that the producer's `disk` sample describes. That is the
+    /// file system at `/`, or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
+    #[must_use]
+    pub fn primary(&self) -> Option<(&'static str, FsUsage)> {
+        ["/", "/var"].into_iter().find_map(|point| {
+            let usage = FsUsage::from_path(&self.host.path(Path::new(point)))?;
+            (!usage.is_image).then_some((point, usage))
+        })
+    }
+
+    /// Whether the include and exclude patterns allow the file system at this mount point to be measured.
+    #[must_use]
+    pub fn is_selected(&self, point: &str) -> bool {
+        let mounts = self.mounts().unwrap_or_default();
+        let mount = mounts.iter().rfind(|mount| mount.point == point);
+        mount.is_none_or(|mount| self.filter.selects(mount, true))
+    }
+
+    /// Returns the topic for the samples of a file system.
+    fn topic(&self, point: &str) -> String {
+        let Self { producer, .. } = self;
+        let overhead = LONGEST_PREFIX.len() + "metrics/docker//disk/fs/".len() + producer.len();
+        let id = format!("{:012x}", crc32c::crc32c(point.as_bytes()));
+        format!("metrics/docker/{producer}/disk/fs/{}", level(point, overhead, &id))
+    }
+
+    fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
+        // In a container, `/proc/self` lists the container's mounts. So if the host's file tree is mounted at
+        // `self.host`, the mounts of the host's process 1 are read instead.
+        let process = if self.host == FsRoot::system() { "self" } else { "1" };
+        let text = self.host.read(format!("/proc/{process}/mountinfo"))?;
+        Ok(text.lines().filter_map(Mount::parse).collect())
+    }
+}
+
+impl MountFilter {
+    /// Whether a mount is measured. `by_default` is whether the mount is measured by default. This default is ignored
+    /// if the user gave include patterns.
+    fn selects(&self, mount: &Mount, by_default: bool) -> bool {
+        let is_included =
+            if self.include.is_empty() { by_default } else { mount.matches(&self.include) };
+        is_included && !mount.matches(&self.exclude)
+    }
+}
+
+type UsageReceiver = Receiver<Option<FsUsage>>;
+
+/// Measures individual file systems, each of which is reported under a topic of its own.
+pub struct FileSystemReader {
+    disks: DiskConfig,
+    /// For each mount point whose file system may block, the pending request for its disk usage.
+    pending: BTreeMap<String, UsageReceiver>,
+}
+
+impl FileSystemReader {
+    /// Creates a reader of the file systems that `disks` selects.
+    #[must_use]
+    pub fn new(disks: DiskConfig) -> Self {
+        Self { disks, pending: BTreeMap::new() }
+    }
+
+    /// Returns the topic and a sample for each file system. The file system at `/` (or `/var`) is left out, because
+    /// the producer's `disk` sample covers it.
+    ///
+    /// # Errors
+    /// When the kernel does not list the mounts.
+    pub fn read(&mut self, wall_ms: u64) -> Result<Vec<(String, Sample)>, ReadError> {
+        let primary = self.disks.primary().map(|(point, _)| point);
+        let selected = select_mounts(self.disks.mounts()?, primary, &self.disks.filter);
+        self.pending.retain(|point, _| selected.iter().any(|mount| mount.point == *point));
+        let samples = selected.into_iter().filter_map(|mount| {
+            let usage = self.measure(&mount)?;
+            let sample = Sample::new(wall_ms, percent(usage.used, usage.total), "percent");
+            let sample = usage
+                .add_to(sample)
+                .with("bytes", usage.used)
+                .with("limit_bytes", usage.total)
+                .with("mount", mount.point.as_str())
+                .with("type", mount.kind.as_str());
+            Some((self.disks.topic(&mount.point), sample))
+        });
+        Ok(samples.collect())
+    }
+
+    /// Measures a file system. A file system that is not on a local disk is measured in the background, because
+    /// measuring it may block. For such a file system, the function returns the result of the previous measurement.
+    fn measure(&mut self, mount: &Mount) -> Option<FsUsage> {
+        let path = self.disks.host.path(Path::new(&mount.point));
+        if mount.is_on_disk() {
+            return usage_if_mounted(&path);
+        }
+        let previous = match self.pending.get(&mount.point).map(Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return None,
+            Some(Ok(usage)) => usage,
+            Some(Err(TryRecvError::Disconnected)) | None => None,
+        };
+        let (sender, receiver) = channel();
+        let task = move || {
+            // Sending fails if the file system was unmounted in the meantime, because the receiver is then dropped.
+            let _ = sender.send(usage_if_mounted(&path));
+        };
+        if thread::Builder::new().name("file system".to_owned()).spawn(task).is_ok() {
+            self.pending.insert(mount.point.clone(), receiver);
+        }
+        previous
+    }
+}
+
+/// Returns how full the file system at the mount point `path` is. Returns `None` if the mount is not visible to this
+/// process, because measuring `path` would then wrongly give the values of its parent directory's file system.
+fn usage_if_mounted(path: &Path) -> Option<FsUsage> {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let above = path.parent().map(device);
+    if above.is_some_and(|above| above == device(path)) {
+        return None;
+    }
+    FsUsage::from_path(path)
+}
+
+impl Mount {
+    fn parse(line: &str) -> Option<Self> {
+        let (mount, system) = line.split_once(" - ")?;
+        let mut mount = mount.split(' ').skip(2);
+        let (device, root, point) = (mount.next()?, mount.next()?, mount.next()?);
+        let can_write = |options: &str| options.split(',').any(|option| option == "rw");
+        let is_writable = can_write(mount.next()?);
+        let mut system = system.split(' ');
+        let (kind, source) = (system.next()?, system.next()?);
+        // All file systems of a ZFS pool share its space.
+        let pool = source.split('/').next().filter(|_| kind == "zfs");
+        Some(Self {
+            system: pool.unwrap_or(device).to_owned(),
+            point: unescape(point),
+            kind: kind.to_owned(),
+            source: unescape(source),
+            is_complete: root == "/",
+            is_writable,
+            has_writers: can_write(system.next()?),
+        })
+    }
+
+    /// Whether the file system is on a disk of this host. Unlike a network file system, such a file system does not
+    /// make a request hang.
+    fn is_on_disk(&self) -> bool {
+        // FUSE also has a device file, but it is not a disk.
+        (self.source.starts_with("/dev/") && self.source != "/dev/fuse")
+            || TYPES_ON_DISKS.contains(&self.kind.as_str())
+    }
+
+    fn matches(&self, patterns: &[MountPattern]) -> bool {
+        patterns.iter().any(|pattern| match pattern {
+            MountPattern::Mount(glob) => glob_matches(glob, &self.point),
+            MountPattern::Type(glob) => glob_matches(glob, &self.kind),
+        })
+    }
+}
+
+/// Decodes blanks, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
+fn unescape(text: &str) -> String {
+    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
+        .iter()
+        .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
+}
+
+/// Returns the mounts to measure, sorted by mount point. The file system mounted at `primary` is left out, because it
+/// is already reported in the host's `disk` topic.
+fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter) -> Vec<Mount> {
+    // A later mount hides an earlier one at the same point.
+    let at = mounts.iter().enumerate().map(|(at, mount)| (mount.point.clone(), at));
+    let last: HashMap<String, usize> = at.collect();
+    let visible = mounts.into_iter().enumerate().filter(|(at, mount)| last[&mount.point] == *at);
+    let visible: Vec<Mount> = visible.map(|(_, mount)| mount).collect();
+    let is_engine_file = |point: &str| ENGINE_FILES.contains(&point);
+    let mut seen: HashSet<String> = visible
+        .iter()
+        .filter(|mount| Some(mount.point.as_str()) == primary || is_engine_file(&mount.point))
+        .map(|mount| mount.system.clone())
+        .collect();
+    let mut selected: Vec<Mount> = visible
+        .into_iter()
+        .filter(|mount| filter.selects(mount, mount.is_on_disk() && mount.has_writers))
+        .collect();
+    // Only one mount of each file system is kept. Writable mounts are preferred, then mounts that show the whole file
+    // system, then the earliest mount. A file system therefore keeps its topic when it is mounted a second time.
+    selected.sort_by_key(|mount| (!mount.is_writable, !mount.is_complete));
+    selected.retain(|mount| seen.insert(mount.system.clone()));
+    selected.truncate(FILE_SYSTEMS_MAX);
+    selected.sort_by(|one, other| one.point.cmp(&other.point));
+    selected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::FakeFs;
+    use super::*;
+
+    fn selected_points(
+        mounts: &str,
+        primary: Option<&str>,
+        include: &[&str],
+        exclude: &[&str],
+    ) -> Vec<String> {
+        let parse = |list: &[&str]| list.iter().map(|p| p.parse().expect("a pattern")).collect();
+        let filter = MountFilter { include: parse(include), exclude: parse(exclude) };
+        let mounts = mounts.lines().map(|line| Mount::parse(line.trim()).expect(line)).collect();
+        select_mounts(mounts, primary, &filter).into_iter().map(|mount| mount.point).collect()
+    }
+
+    const HOST_MOUNTS: &str = "22 28 0:21 / /proc rw,relatime - proc proc rw
+        28 1 254:0 / / rw,relatime - ext4 /dev/vda rw,discard
+        30 28 0:25 / /run rw shared:1 - tmpfs tmpfs rw,size=1k
+        31 28 8:1 / /boot/efi rw - vfat /dev/sda1 rw
+        32 28 7:1 / /snap/core/1 ro,nodev - squashfs /dev/loop1 ro
+        33 28 8:16 / /data rw shared:7 master:2 - xfs /dev/sdb rw
+        43 28 8:16 / /d rw shared:7 master:2 - xfs /dev/sdb rw
+        34 28 8:16 /projects /home/a\\040b/projects rw - xfs /dev/sdb rw
+        35 28 254:0 /var/lib/docker /var/lib/docker rw - ext4 /dev/vda rw
+        36 35 0:50 / /var/lib/docker/overlay2/x/merged rw - overlay overlay rw,lowerdir=a
+        37 28 0:51 / /mnt/nas rw - nfs4 nas:/export rw,hard
+        38 28 0:52 / /home/a/.cache/doc rw - fuse.portal portal rw
+        39 28 0:53 / /tank rw - zfs tank rw,xattr
+        40 28 0:54 / /tank/home rw - zfs tank/home rw,xattr
+        41 28 8:32 / /srv ro,relatime - btrfs /dev/sdc rw,subvolid=5
+        42 28 8:32 /@logs /var/log rw,relatime - btrfs /dev/sdc rw,subvol=/@logs";
+
+    #[test]
+    fn every_writable_disk_of_a_host_is_measured_once() {
+        let disks = ["/boot/efi", "/data", "/tank", "/var/log"];
+        assert_eq!(selected_points(HOST_MOUNTS, Some("/"), &[], &[]), disks);
+    }
+
+    #[test]
+    fn file_systems_are_chosen_by_mount_point_and_type() {
+        let all_but = selected_points(HOST_MOUNTS, Some("/"), &[], &["/boot*", "type=zfs"]);
+        assert_eq!(all_but, ["/data", "/var/log"]);
+        let named =
+            selected_points(HOST_MOUNTS, Some("/"), &["type=nfs*", "/run", "/data"], &["/run"]);
+        assert_eq!(named, ["/data", "/mnt/nas"]);
+        assert_eq!(
+            selected_points(HOST_MOUNTS, Some("/"), &["/home/a b/*"], &[]),
+            ["/home/a b/projects"]
+        );
+        for invalid in ["", "type=", "data", "size=5"] {
+            let error = invalid.parse::<MountPattern>().expect_err(invalid);
+            assert!(error.contains("type=nfs4"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_container_has_its_volumes_and_not_the_engines_files() {
+        let mounts = "1 0 0:60 / / rw - overlay overlay rw,lowerdir=a
+            2 1 254:0 /var/lib/docker/containers/x/hosts /etc/hosts rw - ext4 /dev/vda rw
+            3 1 254:0 /var/lib/docker/volumes/v/_data /cache rw - ext4 /dev/vda rw
+            4 1 8:16 /backup /backup rw - xfs /dev/sdb rw";
+        assert_eq!(selected_points(mounts, Some("/"), &[], &[]), ["/backup"]);
+    }
+
+    #[test]
+    fn var_is_primary_if_the_root_is_an_image() {
+        let mounts = "1 0 0:60 / / ro - overlay composefs ro
+            2 1 8:4 / /sysroot ro - xfs /dev/sda4 rw
+            3 1 8:4 /ostree/deploy/fcos/var /var rw - xfs /dev/sda4 rw
+            4 1 8:3 / /boot ro - ext4 /dev/sda3 ro";
+        assert_eq!(selected_points(mounts, Some("/var"), &[], &[]), [""; 0]);
+        assert_eq!(selected_points(mounts, None, &[], &[]), ["/var"]);
+    }
+
+    #[test]
+    fn a_hung_file_system_is_queried_once_and_blocks_nothing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let tree = FakeFs::new(&[]);
+        let disks =
+            DiskConfig { producer: "p".into(), host: tree.root(), filter: MountFilter::default() };
+        let mut systems = FileSystemReader::new(disks);
+        let mount = Mount::parse("1 0 0:9 / /nas rw - nfs4 nas:/ rw").expect("a mount");
+        let (sender, receiver) = channel();
+        systems.pending.insert("/nas".to_owned(), receiver);
+        assert_eq!(systems.measure(&mount), None);
+        let usage = FsUsage::from_path(dir.path()).expect("a file system");
+        sender.send(Some(usage)).expect("waited for");
+        assert_eq!(systems.measure(&mount), Some(usage));
+    }
+
+    #[test]
+    fn a_plain_directory_is_not_treated_as_a_mount_point() {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert_eq!(usage_if_mounted(dir.path()), None);
+        assert!(usage_if_mounted(Path::new("/")).is_some());
+        assert_eq!(FsUsage::from_path(Path::new("/proc")), None, "nothing there can be filled");
+    }
+
+    #[test]
+    fn a_mount_point_is_a_level_of_a_topic() {
+        let host = FsRoot::system();
+        let disks = DiskConfig { producer: "p".repeat(128), host, filter: MountFilter::default() };
+        assert!(disks.topic("/data").ends_with("p/disk/fs/%2Fdata"));
+        let long = disks.topic(&"/long".repeat(100));
+        aklight_common::topic::check_topic(format!("{LONGEST_PREFIX}{long}").as_bytes())
+            .expect("a topic");
+    }
+}

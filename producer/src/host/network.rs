@@ -1,0 +1,194 @@
+//! Network: bytes received and sent per second.
+//!
+//! `/proc/self/net/dev` shows the network namespace of this process: a container's own interfaces inside of a
+//! container, and the host's outside. If the host's files are mounted in the container, `net/dev` of the host's
+//! process 1 is read instead, because that file shows the host's interfaces.
+//!
+//! In a container, all interfaces except the loopback count. On a host, only interfaces with a device (a network
+//! card) count. Otherwise the data that a container sends would count several times, because it passes the container's
+//! virtual interface, a bridge and a device.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use super::cgroup::ProcessCgroups;
+use super::counters::{CounterRates, DeviceCounters};
+use super::{ClockReading, FsRoot, ReadError};
+use crate::sample::Sample;
+
+const DEV: &str = "/proc/self/net/dev";
+const DEV_OF_HOST: &str = "/proc/1/net/dev";
+
+/// The directory with one subdirectory per interface. The subdirectory of an interface with a device contains a link
+/// named `device`.
+const INTERFACES: &str = "/sys/class/net";
+
+/// The names of the counters that are read for each network interface, in their order.
+pub const FIELDS: [&str; 6] =
+    ["rx_bytes", "tx_bytes", "rx_errors", "tx_errors", "rx_dropped", "tx_dropped"];
+
+/// The column of each counter of [`FIELDS`] in a line of `/proc/net/dev`. Columns are counted from the colon
+/// that follows the interface's name. The first eight columns are for received data, the next eight for sent
+/// data (proc(5)).
+const COLUMNS: [usize; FIELDS.len()] = [0, 8, 2, 10, 3, 11];
+
+/// Maps the name of each network interface to its counters, in the order of [`FIELDS`].
+pub type InterfaceCounters = HashMap<String, [u64; FIELDS.len()]>;
+
+/// Measures the network traffic of a container or a host.
+#[derive(Debug)]
+pub struct NetworkReader {
+    root: FsRoot,
+    dev: &'static str,
+    is_host: bool,
+    /// For each network interface of the host, whether it has a device (a network card).
+    has_device: HashMap<String, bool>,
+    counters: DeviceCounters<{ FIELDS.len() }>,
+}
+
+impl NetworkReader {
+    /// Creates a reader. If the control groups in `groups` belong to a container, the reader measures that container.
+    /// Otherwise it measures the host.
+    #[must_use]
+    pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
+        let dev = if root.host_name().is_some() { DEV_OF_HOST } else { DEV };
+        Self {
+            root,
+            dev,
+            is_host: !groups.container,
+            has_device: HashMap::new(),
+            counters: DeviceCounters::new(),
+        }
+    }
+
+    /// Returns a sample of the traffic since the last reading, or `None` at the first reading.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
+        let mut interfaces = parse(&self.root.read(self.dev)?);
+        if self.is_host {
+            self.keep_devices(&mut interfaces);
+        }
+        let Some(rates) = self.counters.update(now, interfaces) else { return Ok(None) };
+        Ok(Some(sample(now, rates)))
+    }
+
+    /// Removes the network interfaces that have no device (network card). Each container adds such an interface to the
+    /// host. To save time, the devices are looked up only when the list of interfaces has changed.
+    fn keep_devices(&mut self, interfaces: &mut InterfaceCounters) {
+        let is_same = interfaces.len() == self.has_device.len()
+            && interfaces.keys().all(|name| self.has_device.contains_key(name));
+        if !is_same {
+            let has_device =
+                |name| self.root.exists(&Path::new(INTERFACES).join(name).join("device"));
+            self.has_device =
+                interfaces.keys().map(|name| (name.clone(), has_device(name))).collect();
+        }
+        // Some VMs have no interface that is backed by a network card. On such a host, all interfaces
+        // are kept.
+        if self.has_device.values().any(|has| *has) {
+            interfaces.retain(|name, _| self.has_device.get(name) == Some(&true));
+        }
+    }
+}
+
+/// Creates a sample from the rates of the counters.
+#[must_use]
+pub fn sample(now: ClockReading, rates: CounterRates<{ FIELDS.len() }>) -> Sample {
+    let [rx_s, tx_s, ..] = rates.per_second;
+    let sample = Sample::new(now.wall_ms, rx_s.saturating_add(tx_s), "bytes/s")
+        .with("rx_bytes_s", rx_s)
+        .with("tx_bytes_s", tx_s);
+    let fields = FIELDS.into_iter().zip(rates.total);
+    fields.fold(sample, |sample, (name, total)| sample.with(name, total))
+}
+
+/// Parses the counters of each interface except the loopback from the text of a `net/dev` file.
+#[must_use]
+pub fn parse(text: &str) -> InterfaceCounters {
+    text.lines()
+        .filter_map(|line| {
+            // The two lines of headings have no colon.
+            let (name, counters) = line.rsplit_once(':')?;
+            let counters: Vec<u64> =
+                counters.split_ascii_whitespace().map_while(|n| n.parse().ok()).collect();
+            let picked = COLUMNS.map(|column| counters.get(column).copied());
+            let name = name.trim();
+            (name != "lo" && picked.iter().all(Option::is_some))
+                .then(|| (name.to_owned(), picked.map(Option::unwrap_or_default)))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::FakeFs;
+    use super::*;
+
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+    }
+
+    fn dev(eth0: (u64, u64), eth1: (u64, u64)) -> String {
+        format!(
+            "Inter-|   Receive                        |  Transmit\n \
+             face |bytes packets errs drop fifo frame compressed multicast|bytes packets errs\n    \
+             lo: 777 1 0 0 0 0 0 0 777 1 0 0 0 0 0 0\n  \
+             eth0:{} 10 3 4 0 0 0 0 {} 20 5 6 0 0 0 0\n  \
+             eth1: {} 10 0 0 0 0 0 0 {} 20 0 0 0 0 0 0\n",
+            eth0.0, eth0.1, eth1.0, eth1.1
+        )
+    }
+
+    #[test]
+    fn interfaces_are_summed_without_the_loopback() {
+        let tree = FakeFs::new(&[("/proc/self/net/dev", &dev((1000, 0), (0, 0)))]);
+        let mut reader = NetworkReader::new(tree.root(), &ProcessCgroups::find(&tree.root()));
+        assert_eq!(reader.read(at(0)).expect("read"), None);
+        tree.put("/proc/self/net/dev", &dev((3000, 500), (100, 0)));
+        let sample = reader.read(at(1)).expect("read").expect("a sample");
+        assert_eq!(sample.value(), 2600.0);
+        for (name, expect) in [
+            ("rx_bytes_s", 2100.0),
+            ("tx_bytes_s", 500.0),
+            ("rx_bytes", 3100.0),
+            ("tx_bytes", 500.0),
+            ("rx_errors", 3.0),
+            ("rx_dropped", 4.0),
+            ("tx_errors", 5.0),
+            ("tx_dropped", 6.0),
+        ] {
+            assert_eq!(sample.field(name), Some(expect), "{name}");
+        }
+    }
+
+    /// The traffic of a container passes through three interfaces of its host, but must be counted once. So only
+    /// interfaces that have a device (a network card) are counted.
+    #[test]
+    fn on_a_host_only_interfaces_with_a_device_count() {
+        let tree = FakeFs::new(&[
+            ("/etc/hostname", "nas"),
+            ("/proc/1/net/dev", &dev((1000, 0), (1000, 0))),
+            ("/sys/class/net/eth0/device/uevent", ""),
+            ("/sys/class/net/eth1/uevent", ""),
+        ]);
+        let mut reader = NetworkReader::new(tree.root(), &ProcessCgroups::find(&tree.root()));
+        assert_eq!(reader.read(at(0)).expect("read"), None);
+        tree.put("/proc/1/net/dev", &dev((3000, 500), (9000, 500)));
+        assert_eq!(reader.read(at(1)).expect("read").expect("a sample").value(), 2500.0);
+
+        // A network adapter (`usb0`) is plugged in, and a container's interface (`eth1`) is removed. The reader must
+        // notice the new adapter, although the number of interfaces stays the same.
+        tree.put("/sys/class/net/usb0/device/uevent", "");
+        tree.put("/proc/1/net/dev", &dev((3000, 500), (0, 0)).replace("eth1", "usb0"));
+        reader.read(at(2)).expect("read");
+        tree.put("/proc/1/net/dev", &dev((3000, 500), (70, 0)).replace("eth1", "usb0"));
+        assert_eq!(reader.read(at(3)).expect("read").expect("a sample").value(), 70.0);
+    }
+
+    #[test]
+    fn lines_that_are_no_interface_are_skipped() {
+        assert!(parse("garbage\nx: 1 2\n lo: 1 2 3 4 5 6 7 8 9 10 11 12\n\n").is_empty());
+    }
+}

@@ -1,0 +1,130 @@
+//! Measures the CPU time and memory that all processes of the producer use together.
+//!
+//! CPU time includes the parent, its living children, and the children that died and were waited for (`/proc/PID/stat`
+//! counts them with the parent). The total therefore does not drop when a collector dies and is forked again. Memory is
+//! measured as proportional set size (PSS), because the processes are forks and share most of their pages. A page that
+//! three processes share counts once. If the kernel does not report PSS, memory is the sum of the resident sizes, which
+//! counts such a page three times.
+
+use super::{ClockReading, FsRoot, ReadError, parse_value};
+use crate::sample::Sample;
+
+/// The number of ticks per second in `/proc/PID/stat` (`USER_HZ`, proc(5)).
+const TICKS_PER_SECOND: u64 = 100;
+
+/// The unit of the memory sizes in `/proc/PID/smaps_rollup` and `/proc/PID/status`: one KiB.
+const ROLLUP_UNIT_BYTES: u64 = 1024;
+
+/// The number of fields between the process name and utime in `/proc/PID/stat`. utime, stime, cutime and cstime are
+/// fields 14 to 17, and the first field after the name is field 3.
+const TIMES_AFTER_NAME: usize = 14 - 3;
+
+/// Measures the CPU time and memory of the producer's processes.
+#[derive(Debug)]
+pub struct SelfUsageReader {
+    root: FsRoot,
+    last: Option<(u64, u64)>,
+}
+
+impl SelfUsageReader {
+    /// Creates a reader that uses the directory `/proc` below `root`.
+    #[must_use]
+    pub fn new(root: FsRoot) -> Self {
+        Self { root, last: None }
+    }
+
+    /// Returns the CPU time that this process and its `children` have used since the last reading, and their current
+    /// memory. Returns `None` at the first reading.
+    ///
+    /// # Errors
+    /// When this process's own files cannot be read or have unexpected content.
+    pub fn read(
+        &mut self,
+        now: ClockReading,
+        children: impl IntoIterator<Item = i32>,
+    ) -> Result<Option<Sample>, ReadError> {
+        let own = self.process("self")?;
+        // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it to
+        // the parent's once the parent has waited for the child.
+        let living = children.into_iter().filter_map(|pid| self.process(&pid.to_string()).ok());
+        let (ticks, bytes) = living.fold(own, |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {
+            return Ok(None);
+        };
+        let elapsed_us = now.monotonic_us.saturating_sub(last_us);
+        let used_us = ticks.saturating_sub(last_ticks) * (1_000_000 / TICKS_PER_SECOND);
+        let value = super::percent(used_us, elapsed_us);
+        Ok(Some(Sample::new(now.wall_ms, value, "percent").with("bytes", bytes)))
+    }
+
+    /// Returns the CPU ticks and the bytes of memory that a process uses.
+    fn process(&self, pid: &str) -> Result<(u64, u64), ReadError> {
+        let path = format!("/proc/{pid}/stat");
+        let stat = self.root.read(&path)?;
+        let ticks = ticks(&stat).ok_or_else(|| self.root.invalid_content(path, "CPU time"))?;
+        let pss = self.root.read(format!("/proc/{pid}/smaps_rollup")).ok();
+        let pss = pss.and_then(|text| parse_value(&text, "Pss:"));
+        let units = match pss {
+            Some(units) => units,
+            None => {
+                let path = format!("/proc/{pid}/status");
+                let resident = parse_value(&self.root.read(&path)?, "VmRSS:");
+                resident.ok_or_else(|| self.root.invalid_content(path, "VmRSS"))?
+            }
+        };
+        Ok((ticks, units * ROLLUP_UNIT_BYTES))
+    }
+}
+
+fn ticks(stat: &str) -> Option<u64> {
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let times = after_name.split_ascii_whitespace().skip(TIMES_AFTER_NAME).take(4);
+    times.map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::FakeFs;
+    use super::*;
+
+    fn at(seconds: u64) -> ClockReading {
+        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+    }
+
+    fn stat(times: [u64; 4]) -> String {
+        let [user, system, waited_user, waited_system] = times;
+        format!(
+            "7 (a (b) c) S 1 7 7 0 -1 4194304 9 8 7 6 {user} {system} {waited_user} {waited_system} 20 0 1"
+        )
+    }
+
+    #[test]
+    fn running_and_reaped_children_are_counted_together() {
+        let tree = FakeFs::new(&[
+            ("/proc/self/stat", &stat([10, 10, 0, 0])),
+            ("/proc/self/smaps_rollup", "55-7f Rollup\nRss: 9 kB\nPss:   3000 kB\n"),
+            ("/proc/8/stat", &stat([50, 50, 0, 0])),
+            ("/proc/8/smaps_rollup", "Pss: 1000 kB\n"),
+        ]);
+        let mut reader = SelfUsageReader::new(tree.root());
+        assert_eq!(reader.read(at(0), [8, 9]).expect("read"), None);
+        // Process 8 has ended after 110 ticks of CPU time, which now appear in its parent's `stat` (60 + 50). Process 9
+        // was started.
+        tree.remove("/proc/8/stat");
+        tree.put("/proc/self/stat", &stat([20, 10, 60, 50]));
+        tree.put("/proc/9/stat", &stat([4, 1, 0, 0]));
+        tree.put("/proc/9/status", "Name:\tx\nVmRSS:\t 500 kB\n");
+        let sample = reader.read(at(10), [9]).expect("read").expect("a sample");
+        // The total grew from 120 to 145 ticks in 10 s. A tick is 10 ms, so the CPU use is 2.5 percent.
+        assert_eq!(sample.value(), 2.5);
+        assert_eq!(sample.field("bytes"), Some(3500.0 * 1024.0));
+    }
+
+    #[test]
+    fn this_process_uses_memory() {
+        let mut reader = SelfUsageReader::new(FsRoot::system());
+        assert_eq!(reader.read(at(0), []).expect("read"), None);
+        let sample = reader.read(at(1), []).expect("read").expect("a sample");
+        assert!(sample.field("bytes").is_some_and(|bytes| bytes > 100_000.0), "{sample:?}");
+    }
+}

@@ -1,0 +1,95 @@
+//! Receives all measurements, from the pipes of the collector processes and from the parent process itself.
+//!
+//! The [`PipeReader`] assigns a topic to each record that has none yet. It includes the record in the one-minute
+//! and five-minute summaries ([`crate::rollup`]). Then it passes the record to the outbox for sending.
+//! An invalid line from a collector is logged and discarded.
+
+use aklight_common::metrics::Metric;
+use tracing::warn;
+
+use crate::collector::CollectorKind;
+use crate::outbox::Outbox;
+use crate::record::{CollectorStats, PipeMessage, Record, parse_line};
+use crate::rollup::Rollups;
+use crate::sample::{Sample, is_payload, mark_interval};
+
+/// Receives all measurements and passes them to the outbox, which sends them to a broker.
+#[derive(Debug)]
+pub struct PipeReader {
+    id: String,
+    /// The outbox that sends the records to a broker.
+    pub outbox: Outbox,
+    /// How often the collectors measure.
+    interval_us: u64,
+    rollups: Rollups,
+    collector_stats: CollectorStats,
+}
+
+impl PipeReader {
+    /// Creates a reader, which passes the measurements of the producer `id` to `outbox`. The collectors measure
+    /// every `interval_us` microseconds.
+    #[must_use]
+    pub fn new(id: &str, interval_us: u64, outbox: Outbox) -> Self {
+        let (rollups, collector_stats) = (Rollups::default(), CollectorStats::default());
+        Self { id: id.to_owned(), outbox, interval_us, rollups, collector_stats }
+    }
+
+    /// Accepts a sample that this process measured itself.
+    pub fn on_sample(&mut self, metric: Metric, sample: &Sample) {
+        let payload = sample.to_json().into_bytes();
+        self.submit(Record { topic: metric.topic(&self.id), payload });
+    }
+
+    /// Accepts a line that a collector process wrote into its pipe.
+    pub fn on_line(&mut self, collector: CollectorKind, line: Vec<u8>) {
+        if let Some(metric) = collector.metric() {
+            return if is_payload(&line) {
+                let topic = metric.topic(&self.id);
+                self.submit(Record { topic, payload: line });
+            } else {
+                warn!("{} wrote an invalid sample: {}", collector.name(), line.escape_ascii());
+            };
+        }
+        match parse_line(&line) {
+            Some(PipeMessage::Record(record)) => self.submit(record),
+            Some(PipeMessage::Stats(collector_stats)) => self.collector_stats = collector_stats,
+            None => warn!("{} wrote an invalid record: {}", collector.name(), line.escape_ascii()),
+        }
+    }
+
+    /// Returns the latest statistics of the container collector, such as the number of containers.
+    #[must_use]
+    pub fn collector_stats(&self) -> &CollectorStats {
+        &self.collector_stats
+    }
+
+    /// Sets the number of watched containers to 0 after the container collector has died.
+    pub fn reset_container_count(&mut self) {
+        self.collector_stats.containers = 0;
+    }
+
+    /// Sends the rollups whose period is over, even if no later
+    /// sample has arrived.
+    pub fn close_rollups(&mut self, wall_ms: u64) {
+        for record in self.rollups.take_ended(wall_ms) {
+            self.outbox.submit(record);
+        }
+    }
+
+    /// Sends the one-minute rollups although their minute is not over, because no more samples will come.
+    pub fn close_all_rollups(&mut self) {
+        for record in self.rollups.take_all() {
+            self.outbox.submit(record);
+        }
+    }
+
+    fn submit(&mut self, mut record: Record) {
+        for rollup in self.rollups.add(&record) {
+            self.outbox.submit(rollup);
+        }
+        if record.is_sample() {
+            mark_interval(&mut record.payload, self.interval_us);
+        }
+        self.outbox.submit(record);
+    }
+}

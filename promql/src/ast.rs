@@ -1,0 +1,112 @@
+//! The tree of a query. The parser builds only trees whose types are valid.
+
+use crate::functions::Function;
+use crate::labels::{Labels, NAME};
+use crate::matcher::Matcher;
+use crate::types::Type;
+
+#[derive(Debug)]
+pub enum Expr {
+    Number(f64),
+    Text(String),
+    Selector {
+        matchers: Vec<Matcher>,
+        offset_ms: i64,
+    },
+    /// A selector with a range, such as `x[5m]`. It yields the raw samples within that range.
+    Range {
+        matchers: Vec<Matcher>,
+        range_ms: i64,
+        offset_ms: i64,
+    },
+    /// A subquery, such as `expression[5m:1m]`. It evaluates `inner` at regular intervals within a range.
+    Subquery {
+        inner: Box<Expr>,
+        range_ms: i64,
+        step_ms: i64,
+        offset_ms: i64,
+    },
+    Call(Function, Vec<Expr>),
+    /// An aggregation, such as `topk(3, x)`. The list holds its parameter (here 3), if it has one, and then the vector.
+    Aggregate(Aggregation, Grouping, Vec<Expr>),
+    Binary(Box<BinaryExpr>),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Aggregation {
+    /// Reduces the values of a group to one.
+    Reduce(fn(&[f64]) -> f64),
+    Quantile,
+    /// Keeps the highest values of a group (`topk`) or, if `is_top` is false, the lowest (`bottomk`).
+    TopK {
+        is_top: bool,
+    },
+    CountValues,
+}
+
+/// The labels by which series are grouped or matched. `Only` stands for `by (…)` and `on (…)`, which list the labels to
+/// use. `Without` stands for `without (…)` and `ignoring (…)`, which list the labels to exclude.
+#[derive(Debug, Clone)]
+pub enum Grouping {
+    Only(Vec<String>),
+    Without(Vec<String>),
+}
+
+#[derive(Debug)]
+pub struct BinaryExpr {
+    pub operator: Operator,
+    pub left: Expr,
+    pub right: Expr,
+    /// Whether a comparison has the modifier `bool`, and so returns 0 or 1 instead of filtering the values.
+    pub is_bool: bool,
+    pub matching: Grouping,
+    pub group_modifier: Option<GroupModifier>,
+}
+
+/// The modifier `group_left (…)` or `group_right (…)` of an operator. It lets many series of one operand match the same
+/// series of the other operand.
+#[derive(Debug)]
+pub struct GroupModifier {
+    pub is_left: bool,
+    /// The labels that each result copies from the "one" side of the many-to-one match.
+    pub copied: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Operator {
+    Arithmetic(fn(f64, f64) -> f64),
+    Comparison(fn(&f64, &f64) -> bool),
+    And,
+    Or,
+    Unless,
+}
+
+impl Expr {
+    pub fn kind(&self) -> Type {
+        match self {
+            Self::Number(_) => Type::Scalar,
+            Self::Text(_) => Type::Text,
+            Self::Range { .. } | Self::Subquery { .. } => Type::Range,
+            Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => Type::Scalar,
+            Self::Binary(it) if it.left.kind() == Type::Scalar => it.right.kind(),
+            _ => Type::Vector,
+        }
+    }
+
+    /// Returns the value of a string argument. The parser has already checked that the argument is a string.
+    pub fn text(&self) -> &str {
+        if let Self::Text(text) = self { text } else { "" }
+    }
+}
+
+impl Grouping {
+    /// Returns the labels by which a series is grouped or matched.
+    pub fn key(&self, labels: &Labels) -> Labels {
+        let is_included = |name: &String| match self {
+            Self::Only(names) => names.contains(name),
+            Self::Without(names) => name != NAME && !names.contains(name),
+        };
+        let included = labels.iter().filter(|(name, _)| is_included(name));
+        included.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+}

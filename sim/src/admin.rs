@@ -1,0 +1,200 @@
+//! Moves leaders, and adds, removes and replaces brokers while the simulated cluster runs, as an operator would. Faults
+//! may occur at the same time.
+//!
+//! A change is requested from one of the brokers, through the code that serves `aklight cluster …`. The simulation does
+//! not limit the time that a change takes. If the broker dies before it responds, the simulation reads the result from
+//! the state of the cluster: a broker has been removed if the metadata lists its id as retired.
+
+use std::sync::Arc;
+
+use aklight_common::BrokerId;
+use aklight_store::{ClusterChange as Order, ClusterView};
+use parking_lot::Mutex;
+
+use crate::host::{CrashKind, Host, SimContext, peer};
+use crate::network::Link;
+use crate::rng::SimRng;
+
+/// The maximum number of brokers in a simulated cluster, removed ones included. A Raft group has at most five voters,
+/// so this allows for two brokers that do not vote.
+const BROKERS_MAX: u64 = 7;
+
+/// A change to the cluster that can be requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdminOp {
+    /// Another broker becomes the leader of a partition or of the metadata.
+    TransferLeader,
+    /// A broker is added.
+    Add,
+    /// A broker is removed.
+    Remove,
+    /// A new broker replaces one that is lost.
+    Replace,
+}
+
+type OutcomeSlot = Arc<Mutex<Option<bool>>>;
+
+/// Acts as an operator: requests changes of the cluster's members and leaders, and starts or removes hosts.
+pub struct ClusterAdmin {
+    rng: SimRng,
+    last_id: u64,
+    /// The requested changes that have no response yet. If a change adds a broker, the second value is the id of that
+    /// broker. The broker is started if the change succeeds.
+    pending: Vec<(OutcomeSlot, Option<u64>)>,
+    /// The number of changes that were requested.
+    pub requested: u64,
+    /// The number of changes that succeeded.
+    pub succeeded: u64,
+}
+
+impl ClusterAdmin {
+    /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
+    #[must_use]
+    pub fn new(seed: u64, last_id: u64) -> Self {
+        let rng = SimRng::for_component(seed, "changes");
+        Self { rng, last_id, pending: Vec::new(), requested: 0, succeeded: 0 }
+    }
+
+    /// Whether a requested change to the cluster still waits for its response.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Requests a change to the cluster from one of the brokers. `corruptible` is the broker, if any, whose disk the
+    /// simulation corrupts. If `corruptible` is set, the other brokers must keep their data. So only `corruptible` can
+    /// be replaced, and a broker is removed only if at least three remain.
+    pub fn request(&mut self, change: AdminOp, corruptible: Option<u64>, hosts: &mut [Host]) {
+        // Changes run one after another, as a careful operator would make them. The exception is moving a leader, which
+        // is harmless at any time.
+        if change != AdminOp::TransferLeader && self.is_pending() {
+            return;
+        }
+        let new_broker =
+            matches!(change, AdminOp::Add | AdminOp::Replace).then_some(self.last_id + 1);
+        if new_broker.is_some_and(|id| id > BROKERS_MAX) {
+            return;
+        }
+        let all: Vec<_> = hosts.iter().map(|host| host.id).collect();
+        let Some(mut subject) = self.rng.pick(&all).copied() else { return };
+        if let Some(corruptible) = corruptible {
+            let views = hosts.iter().filter_map(Host::cluster);
+            let members = views.map(|view| view.brokers.len()).min();
+            if change == AdminOp::Remove && members.is_none_or(|members| members <= 3) {
+                return;
+            }
+            if change == AdminOp::Replace {
+                subject = corruptible;
+            }
+        }
+        if change == AdminOp::Replace
+            && let Some(host) = hosts.iter_mut().find(|host| host.id == subject)
+        {
+            host.crash(CrashKind::PowerLoss);
+            host.is_decommissioned = true;
+        }
+        let group = ["metadata", "partition 0", "partition 1"];
+        let group = self.rng.pick(&group).copied().unwrap_or("metadata");
+        let is_single = hosts.len() == 1;
+        let may_serve = |host: &&Host| (is_single || host.id != subject) && !host.is_paused;
+        let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
+        let Some(target_host) = self.rng.pick(&serving).copied() else { return };
+        let outcome = OutcomeSlot::default();
+        let slot = outcome.clone();
+        let spawned = target_host.spawn(move |store| async move {
+            let subject = BrokerId(subject);
+            let new = BrokerId(new_broker.unwrap_or_default());
+            let address = peer(new.0).address;
+            let command = match change {
+                AdminOp::TransferLeader => {
+                    Order::TransferLeader { group: group.to_owned(), to: subject }
+                }
+                AdminOp::Add => Order::AddBroker { broker: new, peer: address },
+                AdminOp::Remove => Order::RemoveBroker(subject),
+                AdminOp::Replace => {
+                    Order::ReplaceBroker { dead: subject, broker: new, peer: address }
+                }
+            };
+            *slot.lock() = Some(store.change_cluster(command).await.is_ok());
+        });
+        if spawned {
+            self.requested += 1;
+            self.last_id = new_broker.unwrap_or(self.last_id);
+            self.pending.push((outcome, new_broker));
+        }
+    }
+
+    /// Processes the brokers' responses to requests to change the cluster. If a broker was added, its simulated host
+    /// is switched on.
+    ///
+    /// # Errors
+    /// When a host cannot be switched on.
+    pub fn step(&mut self, sim: &SimContext, hosts: &mut Vec<Host>) -> std::io::Result<()> {
+        for (outcome, new_broker) in std::mem::take(&mut self.pending) {
+            let done = *outcome.lock();
+            match (done, new_broker) {
+                (None, _) if Arc::strong_count(&outcome) > 1 => {
+                    self.pending.push((outcome, new_broker))
+                }
+                (Some(true), new_broker) => {
+                    self.succeeded += 1;
+                    if let Some(id) = new_broker {
+                        let peers = hosts.iter().map(|host| host.id).chain([id]).map(peer);
+                        let mut host = Host::new(sim.clone(), id, peers.collect());
+                        for other in hosts.iter() {
+                            sim.net.set_link(id, other.id, Link::default());
+                            sim.net.set_link(other.id, id, Link::default());
+                        }
+                        host.start()?;
+                        hosts.push(host);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Cleans up after membership changes. Drops the host of a removed broker, once the broker has stopped and is no
+    /// longer a voter. Restarts any host that was switched off for a replacement that did not happen. Returns a
+    /// description of the work that is still pending, if there is any.
+    ///
+    /// # Errors
+    /// When a host cannot be switched on.
+    pub fn clean_up(&self, hosts: &mut Vec<Host>) -> std::io::Result<Option<String>> {
+        let retired = |subject: &Host, hosts: &[Host]| {
+            let is_retired =
+                |host: &Host| host.with_node(|n| n.store().is_removed(BrokerId(subject.id)));
+            hosts.iter().any(|host| is_retired(host) == Some(true))
+        };
+        let removed: Vec<_> =
+            hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
+        let is_removed = |host: &Host| removed.contains(&host.id);
+        let has_ended = |host: &Host| is_removed(host) && !host.is_up();
+        // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
+        // fifth of the simulation's running time.
+        if hosts.iter().any(has_ended) {
+            let views: Vec<_> = hosts.iter().filter_map(Host::cluster).collect();
+            hosts.retain(|host| !has_ended(host) || is_needed(host.id, &views));
+        }
+        if self.is_pending() {
+            return Ok(Some("responses to requested changes".to_owned()));
+        }
+        for host in hosts.iter_mut().filter(|host| host.is_decommissioned && !is_removed(host)) {
+            host.is_decommissioned = false;
+            host.start()?;
+        }
+        let remaining = hosts.iter().find(|host| is_removed(host));
+        Ok(remaining
+            .map(|host| format!("broker {}, which was removed, to be needed no more", host.id)))
+    }
+}
+
+/// Whether the broker `id` may still be a voter in any Raft group (a partition or the metadata). Returns false only if
+/// one of the `views` knows the leader of every group, and lists `id` as a voter in no group.
+fn is_needed(id: u64, views: &[ClusterView]) -> bool {
+    let runs_without_it = |view: &ClusterView| {
+        view.groups.iter().all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))
+    };
+    !views.iter().any(runs_without_it)
+}

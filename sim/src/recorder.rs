@@ -1,0 +1,147 @@
+//! Reports events to the test oracle, which checks the guarantees of AKLight. Also assigns the numbers that identify
+//! records, connections and requests in these reports.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use aklight_oracle::{
+    Event, Limits, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent, QueueCounts,
+    RecordCounts, RecordId, Violation,
+};
+use parking_lot::Mutex;
+
+use crate::trace::Trace;
+
+/// The maximum time from the end of all faults until the cluster is healthy, in simulated microseconds. The
+/// limit allows for three delays. Elections take 2 s each, and some have no result. Clients wait 8 s for an
+/// response, and pause before their next attempt. A replica may have to catch up.
+pub const CONVERGE_US_MAX: u64 = 90_000_000;
+
+/// Reports the events of a run to the oracle. Clones share the history.
+#[derive(Clone)]
+pub struct HistoryRecorder {
+    inner: Arc<Mutex<Inner>>,
+    trace: Trace,
+    limits: Limits,
+}
+
+struct Inner {
+    oracle: Oracle,
+    text: String,
+    records: u64,
+    connections: u32,
+    requests: u64,
+    last_ack_us: u64,
+}
+
+impl HistoryRecorder {
+    /// Returns a recorder with an empty history. Brokers must keep each record for `retention_us`.
+    #[must_use]
+    pub fn new(trace: Trace, retention_us: u64) -> Self {
+        let limits = Limits { converge_us_max: CONVERGE_US_MAX, retention_us };
+        let inner = Inner {
+            oracle: Oracle::new(limits),
+            text: String::new(),
+            records: 0,
+            connections: 0,
+            requests: 0,
+            last_ack_us: 0,
+        };
+        Self { inner: Arc::new(Mutex::new(inner)), trace, limits }
+    }
+
+    /// Reports an event to the oracle, and records it in the trace.
+    pub fn observe(&self, event: &Event) {
+        let mut inner = self.inner.lock();
+        if let Event::ProduceCompleted { outcome: ProduceOutcome::Acked(..), at_us, .. } = event {
+            inner.last_ack_us = *at_us;
+        }
+        inner.text.clear();
+        // Writing to a `String` cannot fail.
+        let _ = write!(inner.text, "{event:?}");
+        self.trace.record(&inner.text, &[]);
+        let violations = inner.oracle.violations().len();
+        inner.oracle.observe(event);
+        for found in inner.oracle.violations().iter().skip(violations) {
+            self.trace.log(format_args!("VIOLATION {found}"));
+        }
+    }
+
+    /// Reports that a new record is sent. Returns the id that is assigned to the record.
+    pub fn send(
+        &self,
+        connection: u32,
+        key: u32,
+        topic: u16,
+        sequence: Option<ProducerSequence>,
+    ) -> RecordId {
+        let record = {
+            let mut inner = self.inner.lock();
+            inner.records += 1;
+            RecordId(inner.records - 1)
+        };
+        self.observe(&Event::Sent { record, connection, key, topic, sequence });
+        record
+    }
+
+    /// Reports the result that a producer got for a record.
+    pub fn complete(&self, record: RecordId, outcome: ProduceOutcome) {
+        self.observe(&Event::ProduceCompleted { record, outcome, at_us: self.trace.now_us() });
+    }
+
+    /// Reports an event of a sender or a worker.
+    pub fn queue(&self, event: QueueClientEvent) {
+        self.observe(&Event::Queue(event));
+    }
+
+    /// Returns how many messages of queues were sent, received and finished so far.
+    #[must_use]
+    pub fn queue_counts(&self) -> QueueCounts {
+        self.inner.lock().oracle.queue_counts()
+    }
+
+    /// Returns an id for a new connection.
+    pub fn next_connection_id(&self) -> u32 {
+        let mut inner = self.inner.lock();
+        inner.connections += 1;
+        inner.connections
+    }
+
+    /// Reports that a client requests the end offsets of partitions. Returns a number that identifies the request.
+    /// The caller must include this number when it reports the response.
+    pub fn request_end_offsets(&self) -> u64 {
+        let request_id = {
+            let mut inner = self.inner.lock();
+            inner.requests += 1;
+            inner.requests
+        };
+        self.observe(&Event::EndOffsetsRequested { request_id });
+        request_id
+    }
+
+    /// Returns the simulated time.
+    #[must_use]
+    pub fn now_us(&self) -> u64 {
+        self.trace.now_us()
+    }
+
+    /// Returns how many records were sent, acknowledged and received so far.
+    #[must_use]
+    pub fn counts(&self) -> RecordCounts {
+        self.inner.lock().oracle.counts()
+    }
+
+    /// Returns the time at which a record was last acknowledged.
+    #[must_use]
+    pub fn last_ack_us(&self) -> u64 {
+        self.inner.lock().last_ack_us
+    }
+
+    /// Ends the recording of events. Returns the violations that the test oracle found, and the number of further
+    /// violations that were left out of the list.
+    #[must_use]
+    pub fn finish(&self) -> (Vec<Violation>, u64) {
+        let unused = Oracle::new(self.limits);
+        std::mem::replace(&mut self.inner.lock().oracle, unused).finish()
+    }
+}

@@ -1,0 +1,390 @@
+//! Reports which brokers are alive, which Raft groups they lead, and which entries their replicas of the logs have.
+//!
+//! Every broker requests the status of every other one twice a second. A broker that has not replied for
+//! [`FAILURE_TIMEOUT`] is shown as dead. This result is used only for status pages and for the placement of leaders.
+//! Raft decides by itself which brokers take part.
+//!
+//! The replies also contain the time of the other broker's clock. Timestamps follow the median of all clocks, so with
+//! three or more brokers a single wrong clock has no effect on them (see `timestamp.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::BrokerId;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::faults::{Fault, FaultInjector};
+use super::messages::from_json;
+use crate::events::EventLog;
+use crate::metadata::{FORMAT_VERSION, MetadataStore};
+use crate::partition::Partitions;
+use crate::replication::{GroupId, Peers, RaftGroup, Role, RpcKind};
+use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
+
+/// Pause between two status requests to a broker.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long to wait for the reply to a status request.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a broker may be silent before it is shown as dead. The value is the longest time that an election takes,
+/// plus the pause between two status requests.
+pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// The status of a broker, as it reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrokerStatus {
+    /// The fault that was injected into the broker for testing, if any.
+    #[serde(default)]
+    pub fault: Option<Fault>,
+    /// The version of the broker.
+    #[serde(default)]
+    pub version: String,
+    /// The highest format version of stored data that the broker can read; 0 from releases that do not report it.
+    #[serde(default)]
+    #[serde(rename = "level")]
+    pub format_version: u32,
+    /// The time on the broker's host, in microseconds since the Unix epoch. It is 0 if the broker's release is older
+    /// than 0.1.0.
+    #[serde(default)]
+    pub clock_us: u64,
+    /// Whether the broker that requested this status was removed from the cluster.
+    #[serde(default)]
+    pub removed: bool,
+    /// If the status request named a consumer: whether that consumer is connected to the responding broker.
+    #[serde(default)]
+    pub has_consumer: bool,
+    /// The status of each Raft group of which the broker has a replica.
+    #[serde(default)]
+    pub groups: Vec<GroupStatus>,
+}
+
+/// The status of a broker's replica of a Raft group, as the broker reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStatus {
+    /// The id of the Raft group: 0 for the metadata, 1 for partition 0, and so on.
+    pub group: u32,
+    /// The current Raft term.
+    #[serde(default)]
+    pub term: u64,
+    /// The leader, as far as the broker knows.
+    #[serde(default)]
+    pub leader: Option<u64>,
+    /// Whether the broker itself leads the group.
+    #[serde(default)]
+    #[serde(rename = "leads")]
+    pub is_leader: bool,
+    /// The index of the last entry in the broker's replica of the log.
+    #[serde(default)]
+    pub last: Option<u64>,
+    /// The index of the last entry that the broker knows to be committed.
+    #[serde(default)]
+    pub committed: Option<u64>,
+    /// The brokers that vote.
+    #[serde(default)]
+    pub voters: Vec<u64>,
+    /// The brokers that receive all entries but do not vote.
+    #[serde(default)]
+    pub learners: Vec<u64>,
+    /// Whether the set of voters is being changed.
+    #[serde(default)]
+    #[serde(rename = "changing")]
+    pub membership_changing: bool,
+    /// Whether the set of voters is committed, and not being changed.
+    #[serde(default)]
+    #[serde(rename = "settled")]
+    pub membership_committed: bool,
+    /// The index of the last entry that each broker's replica is known to have. Only leaders report this.
+    #[serde(default)]
+    #[serde(rename = "copies")]
+    pub replicas: BTreeMap<u64, Option<u64>>,
+    /// The offset of the first record that is kept.
+    #[serde(default)]
+    pub start: u64,
+    /// The high watermark: the offset after the last record that readers may see.
+    #[serde(default)]
+    pub end: u64,
+    /// The disk space that the broker's replica of the log takes, in bytes.
+    #[serde(default)]
+    pub bytes: u64,
+    /// The reason why the broker's replica of the log accepts no more writes; `None` if it accepts them.
+    #[serde(default)]
+    pub failed: Option<String>,
+}
+
+/// The last status that was received from a broker.
+#[derive(Debug, Clone)]
+pub struct LastHeartbeat {
+    /// When the status was received.
+    pub at: Instant,
+    /// The start of the current period in which the broker has replied without interruption.
+    pub since: Instant,
+    /// The status.
+    pub status: BrokerStatus,
+    /// An estimate of when the other broker created `status`, by this host's monotonic clock.
+    monotonic_us: u64,
+}
+
+/// Exchanges heartbeats with the other brokers, and tracks which of them are alive.
+pub struct FailureDetector {
+    peers: Arc<Peers>,
+    partitions: Arc<Partitions>,
+    metadata: Arc<MetadataStore>,
+    faults: Arc<FaultInjector>,
+    events: Arc<EventLog>,
+    timestamps: Arc<TimestampGenerator>,
+    heartbeats: Mutex<BTreeMap<BrokerId, LastHeartbeat>>,
+}
+
+impl FailureDetector {
+    /// Creates an instance that has not received the status of any other broker yet.
+    #[must_use]
+    pub fn new(
+        peers: Arc<Peers>,
+        partitions: Arc<Partitions>,
+        metadata: Arc<MetadataStore>,
+        faults: Arc<FaultInjector>,
+        events: Arc<EventLog>,
+        timestamps: Arc<TimestampGenerator>,
+    ) -> Self {
+        Self {
+            peers,
+            partitions,
+            metadata,
+            faults,
+            events,
+            timestamps,
+            heartbeats: Mutex::default(),
+        }
+    }
+
+    /// Returns the status of this broker.
+    #[must_use]
+    pub fn local_status(&self) -> BrokerStatus {
+        let metadata = group_status(self.metadata.group(), self.peers.me());
+        let partitions = self.partitions.iter().map(|partition| GroupStatus {
+            start: partition.start().0,
+            end: partition.end().0,
+            bytes: partition.log.bounds().bytes,
+            ..group_status(partition.group(), self.peers.me())
+        });
+        BrokerStatus {
+            fault: self.faults.current(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            format_version: FORMAT_VERSION,
+            clock_us: self.timestamps.local_clocks_us().0,
+            removed: false,
+            has_consumer: false,
+            groups: std::iter::once(metadata).chain(partitions).collect(),
+        }
+    }
+
+    /// Returns the last status of each other broker, and whether the broker is alive.
+    #[must_use]
+    pub fn heartbeats(&self) -> BTreeMap<BrokerId, (LastHeartbeat, bool)> {
+        let now = Instant::now();
+        let alive = |seen: &LastHeartbeat| now.duration_since(seen.at) < FAILURE_TIMEOUT;
+        let seen = self.heartbeats.lock();
+        seen.iter().map(|(id, seen)| (*id, (seen.clone(), alive(seen)))).collect()
+    }
+
+    /// Returns whether `broker` is alive. Always returns true for this broker itself.
+    #[must_use]
+    pub fn is_alive(&self, broker: BrokerId) -> bool {
+        broker == self.peers.me() || self.alive_for(broker).is_some()
+    }
+
+    /// Returns for how long another broker has replied without a break, or `None` if it does not reply.
+    #[must_use]
+    pub fn alive_for(&self, broker: BrokerId) -> Option<Duration> {
+        let now = Instant::now();
+        let seen = self.heartbeats.lock();
+        let seen = seen.get(&broker)?;
+        (now.duration_since(seen.at) < FAILURE_TIMEOUT).then(|| now.duration_since(seen.since))
+    }
+
+    /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
+    /// broker's own view of the group.
+    #[must_use]
+    pub fn group(&self, id: GroupId) -> GroupStatus {
+        let own = self.local_status().groups.into_iter().find(|group| group.group == id.number());
+        let seen = self.heartbeats().into_values().filter(|(_, alive)| *alive);
+        let reported = seen.flat_map(|(seen, _)| seen.status.groups);
+        latest_leader_status(
+            own.unwrap_or_default(),
+            reported.filter(|reported| reported.group == id.number()),
+        )
+    }
+
+    /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
+    /// the last to learn of its removal.
+    #[must_use]
+    pub fn is_reported_removed(&self) -> bool {
+        self.heartbeats.lock().values().any(|seen| seen.status.removed)
+    }
+
+    /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
+    #[must_use]
+    pub fn is_reported_member(&self, broker: BrokerId) -> bool {
+        let alive_peers = self.heartbeats().into_values().filter(|(_, alive)| *alive);
+        let mut groups = alive_peers.flat_map(|(seen, _)| seen.status.groups);
+        groups.any(|group| group.voters.contains(&broker.0) || group.learners.contains(&broker.0))
+    }
+
+    /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
+    /// counts as a possible voter.
+    #[must_use]
+    pub fn may_be_voter(&self, broker: BrokerId) -> bool {
+        let groups = self.local_status().groups.into_iter().map(|own| own.group);
+        let mut reported = groups.map(|group| self.group(GroupId::from_number(group)));
+        reported.any(|group| {
+            !group.is_leader || !group.membership_committed || group.voters.contains(&broker.0)
+        })
+    }
+
+    /// Requests the status of the other brokers until this broker stops.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let heartbeat_loop = async {
+            let mut was_skewed = false;
+            loop {
+                let others = self.peers.others();
+                let request = others.iter().map(|peer| self.send_heartbeat(peer.id));
+                futures_util::future::join_all(request).await;
+                self.retain_peers(&others.iter().map(|peer| peer.id).collect::<Vec<_>>());
+                was_skewed = self.compare_clocks(was_skewed);
+                sleep(HEARTBEAT_INTERVAL).await;
+            }
+        };
+        stop.run_until_cancelled(heartbeat_loop).await;
+    }
+
+    /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
+    /// warning when the clock has just become wrong.
+    fn compare_clocks(&self, was_skewed: bool) -> bool {
+        let alive = self
+            .heartbeats()
+            .into_values()
+            .filter(|(seen, alive)| *alive && seen.status.clock_us > 0);
+        let clocks: Vec<_> =
+            alive.map(|(seen, _)| (seen.status.clock_us, seen.monotonic_us)).collect();
+        let ahead_us = self.timestamps.sync_with_peers(&clocks);
+        let is_skewed = ahead_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
+        if is_skewed && !was_skewed {
+            let minutes = ahead_us.unsigned_abs() / 60_000_000;
+            let side = if ahead_us > 0 { "ahead of" } else { "behind" };
+            let text = format!(
+                "the clock of this host is {minutes} minutes {side} the other brokers' clocks: correct it; until then, records get the time of the other brokers"
+            );
+            self.events.warn("clock", text);
+        }
+        is_skewed
+    }
+
+    async fn send_heartbeat(&self, broker: BrokerId) {
+        let sent_us = self.timestamps.local_clocks_us().1;
+        let request =
+            self.peers.call(broker, GroupId::Metadata, RpcKind::Status, Bytes::new(), RPC_TIMEOUT);
+        let response = request.await.and_then(|body| from_json::<BrokerStatus>(&body));
+        let now = Instant::now();
+        // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
+        let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
+        match response {
+            Ok(status) => {
+                let mut seen = self.heartbeats.lock();
+                let before = seen.get(&broker);
+                let recent = before.filter(|seen| now.duration_since(seen.at) < FAILURE_TIMEOUT);
+                let since = recent.map_or(now, |seen| seen.since);
+                let has_recovered = recent.is_none();
+                seen.insert(broker, LastHeartbeat { at: now, since, status, monotonic_us });
+                drop(seen);
+                if has_recovered {
+                    self.events.info("alive", format!("broker {broker} is alive"));
+                }
+            }
+            Err(error) => {
+                tracing::debug!(%broker, %error, "a broker does not report its state");
+                let was_alive = self.heartbeats.lock().get(&broker).is_some_and(|seen| {
+                    let elapsed = now.duration_since(seen.at);
+                    elapsed >= FAILURE_TIMEOUT
+                        && elapsed < FAILURE_TIMEOUT + HEARTBEAT_INTERVAL + RPC_TIMEOUT
+                });
+                if was_alive {
+                    self.events.warn("dead", format!("broker {broker} is unreachable: {error}"));
+                }
+            }
+        }
+    }
+
+    fn retain_peers(&self, peers: &[BrokerId]) {
+        self.heartbeats.lock().retain(|broker, _| peers.contains(broker));
+    }
+}
+
+/// Picks the most current status of a Raft group from this broker's view (`own`) and the other brokers' reports
+/// (`reported`). A former leader that was cut off may still claim to lead, so the leader with the newest term wins.
+/// Returns `own` if no leader reports a term at least as new as this broker's.
+pub(crate) fn latest_leader_status(
+    own: GroupStatus,
+    reported: impl Iterator<Item = GroupStatus>,
+) -> GroupStatus {
+    let leader =
+        reported.filter(|reported| reported.is_leader).max_by_key(|reported| reported.term);
+    match leader {
+        Some(reported)
+            if reported.term > own.term || (reported.term == own.term && !own.is_leader) =>
+        {
+            reported
+        }
+        _ => own,
+    }
+}
+
+fn group_status(group: &RaftGroup, me: BrokerId) -> GroupStatus {
+    let view = group.view();
+    let numbers = |ids: &std::collections::BTreeSet<BrokerId>| ids.iter().map(|id| id.0).collect();
+    GroupStatus {
+        group: group.id().number(),
+        term: view.term.0,
+        leader: view.role.leader(me).map(|id| id.0),
+        is_leader: matches!(view.role, Role::Leader(_)),
+        last: view.last.map(|index| index.0),
+        committed: view.committed.map(|index| index.0),
+        voters: numbers(&view.members.voters),
+        learners: numbers(&view.members.learners),
+        membership_changing: view.members.changing,
+        membership_committed: view.members.committed && !view.members.changing,
+        replicas: view
+            .replicas
+            .iter()
+            .map(|(id, last)| (id.0, last.map(|index| index.0)))
+            .collect(),
+        failed: group.status().failed,
+        ..GroupStatus::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leader_with_the_highest_term_wins() {
+        let status = |leader, leads, term| {
+            let leader = Some(leader);
+            GroupStatus { leader, is_leader: leads, term, ..GroupStatus::default() }
+        };
+        let leader_of = |own, reported: &[GroupStatus]| {
+            latest_leader_status(own, reported.iter().cloned()).leader
+        };
+        let (isolated, leads) = (status(1, true, 3), status(2, true, 4));
+        assert_eq!(leader_of(status(1, false, 3), &[isolated.clone(), leads.clone()]), Some(2));
+        assert_eq!(leader_of(isolated.clone(), std::slice::from_ref(&leads)), Some(2));
+        assert_eq!(leader_of(leads, std::slice::from_ref(&isolated)), Some(2));
+        assert_eq!(leader_of(status(2, false, 4), &[isolated, status(9, false, 7)]), Some(2));
+    }
+}

@@ -1,0 +1,443 @@
+//! Repairs a corrupt log with entries from other brokers, before the local replica rejoins its Raft group.
+//!
+//! When a log is opened, it may turn out to be corrupt, or to lack entries that this broker has acknowledged. The log
+//! is then closed again, and this broker does not vote in the log's Raft group. If a broker with such a log were
+//! elected, it would lead with fewer entries than were acknowledged.
+//!
+//! A range of lost entries is called a gap. The entries of each gap are fetched from a broker that knows them to be
+//! committed, because committed entries are the same on every broker. The entry before the gap is fetched too, because
+//! it shows whether the two logs are the same up to there. The entries are written into the gap, and the log is opened
+//! again. The corrupt bytes are kept in a separate file as evidence.
+//!
+//! Retention may have deleted the entries of a gap on the other brokers. This replica then takes over the snapshot of
+//! one of them, and deletes those entries too.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{BrokerId, RaftIndex};
+use aklight_log::{Batch, Corruption, Disk, LogPosition, MissingTail, RepairError, RepairReport};
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::messages::{FetchEntriesRequest, to_json};
+use crate::events::EventLog;
+use crate::message::{get_bytes, verify_checksum};
+use crate::replication::{
+    GroupId, PeerError, Peers, RpcKind, decode_entries, end_of_snapshot, spawn_blocking_io,
+};
+
+/// How long to wait for one reply, which may hold some MiB from another broker's disk.
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Pause between two rounds of requests for lost entries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many bytes of entries are fetched for one repair pass over the corrupt log. Each pass reads the whole log and
+/// rewrites every corrupt segment, so it should repair many corrupt ranges at once.
+const FETCH_BYTES: usize = 32 << 20;
+
+/// The maximum number of corrupt ranges that are repaired in one write to a log. Without this limit, a log with
+/// thousands of corrupt ranges would get no repair until the entries for all ranges were fetched.
+const GAPS_MAX: usize = 1000;
+
+/// How long a repair waits for brokers that do not respond, if all responding brokers have purged the lost entries. A
+/// broker that is only restarting may still have these entries.
+const UNREACHABLE_GRACE: Duration = Duration::from_secs(30);
+
+/// How often a broker that cannot repair its log reports what it waits for.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Repairs corrupt logs with entries from other brokers, while the logs are closed.
+pub struct ReplicaRepair<'a> {
+    /// The disk that holds the logs.
+    pub disk: &'a Arc<dyn Disk>,
+    /// The other brokers, which may have the lost entries.
+    pub peers: &'a Peers,
+    /// Where progress is reported.
+    pub events: &'a EventLog,
+    /// The index of the first entry that this broker does not know to be committed.
+    pub committed: RaftIndex,
+}
+
+impl ReplicaRepair<'_> {
+    /// Repairs the log of a Raft group, however long the other brokers take to reply.
+    ///
+    /// # Errors
+    /// When this broker's own disk fails.
+    pub async fn repair(&self, id: GroupId, dir: &Path) -> Result<(), RepairError> {
+        let (started, mut last_logged_at) = (Instant::now(), None::<Instant>);
+        // The repair fetches the corrupt entries from another broker, plus `overlap` entries before the first corrupt
+        // range. Comparing these extra entries shows where this log and the other broker's log diverge.
+        let mut overlap = 1;
+        // After a failed repair, `failed_attempt` holds which entries were used and why the repair failed. The repair
+        // is not repeated with identical entries, because each attempt reads the whole log.
+        let mut failed_attempt = None;
+        // Calling `write` with no entries just lists the corrupt ranges. That reads the whole log, so the list is
+        // refreshed only after an attempted repair.
+        let mut report = self.write(dir, Vec::new()).await?;
+        while !report.remaining.is_empty() {
+            let reason = match self.fetch(id, &report, overlap).await {
+                Ok(fetched) => {
+                    let attempt = (overlap, fetched[0].gap.clone(), fetched[0].last_index());
+                    match &failed_attempt {
+                        Some((previous, reason)) if *previous == attempt => String::clone(reason),
+                        _ => match self.try_repair(id, dir, &fetched).await? {
+                            RepairOutcome::Repaired => {
+                                (overlap, failed_attempt) = (1, None);
+                                report = self.write(dir, Vec::new()).await?;
+                                continue;
+                            }
+                            RepairOutcome::Diverged => {
+                                overlap = overlap.saturating_mul(2);
+                                continue;
+                            }
+                            RepairOutcome::Failed(reason) => {
+                                failed_attempt = Some((attempt, reason.clone()));
+                                // More of the log may have become unreadable, so it is searched for corruption again.
+                                // When `write` gets an empty list, it does this search without repairing anything.
+                                report = self.write(dir, Vec::new()).await?;
+                                reason
+                            }
+                        },
+                    }
+                }
+                Err(reason) => reason,
+            };
+            let range = self.repair_range(&report, &report.remaining[0], overlap);
+            if self.skip_purged(id, dir, &range, started.elapsed() < UNREACHABLE_GRACE).await? {
+                (overlap, failed_attempt) = (1, None);
+                report = self.write(dir, Vec::new()).await?;
+                continue;
+            }
+            let now = Instant::now();
+            if last_logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
+                last_logged_at = Some(now);
+                self.events.warn(
+                    "mend",
+                    format!(
+                        "{id} is corrupt on this broker, and the replica stays offline until another broker has sent the lost entries: {reason}; if this broker has the only replica, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
+                        self.peers.me()
+                    ),
+                );
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Tries to repair the log with the entries that were fetched from other brokers.
+    async fn try_repair(
+        &self,
+        id: GroupId,
+        dir: &Path,
+        fetched: &[FetchedEntries],
+    ) -> Result<RepairOutcome, RepairError> {
+        let runs = fetched.iter().map(|entries| entries.batches.clone());
+        match self.write(dir, runs.collect()).await {
+            Ok(report) if !report.repaired.is_empty() => {
+                self.report_repaired(id, fetched, &report);
+                Ok(RepairOutcome::Repaired)
+            }
+            Ok(_) => Ok(RepairOutcome::Failed(
+                "the entries of the other brokers repair nothing".to_owned(),
+            )),
+            Err(RepairError::Diverged(_)) => Ok(RepairOutcome::Diverged),
+            Err(error @ (RepairError::Open(_) | RepairError::Io { .. })) => Err(error),
+            Err(_) if !fetched[0].is_complete => {
+                let (from, upto) = (fetched[0].from, fetched[0].last_index());
+                let reason =
+                    format!("broker {from} has no committed entries after entry {upto} yet");
+                Ok(RepairOutcome::Failed(reason))
+            }
+            Err(error) => Ok(RepairOutcome::Failed(error.to_string())),
+        }
+    }
+
+    /// Handles lost entries that no broker can send because all have deleted (purged) the first one. This log is then
+    /// purged too, up to the earliest point at which another broker's log begins. Returns whether the log was purged.
+    /// Brokers that lag or do not respond are ignored, unless `needs_all` is set.
+    async fn skip_purged(
+        &self,
+        id: GroupId,
+        dir: &Path,
+        range: &RepairRange<'_>,
+        needs_all: bool,
+    ) -> Result<bool, RepairError> {
+        let mut snapshots = Vec::new();
+        for peer in self.peers.others() {
+            match self.fetch_snapshot(peer.id, id, range).await {
+                Ok(Some((last, state))) => snapshots.push((last, state, peer.id)),
+                Err(_) if !needs_all => {}
+                Ok(None) | Err(_) => return Ok(false),
+            }
+        }
+        let Some((last, state, peer)) = snapshots.into_iter().min() else { return Ok(false) };
+        self.on_disk(dir, move |disk, dir| aklight_log::advance_start(disk, dir, last, &state))
+            .await?;
+        let text = format!(
+            "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the corrupt records",
+            last.end_offset
+        );
+        self.events.info("mend", text);
+        Ok(true)
+    }
+
+    /// Fetches the snapshot of the broker `peer`. Returns the last entry that it covers, and the snapshot itself.
+    /// Returns `None` if `peer` still has the first requested entry.
+    async fn fetch_snapshot(
+        &self,
+        peer: BrokerId,
+        id: GroupId,
+        range: &RepairRange<'_>,
+    ) -> Result<Option<(LogPosition, Bytes)>, PeerError> {
+        let body = to_json(&FetchEntriesRequest { from: range.from, to: range.end() })?;
+        let response = self.peers.call(peer, id, RpcKind::FetchSnapshot, body, RPC_TIMEOUT).await?;
+        let state = verify_checksum(response).and_then(|mut response| get_bytes(&mut response));
+        let state = state.map_err(|error| PeerError::Refused(error.to_string()))?;
+        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= range.from);
+        Ok(last.map(|last| (last, state)))
+    }
+
+    async fn write(&self, dir: &Path, runs: Vec<Vec<Batch>>) -> Result<RepairReport, RepairError> {
+        let committed = self.committed;
+        self.on_disk(dir, move |disk, dir| aklight_log::repair(disk, dir, &runs, committed)).await
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        dir: &Path,
+        work: impl FnOnce(&dyn Disk, &Path) -> Result<T, RepairError> + Send + 'static,
+    ) -> Result<T, RepairError> {
+        let (disk, dir) = (self.disk.clone(), dir.to_owned());
+        // `spawn_blocking_io` expects an `io::Result`, so the result of the work is wrapped in another `Ok`.
+        let report = spawn_blocking_io(move || Ok(work(&*disk, &dir))).await;
+        report.unwrap_or_else(|source| {
+            let path = "the log".into();
+            Err(RepairError::Io { operation: "mend", path, source })
+        })
+    }
+
+    /// Fetches the entries of the log's first few corrupt ranges from other brokers. A range is normally used only if a
+    /// single broker supplies all of its entries. The first range is an exception: even a part of it is useful, because
+    /// it can show that this log holds entries that a later leader has overwritten.
+    async fn fetch(
+        &self,
+        id: GroupId,
+        report: &RepairReport,
+        overlap: u64,
+    ) -> Result<Vec<FetchedEntries>, String> {
+        let (mut fetched, mut bytes) = (Vec::new(), 0);
+        let mut reason = "no other broker is known".to_owned();
+        // The brokers that did not reply. They are skipped for the next gap, because each request would wait for its
+        // timeout.
+        let mut unreachable = BTreeSet::new();
+        for gap in report.remaining.iter().take(GAPS_MAX) {
+            let overlap = if fetched.is_empty() { overlap } else { 1 };
+            let range = self.repair_range(report, gap, overlap);
+            let mut entries: Option<FetchedEntries> = None;
+            for peer in self.peers.others() {
+                if unreachable.contains(&peer.id) {
+                    continue;
+                }
+                match self.fetch_from(peer.id, id, &range).await {
+                    Ok(more)
+                        if entries
+                            .as_ref()
+                            .is_none_or(|previous| previous.last_index() < more.last_index()) =>
+                    {
+                        entries = Some(more);
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        if !matches!(error, PeerError::Refused(_)) {
+                            unreachable.insert(peer.id);
+                        }
+                        reason = format!("broker {} {error}", peer.id);
+                    }
+                }
+                if entries.as_ref().is_some_and(|entries| entries.is_complete) {
+                    break;
+                }
+            }
+            // Stop at a corrupt range that no broker can send in full, because a request for the next range would
+            // probably time out. The entries that did arrive (`entries`) are kept only if this is the first corrupt
+            // range.
+            let Some(entries) = entries.filter(|f| f.is_complete || fetched.is_empty()) else {
+                break;
+            };
+            bytes += entries.batches.iter().map(|batch| batch.body.len()).sum::<usize>();
+            let is_last = !entries.is_complete || bytes >= FETCH_BYTES;
+            fetched.push(entries);
+            if is_last {
+                break;
+            }
+        }
+        if fetched.is_empty() { Err(reason) } else { Ok(fetched) }
+    }
+
+    fn repair_range<'a>(
+        &self,
+        report: &RepairReport,
+        gap: &'a Corruption,
+        overlap: u64,
+    ) -> RepairRange<'a> {
+        // Up to `overlap` entries before the gap are fetched too, to compare this log with the other broker's.
+        // Committed entries are left out of this comparison, because they are the same on every broker.
+        let first = report.first.max(self.committed).min(gap.from_index);
+        RepairRange {
+            gap,
+            missing_tail: report.missing_tail.filter(|lost| lost.from_index == gap.from_index),
+            first: first.0,
+            from: gap.from_index.0.saturating_sub(overlap).max(first.0),
+        }
+    }
+
+    /// Requests from `peer` the entries that this broker has lost, and returns those that `peer` has. If `peer` has
+    /// none of them, returns earlier entries instead, so that the two logs can be compared.
+    async fn fetch_from(
+        &self,
+        peer: BrokerId,
+        id: GroupId,
+        range: &RepairRange<'_>,
+    ) -> Result<FetchedEntries, PeerError> {
+        let RepairRange { gap, first, .. } = *range;
+        let mut from = range.from;
+        loop {
+            let batches = self.fetch_entries(peer, id, range, from).await?;
+            if !batches.is_empty() {
+                let is_complete = range.covers_gap(&batches);
+                return Ok(FetchedEntries { gap: gap.clone(), from: peer, batches, is_complete });
+            }
+            if from == first {
+                return Err(PeerError::Refused(format!(
+                    "it has no committed entries from entry {from} on yet"
+                )));
+            }
+            let overlap = gap.from_index.0 - from;
+            from = gap.from_index.0.saturating_sub(2 * overlap.max(1)).max(first);
+        }
+    }
+
+    async fn fetch_entries(
+        &self,
+        peer: BrokerId,
+        id: GroupId,
+        range: &RepairRange<'_>,
+        from: u64,
+    ) -> Result<Vec<Batch>, PeerError> {
+        let mut batches: Vec<Batch> = Vec::new();
+        loop {
+            let next = batches.last().map_or(from, |last| last.header.index.0 + 1);
+            if next >= range.end() || range.covers_tail(&batches) {
+                return Ok(batches);
+            }
+            let body = to_json(&FetchEntriesRequest { from: next, to: range.end() })?;
+            let response =
+                match self.peers.call(peer, id, RpcKind::FetchEntries, body, RPC_TIMEOUT).await {
+                    // All lost entries have arrived, so the error is ignored. This request was only for the entry after
+                    // them, which the repair does not need and which may be corrupt on the other broker.
+                    Err(_) if range.covers_gap(&batches) => return Ok(batches),
+                    response => response?,
+                };
+            let more = decode_entries(response).map_err(|e| PeerError::Refused(e.to_string()))?;
+            if more.is_empty() {
+                return Ok(batches);
+            }
+            batches.extend(more);
+            let enough = (1..=batches.len()).find(|n| range.covers_tail(&batches[..*n]));
+            batches.truncate(enough.unwrap_or(batches.len()));
+        }
+    }
+
+    fn report_repaired(&self, id: GroupId, fetched: &[FetchedEntries], report: &RepairReport) {
+        if let Some(index) = report.replaced {
+            let text = format!(
+                "{id}: the entries from {index} on were never committed, and the cluster has replaced them while this broker was down: they are deleted"
+            );
+            self.events.info("mend", text);
+        }
+        for gap in &report.repaired {
+            let Some(entries) = fetched.iter().find(|entries| entries.gap == *gap) else {
+                continue;
+            };
+            self.events.info(
+                "mend",
+                format!(
+                    "{id}: {} is repaired: offsets {} to {} (exclusive) were copied from broker {}; the corrupt bytes are kept in {}",
+                    gap.segment.display(),
+                    gap.from,
+                    gap.resume,
+                    entries.from,
+                    gap.file.display(),
+                ),
+            );
+        }
+    }
+}
+
+/// The result of an attempt to repair a log with fetched entries.
+enum RepairOutcome {
+    /// At least one corrupt range of the log was repaired.
+    Repaired,
+    /// This log and the other broker's log diverge before the fetched entries, so earlier entries must be fetched too.
+    Diverged,
+    /// Nothing was repaired, for this reason.
+    Failed(String),
+}
+
+/// The lost entries that this broker requests from another broker to repair one corrupt range of its log.
+struct RepairRange<'a> {
+    gap: &'a Corruption,
+    /// Set if the lost entries were at the end of the log. A later leader may have replaced such entries with others.
+    missing_tail: Option<MissingTail>,
+    /// The earliest entry that may be fetched to compare this log with another broker's log.
+    first: u64,
+    /// The first entry to fetch. If possible, it precedes the lost entries, so that this log can be compared with the
+    /// other broker's. It is never before `first`.
+    from: u64,
+}
+
+impl RepairRange<'_> {
+    /// Returns the exclusive end of the range of entries to fetch. The range extends one entry past the lost entries,
+    /// or has no limit if they were at the end of the log. The other broker sends only the committed entries of the
+    /// range.
+    fn end(&self) -> u64 {
+        if self.missing_tail.is_some() { u64::MAX } else { self.gap.resume_index.0 + 1 }
+    }
+
+    /// Returns whether `batches` can replace the entries that were lost at the end of this broker's log. They can if
+    /// their last entry is at least as up to date as the last lost entry, by Raft's comparison of term and index.
+    fn covers_tail(&self, batches: &[Batch]) -> bool {
+        let last = batches.last().map(|batch| batch.header);
+        self.missing_tail
+            .zip(last)
+            .is_some_and(|(lost, last)| (last.term, last.index) >= (lost.term, lost.upto_index))
+    }
+
+    /// Returns whether `batches` reaches the end of the range of entries that this broker has lost.
+    fn covers_gap(&self, batches: &[Batch]) -> bool {
+        let next = batches.last().map(|batch| batch.header.index.next());
+        match self.missing_tail {
+            Some(_) => self.covers_tail(batches),
+            None => next >= Some(self.gap.resume_index),
+        }
+    }
+}
+
+/// The entries that repair one corrupt range of a log, and the broker that sent them.
+struct FetchedEntries {
+    gap: Corruption,
+    from: BrokerId,
+    /// The fetched entries, at least one batch.
+    batches: Vec<Batch>,
+    is_complete: bool,
+}
+
+impl FetchedEntries {
+    fn last_index(&self) -> RaftIndex {
+        self.batches.last().map_or(RaftIndex(0), |batch| batch.header.index)
+    }
+}

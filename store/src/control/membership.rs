@@ -1,0 +1,531 @@
+//! Changes that users request of a cluster: add, remove or replace a broker, transfer leadership, or inject a fault.
+//!
+//! Any broker accepts these requests. It first waits until it knows everything that is committed to the metadata. If
+//! the change cannot be made safely, the broker refuses it and gives the reason. Otherwise it writes a command to the
+//! metadata, and the leaders of the Raft groups carry the command out (the reconciler). If the result can be observed,
+//! the broker replies only when the change is complete.
+//!
+//! Invariants: a broker id is never used for two disks; a change never leaves a cluster without a majority of live
+//! brokers; repeating a request does no harm.
+//!
+//! Authorization is not done here: every request comes through the store handle, which checks permissions.
+
+use std::fmt;
+use std::time::Duration;
+
+use aklight_common::{BrokerId, PartitionId};
+use tokio::time::{sleep, timeout};
+
+use super::consumers::delete_consumer;
+use super::quorum::{check_quorum_without, is_reachable, list};
+use super::view::group_ids;
+use crate::cluster::{Fault, SLOW_MS_MAX, TransferLeaderRequest, faults_disabled_message, to_json};
+use crate::error::StoreError;
+use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
+use crate::replication::{GroupId, PeerError, RaftGroup, Role, RpcKind};
+use crate::store::Store;
+
+/// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
+/// allows for a change that takes several steps, because the reconciler carries out one step per second.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a request to change the cluster waits for this broker to have the newest metadata. The broker needs that
+/// metadata to decide whether the change is safe.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long to wait for another broker's reply.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long to wait for the chosen broker to become the leader before the transfer is requested again. The
+/// retry is needed because a request can fail: another broker may have become the leader in the meantime, or
+/// the chosen broker may not have all entries yet.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Pause between two checks whether a change is complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The maximum length of `HOST:PORT`. A name in the DNS has at most 253 bytes.
+const ADDRESS_BYTES_MAX: usize = 260;
+
+type ChangeResult = Result<String, StoreError>;
+
+/// A change of the cluster that a user requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClusterChange {
+    /// Expect a new broker at the address `peer`. It becomes a member when it is first started.
+    AddBroker {
+        /// The id of the new broker. It must never have been used before.
+        broker: BrokerId,
+        /// The broker's address for other brokers, as `HOST:PORT`.
+        peer: String,
+    },
+    /// Permanently remove a broker from the cluster.
+    RemoveBroker(BrokerId),
+    /// Replace a lost broker with a new one.
+    ReplaceBroker {
+        /// The lost broker.
+        dead: BrokerId,
+        /// The id of the new broker. It must never have been used before.
+        broker: BrokerId,
+        /// The address at which other brokers reach the new broker, as `HOST:PORT`.
+        peer: String,
+    },
+    /// Make a broker the leader of a Raft group (a partition or the metadata). It also becomes the preferred leader,
+    /// which gets the leadership back whenever it can lead.
+    TransferLeader {
+        /// The name of the Raft group: `state`, or `partition` and its number.
+        group: String,
+        /// The new leader.
+        to: BrokerId,
+    },
+    /// Inject a fault into a broker, or clear it.
+    InjectFault {
+        /// The broker.
+        broker: BrokerId,
+        /// The fault: `dead`, `isolate` or `slow`. The value `alive` ends the current fault.
+        fault: String,
+        /// The delay of each message in milliseconds, if the fault is `slow`.
+        ms: Option<u64>,
+    },
+    /// Delete the positions of a persistent consumer.
+    DeleteConsumer(String),
+}
+
+impl fmt::Display for ClusterChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AddBroker { broker, peer } => write!(f, "add broker {broker} at {peer:?}"),
+            Self::RemoveBroker(broker) => write!(f, "remove broker {broker}"),
+            Self::ReplaceBroker { dead, broker, peer } => {
+                write!(f, "replace broker {dead} by broker {broker} at {peer:?}")
+            }
+            Self::TransferLeader { group, to } => write!(f, "let broker {to} lead {group:?}"),
+            Self::InjectFault { broker, fault, .. } => {
+                write!(f, "set the fault of broker {broker} to {fault:?}")
+            }
+            Self::DeleteConsumer(id) => write!(f, "forget the consumer {id:?}"),
+        }
+    }
+}
+
+/// Changes the cluster as a user requests. Returns what was done, as a sentence.
+///
+/// # Errors
+/// When the change is invalid, is not allowed now, or is not complete in time.
+pub async fn apply_change(store: &Store, change: ClusterChange) -> ChangeResult {
+    match change {
+        ClusterChange::AddBroker { broker, peer } => add(store, broker, &peer).await,
+        ClusterChange::RemoveBroker(broker) => remove(store, broker).await,
+        ClusterChange::ReplaceBroker { dead, broker, peer } => {
+            replace(store, dead, broker, &peer).await
+        }
+        ClusterChange::TransferLeader { group, to } => transfer_leader(store, &group, to).await,
+        ClusterChange::InjectFault { broker, fault: name, ms } => {
+            inject_fault(store, broker, &name, ms).await
+        }
+        ClusterChange::DeleteConsumer(id) => delete_consumer(store, &id).await,
+    }
+}
+
+/// Registers a new broker. It becomes a member when it is first started.
+///
+/// # Errors
+/// When its id or address cannot be used, or no majority replies.
+async fn add(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
+    let hint = register_broker(store, broker, peer).await?;
+    Ok(format!("broker {broker} is expected at {peer}. {hint}"))
+}
+
+/// Permanently removes a broker from the cluster.
+///
+/// # Errors
+/// When too few brokers would be left, or no majority replies.
+async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
+    metadata_barrier(store).await?;
+    if member_status(store, broker) == MemberStatus::Removed {
+        // The broker was removed by an earlier request. Wait until the removal is complete.
+        wait_until_removed(store, broker).await?;
+        return Ok(removed_message(broker));
+    }
+    let info = find_broker(store, broker)?;
+    if broker == store.broker {
+        return Err(StoreError::Refused(format!(
+            "broker {broker} cannot remove itself: send this request to another broker of the cluster"
+        )));
+    }
+    if !info.incarnation.is_empty() {
+        check_quorum_without(store, broker).await.map_err(StoreError::Refused)?;
+    }
+    decommission(store, broker).await?;
+    Ok(removed_message(broker))
+}
+
+fn removed_message(broker: BrokerId) -> String {
+    format!(
+        "broker {broker} is removed, and its id is never reused. If it is still running, it stops by itself. Its --data-dir is no longer needed"
+    )
+}
+
+/// Replaces a lost broker with a new one.
+///
+/// # Errors
+/// Fails in the same cases as [`add`] and [`remove`], and when the broker to be replaced is alive.
+async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) -> ChangeResult {
+    if dead == broker {
+        return Err(StoreError::Invalid(format!(
+            "broker {dead} cannot replace itself: give the new broker an id that was never used"
+        )));
+    }
+    metadata_barrier(store).await?;
+    let is_gone = member_status(store, dead) == MemberStatus::Removed
+        && matches!(member_status(store, broker), MemberStatus::Expected);
+    if !is_gone {
+        find_broker(store, dead)?;
+        if is_reachable(store, dead).await {
+            return Err(StoreError::Refused(format!(
+                "broker {dead} is alive: stop it first, or keep it until the new one has caught up (cluster add {broker}@{peer}, then cluster remove {dead})"
+            )));
+        }
+        check_quorum_without(store, dead).await.map_err(StoreError::Refused)?;
+    }
+    let hint = register_broker(store, broker, peer).await?;
+    if !is_gone {
+        decommission(store, dead).await?;
+    }
+    Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
+}
+
+/// Makes a broker the leader of a Raft group. The broker also becomes the group's preferred leader: if it loses the
+/// leadership, it gets it back as soon as it can lead again.
+///
+/// # Errors
+/// When the broker cannot be the group's leader, or does not become the leader in time.
+async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResult {
+    let id = parse_group(store, group)?;
+    metadata_barrier(store).await?;
+    find_broker(store, to)?;
+    let status = store.failure_detector.group(id);
+    if !status.voters.contains(&to.0) {
+        return Err(StoreError::Refused(format!(
+            "broker {to} has no vote in {id} and cannot lead it; the brokers with a vote are {}",
+            list(&status.voters)
+        )));
+    }
+    if !store.failure_detector.is_alive(to) {
+        return Err(StoreError::Refused(format!(
+            "broker {to} is unreachable and cannot lead {id} now: start it, or choose another"
+        )));
+    }
+    let prefer = MetadataCommand::SetPreferredLeader { group: id.number(), broker: to.0 };
+    store.metadata.write(&prefer).await?;
+    store.events.info("control", format!("{id}: broker {to} is to become the leader"));
+    let transferred = async {
+        while !leads_within(store, id, to, Duration::ZERO).await {
+            if let Err(error) = request_transfer(store, id, to).await {
+                tracing::warn!(group = %id, %to, %error, "the leadership is not transferred yet");
+            }
+            if leads_within(store, id, to, TRANSFER_RETRY_INTERVAL).await {
+                break;
+            }
+        }
+    };
+    timeout(CHANGE_TIMEOUT, transferred).await.map_err(|_| {
+        StoreError::Unavailable(format!(
+            "broker {to} does not lead {id} yet; the request is stored, and the broker becomes the leader when it has caught up"
+        ))
+    })?;
+    Ok(format!("broker {to} leads {id}"))
+}
+
+/// Injects a fault into a broker, or clears it: `dead`, `alive`, `isolate`, `slow`.
+///
+/// # Errors
+/// When that broker does not allow faults, or cannot be reached.
+async fn inject_fault(
+    store: &Store,
+    broker: BrokerId,
+    fault: &str,
+    ms: Option<u64>,
+) -> ChangeResult {
+    let fault = parse_fault(fault, ms)?;
+    if broker == store.broker {
+        if !store.faults.is_enabled() {
+            return Err(StoreError::Forbidden(faults_disabled_message(broker)));
+        }
+        store.faults.set(fault);
+    } else {
+        find_broker(store, broker)?;
+        let body = to_json(&fault).map_err(|e| StoreError::Invalid(e.to_string()))?;
+        let call = store.peers.call(broker, GroupId::Metadata, RpcKind::Fault, body, RPC_TIMEOUT);
+        call.await.map_err(|error| match error {
+            PeerError::Refused(text) if text == faults_disabled_message(broker) => {
+                StoreError::Forbidden(text)
+            }
+            error => StoreError::Unavailable(format!(
+                "broker {broker} {error}: send the request to that broker's own HTTP port"
+            )),
+        })?;
+    }
+    let text = match fault {
+        Some(fault) => format!("fault injected on broker {broker}: {fault}"),
+        None => format!("fault cleared on broker {broker}"),
+    };
+    store.events.warn("fault", text.clone());
+    Ok(text)
+}
+
+/// Waits until this broker knows everything that was committed to the metadata so far.
+async fn metadata_barrier(store: &Store) -> Result<(), StoreError> {
+    let result = store.metadata.group().barrier(BARRIER_TIMEOUT).await;
+    result.map_err(|error| {
+        StoreError::Unavailable(format!(
+            "the cluster's metadata cannot be read now ({error}): check that a majority of the brokers is running"
+        ))
+    })
+}
+
+fn member_status(store: &Store, broker: BrokerId) -> MemberStatus {
+    store.metadata.state().member_status(broker, "")
+}
+
+/// Returns what the metadata holds about a broker, or an error if the broker is not in the cluster.
+fn find_broker(store: &Store, broker: BrokerId) -> Result<BrokerInfo, StoreError> {
+    let mut brokers = store.metadata.state().brokers();
+    let ids: Vec<_> = brokers.keys().map(|id| id.0).collect();
+    brokers.remove(&broker).ok_or_else(|| {
+        let what = match member_status(store, broker) {
+            MemberStatus::Removed => "was removed from this cluster",
+            _ => "does not belong to this cluster",
+        };
+        StoreError::Refused(format!("broker {broker} {what}; its brokers: {}", list(&ids)))
+    })
+}
+
+/// Registers a broker that will join the cluster. Returns instructions for starting that broker. Repeating the
+/// call does no harm.
+async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
+    validate_new_broker(broker, peer)?;
+    metadata_barrier(store).await?;
+    let brokers = store.metadata.state().brokers();
+    if brokers.get(&store.broker).is_none_or(|own| own.peer.is_empty()) {
+        return Err(StoreError::Refused(format!(
+            "broker {} was started without --peers, so no other broker can reach it: start it again with --peers {}@HOST:PORT, its own address for other brokers",
+            store.broker, store.broker
+        )));
+    }
+    check_single_replicas(store)?;
+    let refuse = |text: &str| Err(StoreError::Refused(text.to_owned()));
+    match member_status(store, broker) {
+        MemberStatus::Removed => {
+            return refuse(&format!(
+                "broker {broker} was removed from this cluster, and its id is never reused: choose an id that was never used"
+            ));
+        }
+        MemberStatus::Unknown => {}
+        MemberStatus::Expected if brokers.get(&broker).is_some_and(|info| info.peer == peer) => {}
+        MemberStatus::Expected => {
+            return refuse(&format!(
+                "broker {broker} was already added with another address: remove it (aklight cluster remove {broker}), and choose a new id"
+            ));
+        }
+        MemberStatus::Member | MemberStatus::IncarnationMismatch => {
+            return refuse(&format!(
+                "broker {broker} already belongs to this cluster: choose an id that was never used"
+            ));
+        }
+        MemberStatus::Undecided => {
+            return refuse("the cluster is not created yet: try again later");
+        }
+    }
+    if let Some((other, _)) = brokers.iter().find(|(id, i)| **id != broker && i.peer == peer) {
+        // A new broker may take over the address of a dead broker, but not that of a live broker.
+        if store.failure_detector.is_alive(*other) {
+            return refuse(&format!(
+                "{peer} is the address of broker {other}, which is alive: use another address"
+            ));
+        }
+    }
+    let command = MetadataCommand::ExpectBroker { broker: broker.0, peer: peer.to_owned() };
+    store.metadata.write(&command).await?;
+    if member_status(store, broker) != MemberStatus::Expected {
+        return refuse(&format!(
+            "another request has changed broker {broker} at the same time: see cluster status"
+        ));
+    }
+    store.events.info("control", format!("broker {broker} is expected at {peer}"));
+    let mut all: Vec<_> = brokers
+        .iter()
+        .filter(|(id, info)| **id != broker && info.peer != peer)
+        .map(|(id, info)| format!("{id}@{}", info.peer))
+        .collect();
+    all.push(format!("{broker}@{peer}"));
+    Ok(format!(
+        "Start it now, with an empty --data-dir: aklight broker --node-id {broker} --peers {}",
+        all.join(",")
+    ))
+}
+
+/// Refuses to add a broker while the only replica of a log is corrupt. A broker skips corrupt entries only while it is
+/// the only broker. In a larger cluster, it waits for another broker to supply an intact replica of them. The new
+/// broker would have no such replica, so the wait would never end.
+fn check_single_replicas(store: &Store) -> Result<(), StoreError> {
+    let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
+    for (id, group) in groups.filter(|(_, group)| !group.is_replicated()) {
+        if let Some(corruption) = group.log().last_corruption() {
+            let advice = match id {
+                GroupId::Partition(_) => "wait until retention has deleted the corrupt part",
+                GroupId::Metadata => {
+                    "stop the broker and move the directory metadata.log away (consumers then start again at the end of the log)"
+                }
+            };
+            return Err(StoreError::Refused(format!(
+                "{id} cannot be replicated to a new broker, because {} is corrupt and there is no other replica: restore a backup, or {advice}",
+                corruption.segment.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn group_of(store: &Store, id: GroupId) -> Option<&RaftGroup> {
+    match id {
+        GroupId::Metadata => Some(store.metadata.group()),
+        GroupId::Partition(partition) => store.partitions.get(partition).map(|p| p.group()),
+    }
+}
+
+fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
+    if broker.0 == 0 {
+        return Err(StoreError::Invalid("brokers are numbered from 1".to_owned()));
+    }
+    let is_address = peer.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty()
+            && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._[]:".contains(&b))
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    if is_address && peer.len() <= ADDRESS_BYTES_MAX {
+        return Ok(());
+    }
+    Err(StoreError::Invalid(format!(
+        "'{}' is not an address: write HOST:PORT, as in broker{broker}:7090",
+        peer.escape_debug()
+    )))
+}
+
+/// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker
+/// from the group's voters. If the removed broker leads a group itself, it hands the leadership over.
+async fn decommission(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+    store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
+    store.events.warn("control", format!("broker {broker} is removed from the cluster"));
+    wait_until_removed(store, broker).await
+}
+
+async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+    let is_member = |id: GroupId| {
+        let status = store.failure_detector.group(id);
+        status.leader == Some(broker.0)
+            || status.voters.contains(&broker.0)
+            || status.learners.contains(&broker.0)
+    };
+    let gone = async {
+        while group_ids(store).any(is_member) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(CHANGE_TIMEOUT, gone).await.map_err(|_| {
+        StoreError::Unavailable(format!(
+            "broker {broker} is removed, but some groups still depend on it: if it is running, keep it running until it stops by itself, or until cluster status shows it in no group; repeat this request to wait again"
+        ))
+    })
+}
+
+/// Requests that the leader of a Raft group transfer its leadership to another broker.
+async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
+    let group = group_of(store, id).ok_or("there is no such group")?;
+    match group.role() {
+        Role::Leader(_) => group.transfer_to(to).await.map_err(|error| error.to_string()),
+        Role::Follower(leader) => {
+            let body =
+                to_json(&TransferLeaderRequest { to: to.0 }).map_err(|error| error.to_string())?;
+            let result = store
+                .peers
+                .call(leader, id, RpcKind::RequestLeaderTransfer, body, RPC_TIMEOUT)
+                .await;
+            result.map(drop).map_err(|error| error.to_string())
+        }
+        Role::NoLeader => Err("the group has no leader".to_owned()),
+    }
+}
+
+/// Waits until a broker reports that it leads a Raft group. Returns whether it did so in time.
+async fn leads_within(store: &Store, id: GroupId, to: BrokerId, wait: Duration) -> bool {
+    let leads = async {
+        loop {
+            let status = store.failure_detector.group(id);
+            if status.is_leader && status.leader == Some(to.0) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(wait, leads).await.is_ok()
+}
+
+fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
+    let id = match name.strip_prefix("partition ") {
+        None => (name == "metadata").then_some(GroupId::Metadata),
+        Some(number) => number.parse().ok().map(|number| GroupId::Partition(PartitionId(number))),
+    };
+    id.filter(|id| group_ids(store).any(|existing| existing == *id)).ok_or_else(|| {
+        StoreError::Invalid(format!(
+            "there is no group '{}': write metadata, or partition and a number from 0 to {}",
+            name.escape_debug(),
+            store.partitions.len().saturating_sub(1)
+        ))
+    })
+}
+
+fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<Fault>, StoreError> {
+    match (name, ms) {
+        ("alive", None) => Ok(None),
+        ("dead", None) => Ok(Some(Fault::Dead)),
+        ("isolate", None) => Ok(Some(Fault::Isolate)),
+        ("slow", Some(ms)) if (1..=SLOW_MS_MAX).contains(&ms) => Ok(Some(Fault::Slow(ms))),
+        ("slow", _) => Err(StoreError::Invalid(format!(
+            "slow needs a number of milliseconds from 1 to {SLOW_MS_MAX}"
+        ))),
+        ("alive" | "dead" | "isolate", Some(_)) => {
+            Err(StoreError::Invalid(format!("{name} takes no milliseconds: only slow does")))
+        }
+        _ => Err(StoreError::Invalid(format!(
+            "'{}' is not a fault: write dead, alive, isolate, or slow and a number of milliseconds",
+            name.escape_debug()
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_and_faults_are_parsed() {
+        let new = |id, peer: &str| validate_new_broker(BrokerId(id), peer).is_ok();
+        assert!(new(4, "broker4:7090") && new(4, "10.0.0.4:7090") && new(4, "[::1]:7090"));
+        for invalid in ["", "broker4", ":7090", "broker4:0", "broker4:70900", "a b:1", "a,2@b:1"] {
+            assert!(!new(4, invalid), "{invalid}");
+        }
+        assert!(!new(0, "broker4:7090"));
+        assert_eq!(parse_fault("alive", None), Ok(None));
+        assert_eq!(parse_fault("slow", Some(100)), Ok(Some(Fault::Slow(100))));
+        for (name, ms) in [
+            ("slow", None),
+            ("slow", Some(0)),
+            ("slow", Some(60_001)),
+            ("dead", Some(1)),
+            ("x", None),
+        ] {
+            assert!(parse_fault(name, ms).is_err(), "{name} {ms:?}");
+        }
+    }
+}

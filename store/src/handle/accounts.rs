@@ -1,0 +1,243 @@
+//! Authenticates clients, and changes accounts and sessions.
+//!
+//! The crate `aklight-auth` decides who is authenticated and which changes are allowed. This module updates the
+//! broker's metadata before such a decision, and stores the resulting changes. A key that was created at one broker
+//! therefore works at every other broker at once.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use aklight_auth::{
+    Account, AccountEdit, AccountKind, AuthError, AuthRequest, Credential, DirectoryChange,
+    NewSession, Principal, RedeemedLoginLink, Session,
+};
+
+use super::StoreHandle;
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::{MetadataCommand, MetadataError};
+use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
+use crate::store::Store;
+
+impl Store {
+    /// Authenticates a client that presents a key, a token or a session. A refusal is recorded in the audit log.
+    ///
+    /// # Errors
+    /// When the broker requires a login and the credential is not valid.
+    pub async fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        if !matches!(request.credential, Credential::None) {
+            if let Ok(principal) = self.authenticator.try_authenticate(request) {
+                return Ok(principal);
+            }
+            self.try_refresh_accounts().await;
+        }
+        self.authenticator.authenticate(request)
+    }
+
+    /// Called at the end of startup to give the accounts to the authenticator. A broker that requires a login first
+    /// catches up with the metadata, because its checkpoint may hold accounts that have since been deleted.
+    pub(crate) async fn connect_authenticator(&self) {
+        if !self.authenticator.allows_anonymous() {
+            self.try_refresh_accounts().await;
+        }
+        self.metadata.state().connect(self.authenticator.clone());
+    }
+
+    /// Authenticates a user who presents a password.
+    ///
+    /// # Errors
+    /// When the name or the password is wrong, or there were too many attempts.
+    pub async fn log_in(
+        &self,
+        from: IpAddr,
+        name: &str,
+        password: &str,
+    ) -> Result<Principal, AuthError> {
+        self.try_refresh_accounts().await;
+        self.authenticator.log_in(from, name, password).await
+    }
+
+    /// Logs a client in with a single-use login link. Returns the client's identity, and its new session.
+    ///
+    /// # Errors
+    /// When the link is invalid, has expired or was used, or its use cannot be stored.
+    pub async fn redeem_login_link(
+        self: &Arc<Self>,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<(Principal, NewSession), StoreError> {
+        const ACTION: &str = "log in with a link";
+        self.try_refresh_accounts().await;
+        let (principal, link) = self.authenticator.redeem_link(from, token)?;
+        let session = principal.new_session(Some(link))?;
+        match self.handle(principal.clone()).commit(session.change.clone(), ACTION).await {
+            Ok(()) => Ok((principal, session)),
+            Err(StoreError::Denied(_)) => {
+                Err(principal.deny(ACTION, RedeemedLoginLink::already_used()).into())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits briefly until this broker has the newest accounts. If no majority of brokers responds, the broker uses the
+    /// accounts that it already has, so that users can log in and see what is wrong.
+    async fn try_refresh_accounts(&self) {
+        if let Err(error) = self.metadata.group().barrier(SHORT_READ_TIMEOUT).await {
+            tracing::debug!(%error, "a login is checked against accounts that may be outdated");
+        }
+    }
+}
+
+impl StoreHandle {
+    /// Returns the accounts of a kind that the principal manages, sorted by name.
+    ///
+    /// # Errors
+    /// When the principal is not an administrator.
+    pub async fn accounts(&self, kind: AccountKind) -> Result<Vec<Arc<Account>>, StoreError> {
+        self.store.try_refresh_accounts().await;
+        Ok(self.principal.accounts(kind)?)
+    }
+
+    /// Returns a key's account, and the key as `id.secret`.
+    ///
+    /// # Errors
+    /// When there is no such key, or the principal does not manage it.
+    pub async fn reveal_key(&self, id: &str) -> Result<(Arc<Account>, String), StoreError> {
+        self.store.try_refresh_accounts().await;
+        Ok(self.principal.reveal_key(id)?)
+    }
+
+    /// Returns a login link for a user. `url` is the address of the broker's web UI.
+    ///
+    /// # Errors
+    /// When there is no such user, or the principal does not manage it.
+    pub async fn login_link(&self, name: &str, url: &str) -> Result<String, StoreError> {
+        self.store.try_refresh_accounts().await;
+        Ok(self.principal.login_link_for(name, url)?)
+    }
+
+    /// Creates an account, and returns it.
+    ///
+    /// # Errors
+    /// When the name is invalid or taken, the principal may not grant the permissions, or the change cannot be stored.
+    pub async fn create_account(
+        &self,
+        kind: AccountKind,
+        name: &str,
+        edit: AccountEdit,
+    ) -> Result<Account, StoreError> {
+        let summary = edit.summary();
+        self.metadata_barrier().await?;
+        self.put("create", self.principal.create_account(kind, name, edit).await?, &summary).await
+    }
+
+    /// Changes an account, and returns it.
+    ///
+    /// # Errors
+    /// When there is no such account, the principal may not make the change, or it cannot be stored.
+    pub async fn edit_account(
+        &self,
+        kind: AccountKind,
+        name: &str,
+        edit: AccountEdit,
+    ) -> Result<Account, StoreError> {
+        let summary = edit.summary();
+        self.metadata_barrier().await?;
+        self.put("change", self.principal.edit_account(kind, name, edit).await?, &summary).await
+    }
+
+    /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::edit_account`].
+    pub async fn rotate_key(
+        &self,
+        id: &str,
+        edit: AccountEdit,
+    ) -> Result<(Account, String), StoreError> {
+        let summary = edit.summary();
+        self.metadata_barrier().await?;
+        let (change, key) = self.principal.renew_key(id, edit).await?;
+        Ok((self.put("renew", change, &summary).await?, key))
+    }
+
+    /// Changes the principal's own password. The principal must come from [`Store::log_in`].
+    ///
+    /// # Errors
+    /// When the password is not valid, or the change cannot be stored.
+    pub async fn set_own_password(&self, password: String) -> Result<(), StoreError> {
+        let change = self.principal.set_own_password(password).await?;
+        self.commit(change, "change the own password").await
+    }
+
+    /// Deletes an account. Its connections are ended.
+    ///
+    /// # Errors
+    /// When there is no such account, the principal does not manage it, or the change cannot be stored.
+    pub async fn delete_account(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
+        self.metadata_barrier().await?;
+        let change = self.principal.delete_account(kind, name)?;
+        self.commit(change, &format!("delete the {} {}", kind.name(), name.trim())).await
+    }
+
+    /// Opens a session for a browser.
+    ///
+    /// # Errors
+    /// When the principal has logged in with a token, or the session cannot be stored.
+    pub async fn open_session(&self) -> Result<NewSession, StoreError> {
+        let session = self.principal.new_session(None)?;
+        self.commit(session.change.clone(), "open a session").await.map(|()| session)
+    }
+
+    /// Returns the sessions that the principal may see, the oldest first.
+    ///
+    /// # Errors
+    /// When the principal's credential is no longer valid.
+    pub async fn sessions(&self) -> Result<Vec<Session>, StoreError> {
+        self.store.try_refresh_accounts().await;
+        Ok(self.principal.sessions()?)
+    }
+
+    /// Ends one of the sessions that the principal may see.
+    ///
+    /// # Errors
+    /// When there is no such session, or the change cannot be stored.
+    pub async fn end_session(&self, id: &str) -> Result<(), StoreError> {
+        self.metadata_barrier().await?;
+        let (change, name) = self.principal.end_session(id)?;
+        self.commit(change, &format!("end a session of {name}")).await
+    }
+
+    async fn metadata_barrier(&self) -> Result<(), StoreError> {
+        Ok(self.store.metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?)
+    }
+
+    async fn put(
+        &self,
+        verb: &str,
+        change: DirectoryChange,
+        summary: &str,
+    ) -> Result<Account, StoreError> {
+        let DirectoryChange::Put { account, .. } = change.clone() else {
+            unreachable!("the callers create or change an account");
+        };
+        let action = format!("{verb} the {} {}: {summary}", account.kind.name(), account.name);
+        self.commit(change, &action).await.map(|()| account)
+    }
+
+    /// Stores a change in the metadata, and records it in the audit log.
+    async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
+        let Store { metadata, .. } = &*self.store;
+        control::enable_accounts(&self.store, &change).await?;
+        // The audit entry is made first, because the change may take effect even if the client leaves or the write
+        // times out.
+        self.principal.audit(action);
+        metadata.write(&MetadataCommand::Accounts(change.clone())).await?;
+        if !metadata.state().has_applied(&change) {
+            let text = "another request has changed the account at the same time: try again";
+            return Err(self.principal.deny(action, AuthError::Conflict(text.to_owned())).into());
+        }
+        metadata.checkpoint_soon();
+        Ok(())
+    }
+}

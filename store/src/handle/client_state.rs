@@ -1,0 +1,260 @@
+//! Saves the state of clients in the metadata, for protocols that need more than the positions of a consumer.
+//!
+//! The protocol server chooses the `kind` of a state, which must not contain a slash. A state belongs either to the
+//! principal's account or to a consumer id. The key is `kind/account/name` or `kind//id`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_auth::{Acl, AuthError, Permission};
+use aklight_common::Pattern;
+use aklight_common::queue::TOPIC_PREFIX;
+use aklight_common::record::Record;
+use aklight_queue::SendOptions;
+use tokio::sync::watch;
+
+use super::StoreHandle;
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::{
+    ClientState, ClientStateChange, MetadataCommand, MetadataError, STATES_BYTES_MAX, StateOwner,
+    Will,
+};
+use crate::read::barrier::READ_TIMEOUT;
+use crate::store::Store;
+use crate::writer::audit::audited_write;
+
+/// The maximum size of one state as JSON, in bytes. Each change writes the whole state.
+const STATE_BYTES_MAX: u64 = 4 << 20;
+
+/// The handle of one saved state, which need not exist.
+#[derive(Clone)]
+pub struct ClientStateHandle {
+    handle: StoreHandle,
+    key: Arc<str>,
+}
+
+/// Waits for the changes of a saved state.
+pub struct ClientStateWatch {
+    state: ClientStateHandle,
+    receiver: Option<watch::Receiver<()>>,
+}
+
+/// Represents a connection that may own saved states. Dropping it makes the broker release them.
+pub struct StateOwnerGuard {
+    store: Arc<Store>,
+    /// The value for [`ClientState::owner`].
+    pub owner: StateOwner,
+}
+
+fn may_see(acl: &Acl, consumer: &str) -> bool {
+    acl.can_consume_as(consumer) || acl.has(Permission::Read, &Pattern::all())
+}
+
+impl StoreHandle {
+    /// Makes sure that every broker of the cluster supports saved states, retained records, and producers that may not
+    /// skip sequence numbers. This includes [`Self::enable_headers`].
+    ///
+    /// # Errors
+    /// When a broker runs an older release.
+    pub async fn enable_client_states(&self) -> Result<(), StoreError> {
+        control::enable_client_states(&self.store).await
+    }
+
+    /// Waits until this broker has every state that any broker has saved.
+    ///
+    /// # Errors
+    /// When that cannot be confirmed within two seconds.
+    pub async fn refresh_states(&self) -> Result<(), StoreError> {
+        Ok(self.store.metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?)
+    }
+
+    /// Returns how long the positions of a consumer are kept without a connection (`--consumer-expiry`).
+    #[must_use]
+    pub fn consumer_expiry(&self) -> Duration {
+        self.store.metadata.expiry().after()
+    }
+
+    /// Returns the handle of a state that only the principal's account can see.
+    #[must_use]
+    pub fn account_state(&self, kind: &str, name: &str) -> ClientStateHandle {
+        let account = self.principal.account_name().unwrap_or_default();
+        ClientStateHandle { handle: self.clone(), key: format!("{kind}/{account}/{name}").into() }
+    }
+
+    /// Returns the handle of a consumer's state.
+    ///
+    /// # Errors
+    /// When the principal may not use the id.
+    pub fn consumer_state(&self, kind: &str, id: &str) -> Result<ClientStateHandle, StoreError> {
+        self.authorize_consumer(id)?;
+        Ok(ClientStateHandle { handle: self.clone(), key: format!("{kind}//{id}").into() })
+    }
+
+    /// Returns a consumer's state for a principal that may use the id, or may read all topics.
+    ///
+    /// # Errors
+    /// When the principal may do neither.
+    pub fn get_consumer_state(
+        &self,
+        kind: &str,
+        id: &str,
+    ) -> Result<Option<Arc<ClientState>>, StoreError> {
+        if !may_see(&self.principal.acl()?, id) {
+            self.authorize_consumer(id)?;
+        }
+        let key = format!("{kind}//{id}");
+        Ok(self.store.metadata.state().states(|table| table.get(&key).cloned()))
+    }
+
+    /// Returns the ids of the consumers that have a state of this `kind`, if the principal may see it
+    /// ([`Self::get_consumer_state`]).
+    ///
+    /// # Errors
+    /// When the principal's credential was revoked.
+    pub fn consumers_with_state(&self, kind: &str) -> Result<Vec<String>, StoreError> {
+        let (acl, prefix) = (self.principal.acl()?, format!("{kind}//"));
+        Ok(self.store.metadata.state().states(|table| {
+            let ids = table.with_prefix(&prefix).map(|(key, _)| &key[prefix.len()..]);
+            ids.filter(|id| may_see(&acl, id)).map(str::to_owned).collect()
+        }))
+    }
+
+    /// Registers a client's connection, so that it can mark saved states as in use. The marks are released after the
+    /// returned value is dropped.
+    #[must_use]
+    pub fn state_owner(&self) -> StateOwnerGuard {
+        let owner = StateOwner { broker: self.store.broker.0, token: rand::random() };
+        self.store.state_owners.lock().insert(owner.token);
+        StateOwnerGuard { store: self.store.clone(), owner }
+    }
+
+    /// Creates a will (as in MQTT): a record to be stored when the client's connection is lost. Its topic must be
+    /// valid. [`Self::store_will`] does not check the permission again, so the will is stored even if the connection
+    /// ends because its key was deleted.
+    ///
+    /// # Errors
+    /// When the principal may not write to the topic, or a message for a queue has a header that clients may not set.
+    /// When the record would be audited, because the broker stores a will without a principal.
+    pub fn will(&self, record: &Record<'_>, delay_ms: u64) -> Result<Will, StoreError> {
+        self.authorize_write(record.topic)?;
+        if let Some(account) = self.principal.account_name()
+            && !matches!(audited_write(account, record), Ok(None))
+        {
+            let text = format!("a will cannot act on alerts: publish to {} directly", record.topic);
+            return Err(self.principal.deny("set a will", AuthError::Forbidden(text)).into());
+        }
+        if record.topic.starts_with(TOPIC_PREFIX) {
+            SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
+        }
+        Ok(Will::new(record, delay_ms))
+    }
+
+    /// Stores the record of a will.
+    ///
+    /// # Errors
+    /// When it is not certain that the record is stored.
+    pub async fn store_will(&self, will: &Will) -> Result<(), StoreError> {
+        control::store_wills(&self.store, &[will]).await
+    }
+}
+
+impl ClientStateHandle {
+    /// Returns the name of the state, which is unique in the cluster.
+    #[must_use]
+    pub const fn key(&self) -> &Arc<str> {
+        &self.key
+    }
+
+    /// Returns the state from the local replica of the metadata, or `None` if the state does not exist.
+    #[must_use]
+    pub fn get(&self) -> Option<Arc<ClientState>> {
+        self.handle.store.metadata.state().states(|table| table.get(&self.key).cloned())
+    }
+
+    /// Replaces the state `old` by `new`. `None` stands for a state that does not exist. Returns false if the state was
+    /// no longer `old`, or if another change has already overwritten `new`.
+    ///
+    /// # Errors
+    /// When there is no space for the state, or it is not certain that the change is stored.
+    pub async fn replace(
+        &self,
+        old: Option<&ClientState>,
+        new: Option<ClientState>,
+    ) -> Result<bool, StoreError> {
+        let state = new.map(|new| self.finalize(new)).transpose()?;
+        let version = |state: Option<&ClientState>| state.map_or(0, |state| state.version);
+        let (replaces, new_version) = (version(old), version(state.as_deref()));
+        self.handle.enable_client_states().await?;
+        let change = ClientStateChange { key: self.key.to_string(), replaces, state };
+        let metadata = &self.handle.store.metadata;
+        if metadata.state().states(|table| table.leaves_account_reserve(&change)) {
+            metadata.write(&MetadataCommand::States(vec![change])).await?;
+        }
+        match version(self.get().as_deref()) {
+            current if current == new_version => Ok(true),
+            current if current == replaces => Err(StoreError::Busy(format!(
+                "the sessions and groups of clients have used up their {} MiB, or this account its share: wait until some expire",
+                STATES_BYTES_MAX >> 20
+            ))),
+            _ => Ok(false),
+        }
+    }
+
+    /// Fills in the fields that the store maintains: time, version, account and size.
+    fn finalize(&self, state: ClientState) -> Result<Arc<ClientState>, StoreError> {
+        let mut state = ClientState {
+            since_ms: self.handle.now_us() / 1000,
+            version: u64::MAX,
+            account: self.handle.principal.account_name().unwrap_or_default().to_owned(),
+            bytes: STATE_BYTES_MAX,
+            ..state
+        };
+        let json = serde_json::to_vec(&(&self.key, &state));
+        state.bytes = json.map_or(u64::MAX, |json| json.len() as u64);
+        state.version = rand::random::<u64>().max(1);
+        if state.bytes > STATE_BYTES_MAX {
+            let mib = STATE_BYTES_MAX >> 20;
+            let text = format!("a session or a group has at most {mib} MiB of state: use patterns");
+            return Err(StoreError::Invalid(text));
+        }
+        Ok(Arc::new(state))
+    }
+
+    /// Begins to watch the state.
+    #[must_use]
+    pub fn watch(&self) -> ClientStateWatch {
+        let receiver = self.handle.store.metadata.state().listeners.subscribe(&self.key);
+        ClientStateWatch { state: self.clone(), receiver: Some(receiver) }
+    }
+}
+
+impl ClientStateWatch {
+    /// Waits until the state may have changed since the last call.
+    pub async fn changed(&mut self) {
+        if let Some(receiver) = &mut self.receiver {
+            // `changed` cannot fail, because the channel's sender is kept as long as it has receivers.
+            let _ = receiver.changed().await;
+        }
+    }
+}
+
+impl Drop for ClientStateWatch {
+    fn drop(&mut self) {
+        if let Some(receiver) = self.receiver.take() {
+            self.state
+                .handle
+                .store
+                .metadata
+                .state()
+                .listeners
+                .unsubscribe(&self.state.key, receiver);
+        }
+    }
+}
+
+impl Drop for StateOwnerGuard {
+    fn drop(&mut self) {
+        self.store.state_owners.lock().remove(&self.owner.token);
+    }
+}

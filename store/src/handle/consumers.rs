@@ -1,0 +1,205 @@
+//! Registers consumers, processes their acknowledgements, lists them, and rewinds their positions.
+
+use std::sync::Arc;
+
+use aklight_auth::{AuthError, Permission};
+use aklight_common::{Offset, PartitionId, Pattern};
+use tokio::time::timeout;
+
+use super::StoreHandle;
+use crate::control;
+use crate::error::StoreError;
+use crate::metadata::ConnectedConsumer;
+use crate::read::subscription::SubscriptionSet;
+use crate::read::{barrier, time_range};
+use crate::store::Store;
+use crate::writer::APPEND_TIMEOUT;
+
+/// An account without the permission `consumer` may have at most this many persistent consumers. Otherwise any account
+/// could register so many that the cluster accepts no more.
+const OWN_CONSUMERS_MAX: usize = 16;
+
+/// A consumer that is registered on a connection.
+pub struct Consumer {
+    handle: StoreHandle,
+    id: Arc<str>,
+    /// Set if the consumer is persistent, which means that the cluster remembers how far it has read each partition.
+    persistent: Option<ConnectedConsumer>,
+}
+
+/// A persistent consumer, as users see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsumerView {
+    /// The id.
+    pub id: String,
+    /// For each partition, the first offset that is not acknowledged.
+    pub positions: Vec<Offset>,
+    /// The number of records in the log from these positions on, including topics that the consumer does not read.
+    pub lag: u64,
+}
+
+impl StoreHandle {
+    /// Returns the persistent consumers whose ids the principal may use. A principal that may read all topics gets all
+    /// persistent consumers.
+    ///
+    /// # Errors
+    /// When the principal's credential was revoked.
+    pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
+        let acl = self.principal.acl()?;
+        // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
+        drop(self.catch_up().await);
+        let sees_all = acl.has(Permission::Read, &Pattern::all());
+        let all = self.store.metadata.state().all_positions().into_iter();
+        let visible = all.filter(|(id, _)| sees_all || acl.can_consume_as(id));
+        Ok(visible.map(|(id, positions)| self.consumer_view(id, positions)).collect())
+    }
+
+    fn consumer_view(&self, id: String, positions: Vec<Offset>) -> ConsumerView {
+        let pairs = self.store.partitions.iter().zip(&positions);
+        let lag = pairs
+            .map(|(partition, next)| {
+                partition.end().0.saturating_sub(next.0.max(partition.start().0))
+            })
+            .sum();
+        ConsumerView { id, positions, lag }
+    }
+
+    /// Rewinds a persistent consumer to the first records that were received at or after `time_us` (microseconds since
+    /// the Unix epoch). A position that is already earlier is not changed.
+    ///
+    /// # Errors
+    /// When the principal may not use the id, the consumer is unknown or connected, or the change cannot be stored.
+    pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
+        self.authorize_consumer(id)?;
+        self.catch_up().await?;
+        let Store { metadata, partitions, .. } = &*self.store;
+        let since: Vec<_> = partitions
+            .iter()
+            .map(|partition| time_range::offset_for_time(partition, time_us))
+            .collect();
+        control::rewind_consumer(&self.store, id, &since).await?;
+        self.audit(&format!("set the consumer {id} back"));
+        Ok(self.consumer_view(id.to_owned(), metadata.state().positions(id).unwrap_or(since)))
+    }
+
+    /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
+    /// registered before continues at its stored position. Any other consumer starts at the end of the log.
+    ///
+    /// # Errors
+    /// When the principal may not use the id of a persistent consumer, there are too many consumers, or its position
+    /// cannot be determined or stored.
+    pub async fn register(
+        &self,
+        id: &str,
+        persistent: bool,
+    ) -> Result<(Consumer, Vec<Offset>), StoreError> {
+        if persistent {
+            self.authorize_consumer(id)?;
+            self.check_consumer_quota(id)?;
+        }
+        let Store { metadata, partitions, .. } = &*self.store;
+        let registered = async {
+            if persistent && let Some(positions) = metadata.resume_positions(id).await? {
+                return Ok::<_, StoreError>(positions);
+            }
+            let caught_up = barrier::catch_up(partitions, APPEND_TIMEOUT).await;
+            caught_up.map_err(|error| {
+                StoreError::Unavailable(format!("the end of the log is not known: {error}"))
+            })?;
+            let ends = partitions.ends();
+            if persistent { Ok(metadata.register(id, ends).await?) } else { Ok(ends) }
+        };
+        let id: Arc<str> = id.into();
+        // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
+        let connected = persistent.then(|| metadata.connect(id.clone()));
+        let positions = timeout(APPEND_TIMEOUT, registered).await.map_err(|_| timed_out())??;
+        Ok((Consumer { handle: self.clone(), id, persistent: connected }, positions))
+    }
+
+    fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
+        let (acl, state) = (self.principal.acl()?, self.store.metadata.state());
+        match acl.own_consumer_prefix(id) {
+            Some(prefix)
+                if !state.has_consumer(id)
+                    && state.count_consumers_with_prefix(prefix) >= OWN_CONSUMERS_MAX =>
+            {
+                let error = AuthError::Forbidden(format!(
+                    "an account has at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
+                ));
+                Err(self.principal.deny(&format!("register the consumer {id}"), error).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until a consumer's acknowledgement and all earlier ones are durable. `number` is the serial number of that
+    /// acknowledgement.
+    ///
+    /// # Errors
+    /// When they do not become durable in time.
+    pub async fn wait_for_ack(&self, number: u64) -> Result<(), StoreError> {
+        let durable = timeout(APPEND_TIMEOUT, self.store.metadata.durable(number)).await;
+        Ok(durable.map_err(|_| timed_out())??)
+    }
+}
+
+impl Consumer {
+    /// Returns the next offset for the consumer in each partition, or `None` if the cluster stores no offsets for this
+    /// consumer.
+    #[must_use]
+    pub fn positions(&self) -> Option<Vec<Offset>> {
+        self.persistent.as_ref().and_then(|_| self.handle.store.metadata.positions(&self.id))
+    }
+
+    /// Processes an acknowledgement. `live` holds the subscriptions of the consumer on this connection. Returns its
+    /// serial number. Pass it to [`StoreHandle::wait_for_ack`] to wait until the new position is stored. Returns `None`
+    /// if this consumer is not persistent.
+    ///
+    /// # Errors
+    /// When the offset is not written yet, or the consumer's registration was deleted.
+    pub async fn acknowledge(
+        &self,
+        subscriptions: &mut SubscriptionSet,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<u64>, StoreError> {
+        let Store { metadata, partitions, .. } = &*self.handle.store;
+        let replica = partitions.find(partition)?;
+        if offset >= replica.end()
+            // Wait for this broker's log to catch up before refusing the offset. The client may have read the
+            // record from another broker, whose log is further ahead.
+            && let Err(error) = replica.group().barrier(barrier::SHORT_READ_TIMEOUT).await
+            && offset >= replica.end()
+        {
+            return Err(StoreError::Unavailable(format!(
+                "this broker does not currently know whether partition {partition} has offset {offset} ({error}): acknowledge it again, here or at another broker"
+            )));
+        }
+        let end = replica.end();
+        if offset >= end {
+            return Err(StoreError::OutOfRange(format!(
+                "partition {partition} has no offset {offset} yet: the first one kept is {}, the next to be written {end}",
+                replica.start()
+            )));
+        }
+        if self.persistent.is_none() {
+            return Ok(None);
+        }
+        self.handle.authorize_consumer(&self.id)?;
+        if !metadata.state().has_consumer(&self.id) {
+            return Err(StoreError::NoConsumer(
+                "this consumer was forgotten while it was connected, and its positions are deleted: register it again"
+                    .to_owned(),
+            ));
+        }
+        let next = subscriptions.acknowledge(partition, offset);
+        Ok(Some(metadata.acknowledge(&self.id, partition, next)))
+    }
+}
+
+fn timed_out() -> StoreError {
+    StoreError::Unavailable(
+        "the change is not durable within the time limit: whether it is stored is not known; try again"
+            .to_owned(),
+    )
+}

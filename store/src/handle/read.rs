@@ -1,0 +1,347 @@
+//! Reads records: live, the newest of each topic, in the order of the log, and by time.
+//!
+//! A read returns the records of those requested topics that the principal may read. It is refused only if the
+//! principal's permissions cover no topic that the request could match.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use aklight_auth::Acl;
+use aklight_common::{Offset, PartitionId, Pattern};
+use tokio::sync::watch;
+
+use super::StoreHandle;
+use crate::error::StoreError;
+use crate::history::{self, HistoryQuery, SeriesSet, TimeGrid};
+use crate::partition::Partition;
+use crate::read::latest::{self, LatestRecord, LatestRecords};
+use crate::read::scan::{Scan, TopicFilter};
+use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
+use crate::read::time_range::{self, TopicSet};
+use crate::read::watch::PatternWatch;
+use crate::read::{RecordSink, barrier};
+
+impl StoreHandle {
+    /// Checks that the principal may read at least one topic that one of the patterns could match. Returns the
+    /// principal's permissions.
+    ///
+    /// # Errors
+    /// When the principal may read none of them.
+    pub fn authorize_read(&self, patterns: &[Pattern]) -> Result<Acl, StoreError> {
+        let first = patterns.first().map_or("#", Pattern::as_str);
+        let allows = |acl: &Acl| {
+            acl.is_unlimited() || patterns.iter().any(|one| !acl.readable(one).is_empty())
+        };
+        Ok(self.principal.authorize(
+            format_args!("read {first}"),
+            format_args!("read {first}"),
+            allows,
+        )?)
+    }
+
+    /// Whether the principal may read a topic that matches the pattern. A refusal is not written to the audit log.
+    #[must_use]
+    pub fn may_read_any(&self, pattern: &Pattern) -> bool {
+        self.principal.acl().is_ok_and(|acl| !acl.readable(pattern).is_empty())
+    }
+
+    /// Returns patterns for the topics that match one of `patterns` and that the principal may read.
+    fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
+        let acl = self.authorize_read(patterns)?;
+        Ok(patterns.iter().flat_map(|pattern| acl.readable(pattern)).collect())
+    }
+
+    /// Returns the filter for a scan of the topics that match a pattern. It holds the principal's present permissions.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub fn filter(&self, pattern: &Pattern) -> Result<TopicFilter, StoreError> {
+        Ok(TopicFilter::new(pattern, self.authorize_read(std::slice::from_ref(pattern))?))
+    }
+
+    /// Waits until this broker has caught up, so that it can return every record that any broker has already
+    /// acknowledged or delivered to a client. If that cannot be confirmed within two seconds, the wait ends, and
+    /// reads return the records that this broker has.
+    pub async fn read_barrier(&self, partition: Option<PartitionId>) {
+        let partitions = self.store.partitions.iter();
+        let selected = |of: &&Partition| partition.is_none_or(|selected| of.id == selected);
+        barrier::read_barrier(partitions.filter(selected)).await;
+    }
+
+    /// Returns a channel that changes whenever there are new records.
+    #[must_use]
+    pub fn commits(&self) -> watch::Receiver<u64> {
+        self.store.partitions.commits.clone()
+    }
+
+    /// Returns the end of each partition: the offset after its last record.
+    #[must_use]
+    pub fn ends(&self) -> Vec<Offset> {
+        self.store.partitions.ends()
+    }
+
+    /// Passes the next new records for the subscriptions of a connection to `sink`. Makes at most one read in each
+    /// partition.
+    ///
+    /// # Errors
+    /// When the log cannot be read at all, or the principal's credential was revoked.
+    pub fn push(
+        &self,
+        subscriptions: &mut SubscriptionSet,
+        sink: RecordSink<'_>,
+    ) -> Result<PushResult, StoreError> {
+        subscriptions.set_acl(self.principal.acl()?);
+        subscriptions.push(&self.store.partitions, sink)
+    }
+
+    /// Like [`Self::push`], but passes whole batches to `deliver`, which processes their records itself.
+    ///
+    /// # Errors
+    /// When the log cannot be read at all, the principal's credential was revoked, or `deliver` fails.
+    pub fn push_batches(
+        &self,
+        subscriptions: &mut SubscriptionSet,
+        deliver: DeliverFn<'_>,
+    ) -> Result<PushResult, StoreError> {
+        subscriptions.set_acl(self.principal.acl()?);
+        subscriptions.push_batches(&self.store.partitions, deliver)
+    }
+
+    /// Starts to track which new batches hold records that match `pattern`. Pass the result to [`Self::push_watched`].
+    #[must_use]
+    pub fn watch(&self, pattern: Pattern) -> PatternWatch {
+        self.store.watches.watch(pattern)
+    }
+
+    /// Like [`Self::push_batches`], but skips most batches that have no matching record. `watches` must hold the result
+    /// of `watch` for each subscription of the connection.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::push_batches`].
+    pub fn push_watched(
+        &self,
+        subscriptions: &mut SubscriptionSet,
+        watches: &mut [PatternWatch],
+        deliver: DeliverFn<'_>,
+    ) -> Result<PushResult, StoreError> {
+        subscriptions.set_acl(self.principal.acl()?);
+        crate::read::watch::push(watches, subscriptions, deliver)
+    }
+
+    /// Returns the number of records that the subscriptions of a connection have not reached yet.
+    #[must_use]
+    pub fn lag(&self, subscriptions: &SubscriptionSet) -> u64 {
+        subscriptions.lag(&self.store.partitions)
+    }
+
+    /// Returns the topics that match one of the patterns, sorted by name. Each topic comes with the position of
+    /// its newest record.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub fn latest(&self, patterns: &[Pattern]) -> Result<Vec<LatestRecord>, StoreError> {
+        Ok(latest::find_latest(&self.store.partitions, &self.readable(patterns)?))
+    }
+
+    /// Like [`Self::newest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub async fn latest_yielding(&self, pattern: &Pattern) -> Result<LatestRecords, StoreError> {
+        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
+        let mut all = LatestRecords::default();
+        for partition in self.store.partitions.iter() {
+            for mut topics in partition.topics.search(pattern) {
+                topics.retain(|(topic, _)| acl.can_read(topic.as_bytes()));
+                all.add(partition, topics);
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(all)
+    }
+
+    /// Passes the records in `newest` to `sink`, in the order of the log. Returns the number of records passed. A
+    /// record is left out if it was corrupt or if retention has deleted it in the meantime.
+    ///
+    /// # Errors
+    /// When the disk does not respond, or a stored record cannot be decoded.
+    pub fn read_latest(
+        &self,
+        latest: &[LatestRecord],
+        sink: RecordSink<'_>,
+    ) -> Result<u64, StoreError> {
+        // The permissions are checked again, because they may be revoked during a long listing.
+        let (acl, mut hidden) = (self.principal.acl()?, 0);
+        let found = latest::read_latest(
+            &self.store.partitions,
+            latest,
+            &mut |partition, offset, record| {
+                if acl.can_read(record.topic.as_bytes()) {
+                    sink(partition, offset, record);
+                } else {
+                    hidden += 1;
+                }
+            },
+        )?;
+        Ok(found - hidden)
+    }
+
+    /// Returns the topics that match a pattern, each with its number of records.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
+        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
+        let mut counts = BTreeMap::new();
+        for partition in self.store.partitions.iter() {
+            for topics in partition.topics.search(pattern) {
+                for (topic, stats) in topics {
+                    if acl.can_read(topic.as_bytes()) {
+                        *counts.entry(topic).or_default() += stats.records;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
+    /// partition or all partitions.
+    ///
+    /// # Errors
+    /// When there is no such partition, or the offset was deleted.
+    pub fn start_positions(
+        &self,
+        partition: Option<PartitionId>,
+        offset: Offset,
+    ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
+        let partitions = &self.store.partitions;
+        let selected: Vec<_> = match partition {
+            None => partitions.iter().collect(),
+            Some(id) => vec![partitions.find(id)?],
+        };
+        let deleted = selected.iter().filter(|partition| offset < partition.start());
+        let deleted: Vec<_> = deleted
+            .map(|partition| {
+                let (id, start) = (partition.id, partition.start());
+                format!("the first offset kept in partition {id} is {start}")
+            })
+            .collect();
+        if !deleted.is_empty() {
+            return Err(StoreError::OutOfRange(deleted.join("; ")));
+        }
+        Ok(selected.into_iter().map(|partition| (partition.id, offset)).collect())
+    }
+
+    /// Returns a scan of a partition, from an offset to the current end.
+    ///
+    /// # Errors
+    /// When there is no such partition.
+    pub fn scan<'a>(
+        &'a self,
+        partition: PartitionId,
+        from: Offset,
+        filter: &'a TopicFilter,
+    ) -> Result<Scan<'a>, StoreError> {
+        let partition = self.store.partitions.find(partition)?;
+        Ok(Scan::new(partition, from, filter, &self.store.blocking_executor))
+    }
+
+    /// Prepares to read records by time. Selects the topics that match one of the patterns and had a record since
+    /// `since_us` (microseconds since the Unix epoch). At most `budget` bytes are read from each partition.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub fn time_range_reader(
+        &self,
+        patterns: &[Pattern],
+        since_us: u64,
+        budget: usize,
+    ) -> Result<TimeRangeReader<'_>, StoreError> {
+        let patterns = &self.readable(patterns)?;
+        let prepare = |partition| {
+            (partition, TopicSet::from_patterns(partition, patterns, since_us, &|_| true), budget)
+        };
+        Ok(TimeRangeReader(self.store.partitions.iter().map(prepare).collect()))
+    }
+
+    /// Returns the number of matching topics that had a record since `from_ms`. Only these topics get a line in
+    /// the chart that [`Self::history`] returns.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub fn history_series_count(
+        &self,
+        patterns: &[Pattern],
+        from_ms: u64,
+    ) -> Result<usize, StoreError> {
+        Ok(history::series_count(&self.store, &self.readable(patterns)?, from_ms))
+    }
+
+    /// Divides the period `span` (in Unix milliseconds) into at most `points` time steps for a chart.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    pub fn history_grid(
+        &self,
+        patterns: &[Pattern],
+        range: Range<u64>,
+        points: u64,
+    ) -> Result<TimeGrid, StoreError> {
+        Ok(history::grid(&self.store, &self.readable(patterns)?, range, points))
+    }
+
+    /// Returns the values of the requested topics in a period. The values may come from a topic's rollups (summaries of
+    /// its samples). The permission to read the topic itself is enough for that.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics, or the disk does not respond.
+    pub fn history(&self, query: &HistoryQuery) -> Result<Vec<SeriesSet>, StoreError> {
+        let patterns = self.readable(&query.patterns)?;
+        history::read(&self.store, &HistoryQuery { patterns, ..query.clone() })
+    }
+}
+
+/// A reader that selects records by time period. For each partition, the reader holds the topics to read and the number
+/// of bytes that may still be read.
+pub struct TimeRangeReader<'a>(pub(super) Vec<(&'a Partition, TopicSet, usize)>);
+
+impl TimeRangeReader<'_> {
+    /// Passes the records that arrived within a period (microseconds since the Unix epoch) to `sink`, ordered by
+    /// partition and offset. Returns whether all records of the period were read.
+    ///
+    /// # Errors
+    /// When the disk does not respond.
+    pub fn read(&mut self, range: &Range<u64>, sink: RecordSink<'_>) -> Result<bool, StoreError> {
+        let mut complete = true;
+        for (partition, topics, budget) in &mut self.0 {
+            complete &= time_range::read_range(partition, topics, range.clone(), budget, sink)?;
+        }
+        Ok(complete)
+    }
+
+    /// Like [`Self::read`], but stops in each partition once a record of every selected topic was read, or at
+    /// `window_us` microseconds after the first record that was read.
+    ///
+    /// # Errors
+    /// When the disk does not respond.
+    pub fn read_first_samples(
+        &mut self,
+        range: &Range<u64>,
+        window_us: u64,
+        sink: RecordSink<'_>,
+    ) -> Result<bool, StoreError> {
+        let mut complete = true;
+        for (partition, topics, budget) in &mut self.0 {
+            complete &= time_range::read_first_samples(
+                partition,
+                topics,
+                (range.clone(), window_us),
+                budget,
+                sink,
+            )?;
+        }
+        Ok(complete)
+    }
+}

@@ -1,0 +1,49 @@
+//! The versions of the data format. `control/format_version.rs` decides when a cluster begins to write a new one.
+
+use std::io;
+
+use crate::replication::too_new;
+
+/// The highest format version that this release reads. A cluster writes data of a version above 0 only after
+/// `MetadataCommand::RaiseFormatVersion` has allowed that version. The command is sent only if every member can read
+/// the new version.
+///
+/// | version | what is new |
+/// |---|---|
+/// | 0 | 0.1.0 before December 2026 |
+/// | 1 | `MetadataCommand::DeleteConsumer`; records with [attributes](aklight_common::record::RecordAttributes) |
+/// | 2 | `MetadataCommand::Accounts` |
+/// | 3 | queues |
+/// | 4 | `MetadataCommand::States`; retained records; producers that may not skip sequence numbers |
+/// | 5 | the permission `machine NAME` |
+pub const FORMAT_VERSION: u32 = 5;
+
+/// The first format version at which an account can have the permission `machine NAME`.
+pub const FORMAT_HOST_KEYS: u32 = 5;
+
+/// The first format version with three features: saved states of clients, retained records, and producers that must not
+/// skip sequence numbers. The clients of Kafka and MQTT need these features.
+pub const FORMAT_CLIENT_STATES: u32 = 4;
+
+/// The first format version at which partitions have queues.
+pub const FORMAT_QUEUES: u32 = 3;
+
+/// The first format version at which the metadata holds accounts and sessions.
+pub const FORMAT_ACCOUNTS: u32 = 2;
+
+/// The first format version at which persistent consumers can be removed.
+pub const FORMAT_DELETE_CONSUMER: u32 = 1;
+
+/// The first format version at which records can have headers, a null key or a null payload.
+pub const FORMAT_HEADERS: u32 = 1;
+
+/// Refuses a format version that this release does not know. Otherwise this release would misread the data, or lose the
+/// parts that it cannot read.
+pub(super) fn check_format_version(version: u32) -> io::Result<()> {
+    if version <= FORMAT_VERSION {
+        return Ok(());
+    }
+    Err(too_new(&format!(
+        "its format version is {version}, and this release supports up to {FORMAT_VERSION}"
+    )))
+}

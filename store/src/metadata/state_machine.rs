@@ -1,0 +1,590 @@
+//! The cluster's metadata: a small state that is changed by commands in its own Raft log.
+//!
+//! Commands and checkpoints are JSON, so that a person can read them and a later version can add fields. Applying a
+//! command never fails because of its content. A command that no longer applies (such as an acknowledgement of a
+//! consumer that was removed) changes nothing.
+
+mod listing;
+pub mod offline;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use aklight_auth::{Authenticator, Directory, DirectoryChange};
+use aklight_common::{BrokerId, Offset};
+use aklight_log::{BatchKind, Log};
+use bytes::Bytes;
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
+use super::format_version::check_format_version;
+use super::topics::{TopicChange, TopicRegistry};
+use crate::replication::{CommittedEntry, GroupId, ReplicatedStateMachine, too_new};
+
+/// A change of the metadata.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MetadataCommand {
+    /// Creates the cluster.
+    Create {
+        /// The number of partitions. It never changes.
+        partitions: u32,
+        /// The brokers that form the cluster.
+        #[serde(default)]
+        brokers: BTreeMap<u64, BrokerInfo>,
+    },
+    /// Registers a new broker. That broker becomes a member when it first starts with an empty disk.
+    #[serde(rename = "expect")]
+    ExpectBroker {
+        /// The broker's id. It must never have been used before.
+        broker: u64,
+        /// The address at which other brokers reach the new broker.
+        peer: String,
+    },
+    /// A broker joins the cluster, or reports its current addresses.
+    Announce {
+        /// The broker's id.
+        broker: u64,
+        /// The broker's addresses, and the id of its data directory.
+        info: BrokerInfo,
+    },
+    /// Removes a broker from the cluster. The broker's id is never used again.
+    #[serde(rename = "retire")]
+    RemoveBroker {
+        /// The broker's id.
+        broker: u64,
+    },
+    /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
+    #[serde(rename = "prefer")]
+    SetPreferredLeader {
+        /// The id of the Raft group.
+        group: u32,
+        /// The id of the preferred leader.
+        broker: u64,
+    },
+    /// Registers a persistent consumer, or records that a registered consumer is still in use.
+    Register {
+        /// The consumer's id.
+        consumer: String,
+        /// The next offset to send to the consumer, for each partition.
+        positions: Vec<u64>,
+        /// Another consumer that is removed to make space for the new consumer. Only earlier releases wrote this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[serde(rename = "instead_of")]
+        replaces: Option<String>,
+    },
+    /// Raises the cluster's format version. Brokers may then write the newer formats.
+    #[serde(rename = "raise")]
+    RaiseFormatVersion {
+        /// The new format version.
+        #[serde(rename = "level")]
+        format_version: u32,
+    },
+    /// Removes a persistent consumer and its positions.
+    #[serde(rename = "forget")]
+    DeleteConsumer {
+        /// The consumer's id.
+        consumer: String,
+    },
+    /// Rewinds the positions of a persistent consumer. A position that is already lower is not changed.
+    Rewind {
+        /// The consumer's id.
+        consumer: String,
+        /// The next offset to send to the consumer, for each partition.
+        positions: Vec<u64>,
+    },
+    /// Creates or deletes a topic.
+    Topic(TopicChange),
+    /// Changes the saved states of clients.
+    States(Vec<ClientStateChange>),
+    /// Changes an account or a login session.
+    Accounts(DirectoryChange),
+    /// Records how far consumers have processed records.
+    Acknowledge {
+        /// For each acknowledgement: the consumer, the partition, and the first offset that is not acknowledged yet.
+        acknowledged: Vec<(String, u32, u64)>,
+    },
+}
+
+impl MetadataCommand {
+    /// Encodes the command as the body of a log entry.
+    ///
+    /// # Errors
+    /// Never for a command that this release creates.
+    pub fn encode(&self) -> io::Result<Bytes> {
+        Ok(serde_json::to_vec(self)?.into())
+    }
+}
+
+/// A broker of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrokerInfo {
+    /// The random id of the broker's data directory (see `data_dir`). It is empty until the broker has joined.
+    #[serde(default)]
+    pub incarnation: String,
+    /// The address at which other brokers reach this broker.
+    #[serde(default)]
+    pub peer: String,
+    /// The address at which clients reach this broker.
+    #[serde(default)]
+    pub client: String,
+    /// The address of this broker's HTTP server.
+    #[serde(default)]
+    pub http: String,
+    /// The addresses at which Kafka clients reach this broker, one for each listener.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kafka: Vec<String>,
+}
+
+/// The status of a broker in the cluster. A broker is identified by its id together with its incarnation (the random id
+/// of its data directory).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberStatus {
+    /// The cluster does not exist yet, or this broker has not learned of the cluster yet.
+    Undecided,
+    /// The broker is not a member, and the cluster does not expect it to join.
+    Unknown,
+    /// The broker was added, and may join.
+    Expected,
+    /// The broker is a member.
+    Member,
+    /// A broker with this id is a member, but that member has a different data directory.
+    #[serde(rename = "other_disk")]
+    IncarnationMismatch,
+    /// The broker was a member and was removed.
+    #[serde(rename = "retired")]
+    Removed,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Metadata {
+    /// The highest format version that the cluster's logs may contain.
+    #[serde(default)]
+    #[serde(rename = "level")]
+    format_version: u32,
+    #[serde(default)]
+    partitions: Option<u32>,
+    #[serde(default)]
+    brokers: BTreeMap<u64, BrokerInfo>,
+    #[serde(default)]
+    retired: BTreeSet<u64>,
+    #[serde(default)]
+    preferred: BTreeMap<u32, u64>,
+    #[serde(default)]
+    consumers: BTreeMap<String, Vec<u64>>,
+    /// The time of each consumer's last registration or acknowledgement, in microseconds since the Unix epoch. The
+    /// times may differ between brokers. That is harmless, because brokers do not each decide which consumers have
+    /// expired. One broker decides, and writes a command that names the consumer to remove.
+    #[serde(default)]
+    #[serde(rename = "heard_us")]
+    last_seen_us: BTreeMap<String, u64>,
+    #[serde(default, skip_serializing_if = "Directory::is_new")]
+    directory: Directory,
+    #[serde(default, skip_serializing_if = "TopicRegistry::is_empty")]
+    topics: TopicRegistry,
+    #[serde(default, skip_serializing_if = "ClientStateTable::is_empty")]
+    states: ClientStateTable,
+}
+
+/// The metadata that results from the committed commands.
+pub struct MetadataStateMachine {
+    log: Log,
+    /// Receives each change to the accounts. It is set by `connect`.
+    authenticator: OnceLock<Arc<Authenticator>>,
+    state: RwLock<Metadata>,
+    changes: watch::Sender<u64>,
+    /// This broker's connections that wait to be woken when a client's saved state changes.
+    pub listeners: StateListeners,
+}
+
+impl MetadataStateMachine {
+    /// Creates the state machine for the metadata's log, with an empty state.
+    #[must_use]
+    pub fn new(log: Log) -> Self {
+        let (authenticator, state, listeners) = Default::default();
+        Self { log, authenticator, state, changes: watch::channel(0).0, listeners }
+    }
+
+    /// Passes the accounts and sessions to the authenticator. From now on, it gets each change before
+    /// the command counts as applied.
+    pub fn connect(&self, authenticator: Arc<Authenticator>) {
+        self.authenticator.get_or_init(|| authenticator);
+        self.update_authenticator();
+    }
+
+    fn update_authenticator(&self) {
+        let Some(authenticator) = self.authenticator.get() else { return };
+        // The lock is held during `set_directory`, so that outdated accounts cannot overwrite newer ones in the
+        // authenticator.
+        let state = self.state.read();
+        authenticator.set_directory(Arc::new(state.directory.clone()));
+    }
+
+    /// Whether `change` has taken effect on the accounts and login sessions.
+    pub fn has_applied(&self, change: &DirectoryChange) -> bool {
+        self.state.read().directory.has_applied(change)
+    }
+
+    /// Returns the number of partitions, or `None` if the cluster is not created yet.
+    pub fn partitions(&self) -> Option<u32> {
+        self.state.read().partitions
+    }
+
+    /// Returns the highest format version that may be written.
+    pub fn format_version(&self) -> u32 {
+        self.state.read().format_version
+    }
+
+    /// Returns the brokers of the cluster, including those that were added but have not joined yet.
+    pub fn brokers(&self) -> BTreeMap<BrokerId, BrokerInfo> {
+        let state = self.state.read();
+        state.brokers.iter().map(|(id, info)| (BrokerId(*id), info.clone())).collect()
+    }
+
+    /// Returns the status of a broker in the cluster.
+    pub fn member_status(&self, broker: BrokerId, incarnation: &str) -> MemberStatus {
+        let state = self.state.read();
+        if state.partitions.is_none() {
+            return MemberStatus::Undecided;
+        }
+        if state.retired.contains(&broker.0) {
+            return MemberStatus::Removed;
+        }
+        match state.brokers.get(&broker.0).map(|info| info.incarnation.as_str()) {
+            None => MemberStatus::Unknown,
+            Some("") => MemberStatus::Expected,
+            Some(existing) if existing == incarnation => MemberStatus::Member,
+            Some(_) => MemberStatus::IncarnationMismatch,
+        }
+    }
+
+    /// Returns the preferred leader of a Raft group, if a user has chosen one.
+    pub fn preferred(&self, group: GroupId) -> Option<BrokerId> {
+        self.state.read().preferred.get(&group.number()).copied().map(BrokerId)
+    }
+
+    /// Returns a receiver whose value changes after each applied command.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Returns the positions of a persistent consumer, or `None` if it is not known.
+    pub fn positions(&self, consumer: &str) -> Option<Vec<Offset>> {
+        let state = self.state.read();
+        Some(state.consumers.get(consumer)?.iter().copied().map(Offset).collect())
+    }
+
+    /// Returns the time of a persistent consumer's last registration or acknowledgement, in microseconds since the Unix
+    /// epoch.
+    pub fn last_seen_us(&self, consumer: &str) -> Option<u64> {
+        self.state.read().last_seen_us.get(consumer).copied()
+    }
+
+    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`. Each consumer
+    /// is returned with the time of that last activity.
+    pub fn last_seen_before(&self, time_us: u64) -> Vec<(String, u64)> {
+        let state = self.state.read();
+        let before = state.last_seen_us.iter().filter(|(_, last_seen_us)| **last_seen_us < time_us);
+        before.map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us)).collect()
+    }
+
+    /// Whether a persistent consumer is known.
+    pub fn has_consumer(&self, consumer: &str) -> bool {
+        self.state.read().consumers.contains_key(consumer)
+    }
+
+    /// Returns the number of known persistent consumers.
+    pub fn consumers(&self) -> usize {
+        self.state.read().consumers.len()
+    }
+
+    /// Returns the number of persistent consumers whose id begins with `prefix`.
+    pub fn count_consumers_with_prefix(&self, prefix: &str) -> usize {
+        let state = self.state.read();
+        state
+            .consumers
+            .range(prefix.to_owned()..)
+            .take_while(|(id, _)| id.starts_with(prefix))
+            .count()
+    }
+
+    /// Returns the size of the metadata's log on disk, in bytes.
+    pub fn log_bytes(&self) -> u64 {
+        self.log.bounds().bytes
+    }
+}
+
+impl Metadata {
+    /// Applies the command of the log entry `index`, which was proposed at `time_us`.
+    fn apply_command(&mut self, command: MetadataCommand, index: u64, time_us: u64) {
+        match command {
+            MetadataCommand::Accounts(change) => {
+                self.directory.apply(change, index, time_us / 1_000_000)
+            }
+            MetadataCommand::Create { partitions, brokers } => {
+                if self.partitions.is_none() {
+                    self.partitions = Some(partitions);
+                    self.brokers = brokers;
+                }
+            }
+            MetadataCommand::ExpectBroker { broker, peer } => {
+                if !self.retired.contains(&broker) {
+                    let expected = BrokerInfo { peer, ..BrokerInfo::default() };
+                    self.brokers.entry(broker).or_insert(expected);
+                }
+            }
+            MetadataCommand::Announce { broker, info } => self.announce(broker, info),
+            MetadataCommand::RemoveBroker { broker } => {
+                if self.brokers.remove(&broker).is_some() {
+                    self.retired.insert(broker);
+                    self.preferred.retain(|_, preferred| *preferred != broker);
+                }
+            }
+            MetadataCommand::SetPreferredLeader { group, broker } => {
+                if self.brokers.contains_key(&broker) {
+                    self.preferred.insert(group, broker);
+                }
+            }
+            MetadataCommand::RaiseFormatVersion { format_version } => {
+                self.format_version = self.format_version.max(format_version)
+            }
+            MetadataCommand::DeleteConsumer { consumer } => self.delete_consumer(&consumer),
+            MetadataCommand::Rewind { consumer, positions } => self.rewind(&consumer, &positions),
+            MetadataCommand::Topic(change) => self.topics.apply(change),
+            MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
+            MetadataCommand::Register { consumer, positions, replaces } => {
+                if let Some(replaced) = replaces {
+                    self.delete_consumer(&replaced);
+                }
+                self.last_seen_us.insert(consumer.clone(), time_us);
+                self.consumers.entry(consumer).or_insert(positions);
+                if self.last_seen_us.len() < self.consumers.len() {
+                    // Some consumers have no time of last activity, because an older release did not store it. They get
+                    // the current time.
+                    for existing in self.consumers.keys() {
+                        self.last_seen_us.entry(existing.clone()).or_insert(time_us);
+                    }
+                }
+            }
+            MetadataCommand::Acknowledge { acknowledged } => {
+                for (consumer, partition, next) in acknowledged {
+                    let positions = self.consumers.get_mut(&consumer);
+                    if let Some(position) = positions.and_then(|p| p.get_mut(partition as usize)) {
+                        *position = next.max(*position);
+                        self.last_seen_us.insert(consumer, time_us);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Metadata {
+    fn delete_consumer(&mut self, consumer: &str) {
+        self.consumers.remove(consumer);
+        self.last_seen_us.remove(consumer);
+    }
+
+    fn rewind(&mut self, consumer: &str, positions: &[u64]) {
+        let stored = self.consumers.get_mut(consumer).into_iter().flatten();
+        stored.zip(positions).for_each(|(position, to)| *position = (*position).min(*to));
+    }
+
+    fn announce(&mut self, broker: u64, info: BrokerInfo) {
+        // Normally only a broker that is already in the list of brokers is accepted. But AKLight's first release
+        // supported only one broker and stored no such list. So if the list is empty (`is_first`), the broker is added
+        // to it.
+        let is_first = self.brokers.is_empty() && self.retired.is_empty();
+        match self.brokers.get_mut(&broker) {
+            Some(existing)
+                if existing.incarnation.is_empty() || existing.incarnation == info.incarnation =>
+            {
+                *existing = info;
+            }
+            None if is_first => {
+                self.brokers.insert(broker, info);
+            }
+            // The broker is not accepted. Either its id belongs to a member with another data directory, or no broker
+            // with this id was expected to join.
+            _ => {}
+        }
+    }
+}
+
+impl ReplicatedStateMachine for MetadataStateMachine {
+    fn apply(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
+        if entry.kind != BatchKind::Command {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the metadata's log contains an entry of the wrong kind: {:?}", entry.kind),
+            ));
+        }
+        let command = serde_json::from_slice(&entry.body.bytes)
+            .map_err(|error| too_new(&format!("a command cannot be read: {error}")))?;
+        if let MetadataCommand::RaiseFormatVersion { format_version } = command {
+            check_format_version(format_version)?;
+        }
+        let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
+        let keys = match &command {
+            MetadataCommand::States(changes) => changes.iter().map(|it| it.key.clone()).collect(),
+            _ => Vec::new(),
+        };
+        self.state.write().apply_command(command, entry.index.0, entry.body.first_time_us);
+        keys.iter().for_each(|key| self.listeners.wake(key));
+        if changes_accounts {
+            self.update_authenticator();
+        }
+        self.changes.send_modify(|changes| *changes += 1);
+        Ok(())
+    }
+
+    fn skip_lost(&self, _upto: Offset) {
+        // The metadata's log holds commands and no records, so no records can be lost.
+    }
+
+    fn checkpoint(&self) -> io::Result<Vec<u8>> {
+        let state = self.state.read();
+        let mut checkpoint = Vec::new();
+        if state.format_version > 0 {
+            // The first line gives the format version, and deliberately makes the checkpoint invalid JSON. Releases
+            // that predate format versions then refuse the checkpoint, instead of dropping unknown fields.
+            checkpoint.extend_from_slice(
+                format!("{FORMAT_VERSION_PREFIX}{}\n", state.format_version).as_bytes(),
+            );
+        }
+        serde_json::to_writer(&mut checkpoint, &*state)?;
+        Ok(checkpoint)
+    }
+
+    fn restore(&self, _next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
+        if !checkpoint.is_empty() {
+            *self.state.write() = read_checkpoint(checkpoint)?;
+            self.update_authenticator();
+            self.listeners.wake_all();
+            self.changes.send_modify(|changes| *changes += 1);
+        }
+        Ok(())
+    }
+}
+
+/// The text that begins every checkpoint of format version 1 or higher. The version follows on the same line, and the
+/// metadata on the next line.
+const FORMAT_VERSION_PREFIX: &str = "level ";
+
+fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
+    let mut state = checkpoint;
+    if let Some(rest) = checkpoint.strip_prefix(FORMAT_VERSION_PREFIX.as_bytes()) {
+        let end = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
+        let format_version = std::str::from_utf8(&rest[..end])
+            .ok()
+            .and_then(|format_version| format_version.parse().ok());
+        check_format_version(format_version.unwrap_or(u32::MAX))?;
+        state = &rest[end..];
+    }
+    Ok(serde_json::from_slice(state)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::FORMAT_VERSION;
+
+    #[test]
+    fn data_of_a_newer_release_is_rejected_with_advice() {
+        check_format_version(FORMAT_VERSION).expect("its own format version");
+        let error = check_format_version(FORMAT_VERSION + 1).expect_err("too new");
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "the directory is not corrupt");
+        assert!(error.to_string().contains("start this broker with that release"), "{error}");
+    }
+
+    #[test]
+    fn a_checkpoint_states_its_format_version_so_that_older_releases_reject_it() {
+        let state = |text: &str| read_checkpoint(text.as_bytes());
+        assert_eq!(state(r#"{"partitions":2}"#).expect("an older one").partitions, Some(2));
+        let newer = "level 1\n{\"level\":1,\"partitions\":2}";
+        assert_eq!(state(newer).expect("its own").partitions, Some(2));
+        assert!(serde_json::from_str::<serde_json::Value>(newer).is_err(), "older ones refuse it");
+        for newest in ["level 99\n{}", "level 99999999999\n", "level x"] {
+            let error = state(newest).expect_err(newest).to_string();
+            assert!(error.contains("start this broker with that release"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_consumer_registers_as_new() {
+        let mut state = Metadata::default();
+        state.apply_command(register("gone", vec![1], None), 0, 1);
+        state.apply_command(register("stays", vec![1], None), 0, 2);
+        state.apply_command(MetadataCommand::DeleteConsumer { consumer: "gone".to_owned() }, 0, 3);
+        state.apply_command(acknowledge(&[("gone", 0, 5)]), 0, 4);
+        assert!(!state.consumers.contains_key("gone") && !state.last_seen_us.contains_key("gone"));
+        state.apply_command(register("gone", vec![9], None), 0, 5);
+        assert_eq!((&state.consumers["gone"], &state.consumers["stays"]), (&vec![9], &vec![1]));
+    }
+
+    fn register(consumer: &str, positions: Vec<u64>, replaces: Option<&str>) -> MetadataCommand {
+        let (consumer, replaces) = (consumer.to_owned(), replaces.map(str::to_owned));
+        MetadataCommand::Register { consumer, positions, replaces }
+    }
+
+    fn acknowledge(acknowledged: &[(&str, u32, u64)]) -> MetadataCommand {
+        let owned =
+            acknowledged.iter().map(|(id, partition, next)| (id.to_string(), *partition, *next));
+        MetadataCommand::Acknowledge { acknowledged: owned.collect() }
+    }
+
+    #[test]
+    fn committed_offsets_never_decrease() {
+        let mut state = Metadata::default();
+        state.apply_command(register("c", vec![5, 6], None), 0, 1);
+        state.apply_command(register("c", vec![9, 9], None), 0, 2);
+        assert_eq!(state.consumers["c"], [5, 6], "the first registration counts");
+        for next in [8, 7] {
+            state.apply_command(acknowledge(&[("c", 1, next), ("gone", 0, 1)]), 0, 3);
+        }
+        assert_eq!(state.consumers["c"], [5, 8]);
+    }
+
+    #[test]
+    fn the_time_of_the_last_activity_is_known_for_each_consumer() {
+        // This state has the format of an older release, which did not store when each consumer was last active.
+        let state = serde_json::from_str(r#"{"consumers":{"old":[1],"older":[1]}}"#);
+        let mut state: Metadata = state.expect("a state");
+        assert!(state.last_seen_us.is_empty());
+        state.apply_command(register("new", vec![1], None), 0, 5);
+        state.apply_command(acknowledge(&[("old", 0, 2), ("gone", 0, 2)]), 0, 6);
+        state.apply_command(register("new", vec![1], None), 0, 7);
+        assert_eq!(["older", "old", "new"].map(|id| state.last_seen_us[id]), [5, 6, 7]);
+        state.apply_command(register("newest", vec![1], Some("older")), 0, 8);
+        assert!(!state.last_seen_us.contains_key("older"));
+        assert!(state.consumers.len() == 3 && !state.consumers.contains_key("older"));
+    }
+
+    #[test]
+    fn a_broker_id_belongs_to_one_incarnation_and_is_never_reused() {
+        let info = |incarnation: &str| BrokerInfo {
+            incarnation: incarnation.to_owned(),
+            ..BrokerInfo::default()
+        };
+        let state_after = |commands: Vec<MetadataCommand>| {
+            let mut state = Metadata::default();
+            commands.into_iter().for_each(|command| state.apply_command(command, 0, 1));
+            state
+        };
+        let create = MetadataCommand::Create { partitions: 2, brokers: [(1, info("a"))].into() };
+        let expect = MetadataCommand::ExpectBroker { broker: 2, peer: "b:7090".to_owned() };
+        let announce = |disk| MetadataCommand::Announce { broker: 2, info: info(disk) };
+        let state =
+            state_after(vec![create.clone(), expect.clone(), announce("one"), announce("two")]);
+        assert_eq!(state.brokers[&2].incarnation, "one", "the second disk is refused");
+        let state = state_after(vec![create.clone(), announce("one")]);
+        assert!(!state.brokers.contains_key(&2), "no broker 2 was expected");
+        let retire = MetadataCommand::RemoveBroker { broker: 2 };
+        let state = state_after(vec![create, expect.clone(), announce("one"), retire, expect]);
+        assert!(!state.brokers.contains_key(&2), "it was retired");
+    }
+}

@@ -1,0 +1,323 @@
+//! Deduplicates records on the leader of a partition. A record that a client sends with the command PRODUCE_ONCE has a
+//! sequence number, and must be stored only once.
+//!
+//! A sequence number is *stored* once its record is applied. It is *in flight* while its record is accepted but not
+//! applied yet. If a record repeats a stored number, the reply contains the offset of the stored record. If a record
+//! repeats a number that is in flight, the reply waits for the result of the original record. This holds even if the
+//! two records arrive in different batches or on different connections.
+//!
+//! The leader knows all accepted sequence numbers: each is either stored or in flight on this broker. If another broker
+//! has led since this leader was elected, it may have accepted further numbers. But then this leader's proposals are no
+//! longer appended.
+//!
+//! A [`GAPLESS_SUFFIX`] producer is not allowed to skip a sequence number. The leader proposes nothing else while
+//! records of such a producer are in flight, because Raft may refuse one proposal and store the next.
+
+use std::collections::{BTreeMap, HashMap};
+
+use aklight_common::Offset;
+use aklight_common::record::{ProducerSequence, RecordBatch, RecordBatchBuilder};
+
+use super::append_result::{AppendOutcome, AppendResult};
+use super::sequences::{GAPLESS_SUFFIX, SequenceStatus, SequenceTable};
+
+/// The new sequence numbers in one proposal (records that are about to be stored). For each producer, it
+/// maps a sequence number to the index of its record in the proposal.
+#[derive(Debug, Default)]
+pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, u32>>);
+
+impl AcceptedSequences {
+    /// Whether the proposal has a record from a `GAPLESS_SUFFIX` producer, which is not allowed to skip sequence
+    /// numbers.
+    pub(super) fn has_gapless(&self) -> bool {
+        self.0.keys().any(|producer| producer.ends_with(GAPLESS_SUFFIX))
+    }
+
+    fn highest(&self, producer: &str) -> Option<u64> {
+        self.0.get(producer)?.last_key_value().map(|(sequence, _)| *sequence)
+    }
+
+    fn index_of(&self, sequence: ProducerSequence<'_>) -> Option<u32> {
+        self.0.get(sequence.producer)?.get(&sequence.sequence).copied()
+    }
+
+    fn add(&mut self, producer_sequence: ProducerSequence<'_>, index: u32) {
+        match self.0.get_mut(producer_sequence.producer) {
+            Some(sequences) => {
+                sequences.insert(producer_sequence.sequence, index);
+            }
+            None => {
+                self.0.insert(
+                    producer_sequence.producer.into(),
+                    BTreeMap::from([(producer_sequence.sequence, index)]),
+                );
+            }
+        }
+    }
+}
+
+/// The result for one record of an accepted batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordOutcome {
+    /// The record is at position `index` in the Raft proposal with the id `number`. For a duplicate, the fields point
+    /// to the original record, which may be in an earlier proposal.
+    Proposed { proposal_id: u64, index: u32 },
+    /// The record needs no proposal, because it is already stored or its sequence number is refused.
+    Resolved(AppendOutcome),
+}
+
+/// A batch after the partition's leader has accepted it.
+#[derive(Debug)]
+pub(super) struct DedupResult {
+    /// The records to propose, if any are new.
+    pub(super) body: Option<RecordBatch>,
+    /// The sequence numbers of the new records in the batch.
+    pub(super) accepted: AcceptedSequences,
+    /// The result for each record. `None` means that no record is a duplicate or too old, so all records are stored in
+    /// the order of the batch.
+    pub(super) outcomes: Option<Vec<RecordOutcome>>,
+}
+
+impl DedupResult {
+    /// Accepts a batch in which no record has a sequence number, because none was sent with PRODUCE_ONCE. Duplicates
+    /// cannot be detected then, so all records count as new.
+    pub(super) fn all_new(body: RecordBatch) -> Self {
+        Self { body: Some(body), accepted: AcceptedSequences::default(), outcomes: None }
+    }
+
+    /// Returns whether the response to the batch must wait for Raft. It must if a record is new, or repeats a record
+    /// that is proposed but not stored yet.
+    pub(super) fn needs_commit(&self) -> bool {
+        self.outcomes.as_ref().is_none_or(|outcomes| {
+            outcomes.iter().any(|e| matches!(e, RecordOutcome::Proposed { .. }))
+        })
+    }
+}
+
+/// Decides which records of a batch are new and not duplicates. Only these go into the Raft proposal, whose id is
+/// `number`. `in_flight` holds the earlier proposals that are not stored yet.
+pub(super) fn deduplicate(
+    body: &RecordBatch,
+    proposal_id: u64,
+    stored: &SequenceTable,
+    in_flight: &[(u64, &AcceptedSequences)],
+) -> DedupResult {
+    let mut accepted = AcceptedSequences::default();
+    let mut outcomes = Vec::with_capacity(body.records as usize);
+    let mut new = 0;
+    for record in body.records() {
+        // The bytes were encoded by this broker, or checked when they arrived.
+        let record = record.expect("a body that was checked decodes");
+        let duplicate = record.sequence.and_then(|sequence| {
+            check_sequence(sequence, proposal_id, stored, &accepted, in_flight)
+        });
+        outcomes.push(duplicate.unwrap_or_else(|| {
+            if let Some(sequence) = record.sequence {
+                accepted.add(sequence, new);
+            }
+            new += 1;
+            RecordOutcome::Proposed { proposal_id, index: new - 1 }
+        }));
+    }
+    if new == body.records {
+        return DedupResult { body: Some(body.clone()), accepted, outcomes: None };
+    }
+    DedupResult {
+        body: new_records(body, proposal_id, &outcomes),
+        accepted,
+        outcomes: Some(outcomes),
+    }
+}
+
+/// Returns the outcome for a record that is a duplicate or whose sequence number is refused. Returns `None` if the
+/// record is new.
+fn check_sequence(
+    sequence: ProducerSequence<'_>,
+    proposal_id: u64,
+    stored: &SequenceTable,
+    accepted: &AcceptedSequences,
+    in_flight: &[(u64, &AcceptedSequences)],
+) -> Option<RecordOutcome> {
+    match stored.lookup(sequence.producer, sequence.sequence) {
+        SequenceStatus::Stored(offset) => {
+            return Some(RecordOutcome::Resolved(AppendOutcome::Stored(offset)));
+        }
+        SequenceStatus::Evicted(upto) => {
+            return Some(RecordOutcome::Resolved(AppendOutcome::TooOld(upto)));
+        }
+        SequenceStatus::New => {}
+    }
+    let current = [(proposal_id, accepted)];
+    in_flight
+        .iter()
+        .copied()
+        .chain(current)
+        .find_map(|(proposal_id, accepted)| {
+            Some(RecordOutcome::Proposed { proposal_id, index: accepted.index_of(sequence)? })
+        })
+        .or_else(|| {
+            gap_before(sequence, stored, accepted)
+                .map(|next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
+        })
+}
+
+/// Checks that a `GAPLESS_SUFFIX` producer skips no sequence number. If this record skips one, returns the expected
+/// number.
+fn gap_before(
+    sequence: ProducerSequence<'_>,
+    stored: &SequenceTable,
+    accepted: &AcceptedSequences,
+) -> Option<u64> {
+    if !sequence.producer.ends_with(GAPLESS_SUFFIX) {
+        return None;
+    }
+    let highest = accepted.highest(sequence.producer).max(stored.highest(sequence.producer))?;
+    Some(highest.saturating_add(1)).filter(|next| sequence.sequence > *next)
+}
+
+/// Returns the new records of a batch. A record that occurs several times in the batch is returned only once.
+fn new_records(
+    body: &RecordBatch,
+    proposal_id: u64,
+    outcomes: &[RecordOutcome],
+) -> Option<RecordBatch> {
+    let mut builder = RecordBatchBuilder::new();
+    for (record, outcomes) in body.records().zip(outcomes) {
+        let is_new = *outcomes == RecordOutcome::Proposed { proposal_id, index: builder.records() };
+        if is_new && let Ok(record) = record {
+            builder.push(&record);
+        }
+    }
+    (!builder.is_empty()).then(|| builder.finish())
+}
+
+/// Returns the offsets of a batch's records, once its Raft proposal is stored. A duplicate gets the offset of the
+/// original record. `base` maps the id of a proposal to its first offset. Returns `None` if a record, or the original
+/// of a duplicate, is in a proposal that was not stored.
+pub(super) fn resolve_offsets(
+    outcome: &[RecordOutcome],
+    base: impl Fn(u64) -> Option<Offset>,
+) -> Option<AppendResult> {
+    let outcomes = outcome.iter().map(|outcome| match outcome {
+        RecordOutcome::Resolved(outcome) => Some(*outcome),
+        RecordOutcome::Proposed { proposal_id, index } => {
+            Some(AppendOutcome::Stored(Offset(base(*proposal_id)?.0 + u64::from(*index))))
+        }
+    });
+    outcomes.collect::<Option<_>>().map(AppendResult::PerRecord)
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::limits::SEQUENCE_WINDOW;
+    use aklight_common::record::Record;
+
+    use super::super::sequences::ProducerSequences;
+    use super::*;
+
+    fn body(sequences: &[Option<u64>]) -> RecordBatch {
+        let mut builder = RecordBatchBuilder::new();
+        for (n, sequence) in sequences.iter().enumerate() {
+            let producer_sequence =
+                sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
+            let payload = format!("{n}");
+            let time_us = 100 + n as u64;
+            builder.push(&Record {
+                time_us,
+                sequence: producer_sequence,
+                ..Record::new("t", b"", payload.as_bytes())
+            });
+        }
+        builder.finish()
+    }
+
+    fn check(stored: &[(u64, u64)], earlier: &[&[u64]], sequences: &[Option<u64>]) -> DedupResult {
+        let table = ProducerSequences::default();
+        table.store(stored.iter().map(|(sequence, at)| ("p", *sequence, Offset(*at))));
+        let mut proposals: Vec<(u64, AcceptedSequences)> = Vec::new();
+        for (number, sequences) in (0..).zip(earlier) {
+            let body = body(&sequences.iter().map(|s| Some(*s)).collect::<Vec<_>>());
+            let before: Vec<_> =
+                proposals.iter().map(|(number, accepted)| (*number, accepted)).collect();
+            let result = table.read(|table| deduplicate(&body, number, table, &before));
+            proposals.push((number, result.accepted));
+        }
+        let before: Vec<_> =
+            proposals.iter().map(|(number, accepted)| (*number, accepted)).collect();
+        let number = proposals.len() as u64;
+        table.read(|table| deduplicate(&body(sequences), number, table, &before))
+    }
+
+    fn payloads(result: &DedupResult) -> Vec<u8> {
+        let body = result.body.iter().flat_map(RecordBatch::records);
+        body.flat_map(|record| record.expect("decodes").payload.to_vec()).collect()
+    }
+
+    #[test]
+    fn a_gapless_producer_continues_after_its_highest_sequence() {
+        let (producer, table) = (format!("p{GAPLESS_SUFFIX}"), ProducerSequences::default());
+        let deduplicate = |sequences: &[u64]| {
+            let mut body = RecordBatchBuilder::new();
+            for sequence in sequences {
+                let producer_sequence =
+                    Some(ProducerSequence { producer: &producer, sequence: *sequence });
+                body.push(&Record { sequence: producer_sequence, ..Record::new("t", b"", b"") });
+            }
+            table.read(|table| deduplicate(&body.finish(), 0, table, &[]))
+        };
+        let early = |next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next));
+        assert_eq!(deduplicate(&[2, 3]).outcomes, Some(vec![early(1), early(1)]));
+        assert!(deduplicate(&[1, 2]).accepted.has_gapless());
+        table.store([(producer.as_str(), 1, Offset(0))].into_iter());
+        assert_eq!(
+            deduplicate(&[2, 4]).outcomes,
+            Some(vec![RecordOutcome::Proposed { proposal_id: 0, index: 0 }, early(3)])
+        );
+    }
+
+    #[test]
+    fn a_batch_of_new_records_is_proposed_unchanged() {
+        let result = check(&[(1, 10)], &[&[2, 3]], &[Some(4), None, Some(5)]);
+        assert_eq!(payloads(&result), b"012");
+        assert_eq!(result.outcomes, None);
+    }
+
+    #[test]
+    fn duplicates_are_detected_among_stored_in_flight_and_same_batch_records() {
+        let sequences = [Some(1), Some(3), Some(4), Some(4), None, Some(5)];
+        let result = check(&[(1, 10)], &[&[9], &[2, 3]], &sequences);
+        assert_eq!(payloads(&result), b"245");
+        let outcomes = [
+            RecordOutcome::Resolved(AppendOutcome::Stored(Offset(10))),
+            RecordOutcome::Proposed { proposal_id: 1, index: 1 },
+            RecordOutcome::Proposed { proposal_id: 2, index: 0 },
+            RecordOutcome::Proposed { proposal_id: 2, index: 0 },
+            RecordOutcome::Proposed { proposal_id: 2, index: 1 },
+            RecordOutcome::Proposed { proposal_id: 2, index: 2 },
+        ];
+        assert_eq!(result.outcomes.as_deref(), Some(&outcomes[..]));
+        let base = |number| [None, Some(Offset(20)), Some(Offset(30))][number as usize];
+        let stored = [10, 21, 30, 30, 31, 32].map(|at| AppendOutcome::Stored(Offset(at)));
+        assert_eq!(
+            resolve_offsets(&outcomes, base),
+            Some(AppendResult::PerRecord(stored.to_vec()))
+        );
+        assert_eq!(resolve_offsets(&outcomes, |_| None), None);
+    }
+
+    #[test]
+    fn a_batch_of_duplicates_proposes_nothing() {
+        let result = check(&[(1, 10)], &[], &[Some(1), Some(1)]);
+        assert!(result.body.is_none() && !result.needs_commit());
+        let result = check(&[], &[&[1]], &[Some(1)]);
+        assert!(result.body.is_none() && result.needs_commit());
+    }
+
+    #[test]
+    fn an_evicted_sequence_is_rejected_but_a_merely_lower_one_is_not() {
+        let stored: Vec<_> = (1..=SEQUENCE_WINDOW + 9).map(|n| (n, n)).collect();
+        let too_old = Some(vec![RecordOutcome::Resolved(AppendOutcome::TooOld(9))]);
+        assert_eq!(check(&stored, &[], &[Some(9)]).outcomes, too_old);
+        assert_eq!(check(&[(10_000, 0)], &[&[u64::MAX]], &[Some(1)]).outcomes, None);
+    }
+}

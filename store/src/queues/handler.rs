@@ -1,0 +1,166 @@
+//! Handles a request about queues on the leader of the partition.
+//!
+//! A request runs in the task of its caller. It passes its events to the dispatcher, and reads the records of messages
+//! itself, so that a slow read delays no other request.
+
+use aklight_common::queue::{QueueName, Receipt};
+use aklight_common::record::{Record, RecordBatchBuilder};
+use aklight_queue::{carried_headers, size};
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::delivered::DeliveredMessages;
+use super::read::read;
+use super::request::{QueueRequest, QueueResponse, encode_response};
+use crate::error::StoreError;
+use crate::partition::queues::{
+    Assignment, QueueOp, QueueWriteResult, ReceiveRequest, ReceiveWaiter,
+};
+use crate::partition::{PRODUCE_TIMEOUT, Partition};
+use crate::replication::{PeerError, Role};
+
+/// About this many bytes of messages are copied to the end of the log in one batch. Workers wait during the write.
+const REWRITE_BATCH_BYTES: u64 = 1 << 20;
+
+/// The delay before a message that could not be read is offered again. The broker repairs its log meanwhile. Without
+/// the delay, the message would use up its delivery attempts.
+const READ_FAILURE_DELAY_MS: u32 = 15_000;
+
+/// Handles the request of another broker.
+///
+/// # Errors
+/// When the request cannot be decoded.
+pub async fn serve_peer(partition: &Partition, request: &[u8]) -> Result<Bytes, PeerError> {
+    let request = serde_json::from_slice(request);
+    let request = request.map_err(|error| PeerError::Refused(error.to_string()))?;
+    Ok(encode_response(serve(partition, request).await))
+}
+
+/// Handles a request about queues. Fails if this broker does not lead the partition, or stops leading it meanwhile.
+pub(super) async fn serve(
+    partition: &Partition,
+    request: QueueRequest,
+) -> Result<QueueResponse, StoreError> {
+    let mut roles = partition.group().roles();
+    let role @ Role::Leader(_) = *roles.borrow_and_update() else {
+        return Err(StoreError::Unavailable("the leader of the partition changed".to_owned()));
+    };
+    let written = |written| QueueResponse { written, ..QueueResponse::default() };
+    let response = async {
+        match request {
+            QueueRequest::Receive { queue, params, worker } => {
+                let messages = receive(partition, queue, params, worker).await?;
+                Ok(QueueResponse { tasks: messages, ..QueueResponse::default() })
+            }
+            QueueRequest::Write { queue, event } => {
+                write(partition, queue, QueueOp::Event(event)).await.map(written)
+            }
+            QueueRequest::Redrive { queue, to, below } => {
+                write(partition, queue, QueueOp::Redrive { to, below }).await.map(written)
+            }
+            QueueRequest::Rewrite { below } => rewrite_batch(partition, below).await.map(written),
+        }
+    };
+    tokio::select! {
+        biased;
+        response = response => response,
+        _ = roles.wait_for(|current| *current != role) => Err(interrupted()),
+        () = partition.stop.cancelled() => Err(interrupted()),
+    }
+}
+
+fn interrupted() -> StoreError {
+    StoreError::Unknown("the leader of the partition changed".to_owned())
+}
+
+/// Passes a job to this broker's dispatcher, and waits until its records are committed.
+///
+/// # Errors
+/// When it is not certain that the records are committed.
+pub async fn write(
+    partition: &Partition,
+    queue: QueueName,
+    op: QueueOp,
+) -> Result<QueueWriteResult, StoreError> {
+    partition.queues.submit(queue, op).await.map_err(|_| interrupted())?
+}
+
+async fn receive(
+    partition: &Partition,
+    queue: QueueName,
+    params: ReceiveRequest,
+    worker: String,
+) -> Result<DeliveredMessages, StoreError> {
+    let wait = std::time::Duration::from_millis(params.wait_ms.into());
+    let (queues, deadline) = (&partition.queues, Instant::now() + wait);
+    loop {
+        let (reply, receiver) = oneshot::channel();
+        let waiter =
+            ReceiveWaiter { request: params.clone(), worker: worker.clone(), deadline, reply };
+        queues.requests.lock().waiters.entry(queue.clone()).or_default().push_back(waiter);
+        queues.changed.notify_one();
+        let assignment = receiver.await.map_err(|_| interrupted())??;
+        let messages = read_messages(partition, &queue, &assignment).await.inspect_err(|_| {
+            let receipts = assignment.pieces.iter().map(|piece| piece.receipt).collect();
+            let reason = "the broker could not read the message";
+            queues.nack(queue.clone(), receipts, READ_FAILURE_DELAY_MS, reason);
+        })?;
+        if !messages.is_empty() || Instant::now() >= deadline {
+            return Ok(messages);
+        }
+    }
+}
+
+async fn read_messages(
+    partition: &Partition,
+    queue: &QueueName,
+    assignment: &Assignment,
+) -> Result<DeliveredMessages, StoreError> {
+    let (mut receipts, mut body) = (Vec::<(Receipt, u64)>::new(), RecordBatchBuilder::new());
+    let reading = read(partition, queue, &assignment.pieces, |piece, id, record| {
+        match receipts.last_mut() {
+            Some((last, _)) if last.ids().end == id && id > piece.receipt.id => last.count += 1,
+            _ => receipts.push((Receipt::new(id, piece.receipt.attempt), piece.first_delivered_ms)),
+        }
+        // The worker does not need the topic, so a one-letter placeholder is used to save space.
+        body.push(&Record { topic: "q", sequence: None, ..*record });
+    });
+    reading.await?;
+    Ok(DeliveredMessages {
+        receipts,
+        visibility_timeout_ms: assignment.visibility_timeout_ms,
+        body: body.finish(),
+    })
+}
+
+/// Copies some of the unfinished messages before the offset `below` to the end of the log. A count of 0 in the result
+/// means that no such message is left.
+async fn rewrite_batch(partition: &Partition, below: u64) -> Result<QueueWriteResult, StoreError> {
+    // All brokers send this request at about the same time. The lock keeps their requests from copying the same
+    // messages.
+    let guard = tokio::time::timeout(PRODUCE_TIMEOUT, partition.rewrite_lock.lock()).await;
+    let _guard = guard.map_err(|_| StoreError::Unavailable("the disk is busy".to_owned()))?;
+    let found = partition.queues.table().iter().find_map(|queue| {
+        let pieces = queue.older_than(below, REWRITE_BATCH_BYTES);
+        (!pieces.is_empty()).then(|| (queue.name().clone(), pieces))
+    });
+    let Some((queue, pieces)) = found else { return Ok(QueueWriteResult::default()) };
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    let reading = read(partition, &queue, &pieces, |_, id, record| {
+        // `pieces` was chosen by estimated sizes, so the limit is checked again with the real sizes. Messages that do
+        // not fit follow in the next batch.
+        if bytes < REWRITE_BATCH_BYTES {
+            bytes += u64::from(size(record));
+            records.push((
+                record.key.to_vec(),
+                record.payload.to_vec(),
+                carried_headers(id, record),
+            ));
+        }
+    });
+    reading.await?;
+    write(partition, queue, QueueOp::Rewrite(records)).await?;
+    let messages = pieces.iter().map(|piece| u64::from(piece.receipt.count)).sum();
+    Ok(QueueWriteResult { messages, ..QueueWriteResult::default() })
+}

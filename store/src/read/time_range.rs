@@ -1,0 +1,273 @@
+//! Reads the records of a time span, which it finds through the log's indexes of times and topics.
+//!
+//! Reading begins at the first record that was received within the span, and skips blocks without a matching topic. It
+//! stops at the end of the span, or at the caller's limit on bytes. If it stops at the limit, the caller gets only some
+//! of the records, and the result is marked as incomplete.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use aklight_common::record::Record;
+use aklight_common::{Offset, Pattern};
+use aklight_log::{Batch, BatchHeader};
+use foldhash::fast::RandomState;
+use memchr::memmem::Finder;
+
+use super::ingest_time::{IngestTimes, MonotonicRange};
+use super::reader::{self, ReadAheadSize, RecordSink};
+use crate::error::StoreError;
+use crate::partition::Partition;
+
+/// The cost of the index search before each read, expressed in bytes. It is added to the number of bytes that were
+/// read, so that the caller's limit on bytes also limits the number of searches.
+const READ_COST_BYTES: usize = 4 << 10;
+
+/// The names of the matching topics of a partition. Each record that is read is tested by looking up its topic in this
+/// set. Matching the topic against the patterns would take several times as long.
+pub struct TopicSet {
+    names: HashSet<Box<[u8]>, RandomState>,
+    /// Searches the bytes of a batch for the prefix that all matching topic names share. A batch without this prefix
+    /// has no matching record. The search takes a tenth of the time needed to go through the batch's records and look
+    /// up each name.
+    prefix: Finder<'static>,
+}
+
+impl TopicSet {
+    /// Returns the topics that match one of `patterns`, are accepted by the function `test`, and have a record at or
+    /// after `since_us` (microseconds since the Unix epoch).
+    #[must_use]
+    pub fn from_patterns(
+        partition: &Partition,
+        patterns: &[Pattern],
+        since_us: u64,
+        predicate: &dyn Fn(&str) -> bool,
+    ) -> Self {
+        let matching = patterns.iter().flat_map(|pattern| partition.topics.matching(pattern));
+        let selected =
+            matching.filter(|(topic, stats)| stats.last_time_us >= since_us && predicate(topic));
+        Self::new(selected.map(|(topic, _)| topic))
+    }
+
+    /// Returns the set of the names in `topics` that exist in the partition.
+    #[must_use]
+    pub fn from_existing(partition: &Partition, topics: &[&str]) -> Self {
+        Self::new(
+            partition
+                .topics
+                .lookup_many(topics)
+                .into_iter()
+                .map(|(index, _)| topics[index].to_owned()),
+        )
+    }
+
+    fn new(topics: impl Iterator<Item = String>) -> Self {
+        let names = topics.map(|topic| topic.into_bytes().into_boxed_slice()).collect();
+        let prefix = Finder::new(&common_prefix(&names)).into_owned();
+        Self { names, prefix }
+    }
+
+    fn contains(&self, name: &[u8]) -> bool {
+        name.starts_with(self.prefix.needle()) && self.names.contains(name)
+    }
+
+    /// Whether a batch may have a record on one of the matching topics. A batch contains the full name of each of its
+    /// topics, so its bytes can be searched without decoding them. The search may miss a name in a corrupt batch, but
+    /// the records of such a batch could not be returned anyway.
+    fn may_match_batch(&self, batch: &Batch) -> bool {
+        self.prefix.find(&batch.body).is_some()
+    }
+}
+
+/// Returns the longest common prefix of the names.
+fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
+    let mut names = names.iter();
+    let mut all = names.next().map(|name| name.to_vec()).unwrap_or_default();
+    for name in names {
+        let same = all.iter().zip(name).take_while(|(a, b)| a == b).count();
+        all.truncate(same);
+    }
+    all
+}
+
+/// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
+#[must_use]
+pub fn first_us(partition: &Partition) -> Option<u64> {
+    let start = partition.start();
+    let batches = reader::read_one(partition, start).ok()?;
+    Some(IngestTimes::new(partition).ingest_time_us(start, batches.first()?.header.first_time_us))
+}
+
+/// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
+#[must_use]
+pub fn offset_for_time(partition: &Partition, time_us: u64) -> Offset {
+    let (times, end) = (IngestTimes::new(partition), partition.end());
+    let first = times.ranges().iter().find_map(|range| {
+        let offset = partition.log.offset_at_time(range.from, time_us);
+        (offset < range.end && range.ingest_max_us >= time_us).then_some(offset)
+    });
+    first.map_or(end, |offset| offset.max(partition.start()).min(end))
+}
+
+/// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
+/// (microseconds since the Unix epoch). Subtracts the bytes read from `budget`. Returns whether the span was read to
+/// its end.
+///
+/// # Errors
+/// When the disk does not respond.
+pub fn read_range(
+    partition: &Partition,
+    names: &TopicSet,
+    time_range: Range<u64>,
+    budget: &mut usize,
+    sink: RecordSink<'_>,
+) -> Result<bool, StoreError> {
+    run_scan(partition, names, &mut RangeScan { time_range, first_samples: None }, budget, sink)
+}
+
+/// Like [`read_range`], but stops early: once it has read a record of every topic in `names`, or when it reaches
+/// records that are `window_us` microseconds newer than the first one.
+///
+/// # Errors
+/// When the disk does not respond.
+pub fn read_first_samples(
+    partition: &Partition,
+    names: &TopicSet,
+    (time_range, window_us): (Range<u64>, u64),
+    budget: &mut usize,
+    sink: RecordSink<'_>,
+) -> Result<bool, StoreError> {
+    let first_samples = Some((window_us, HashSet::default()));
+    run_scan(partition, names, &mut RangeScan { time_range, first_samples }, budget, sink)
+}
+
+/// The state of a read by time, which determines the records that are still wanted.
+struct RangeScan<'a> {
+    time_range: Range<u64>,
+    /// Set by `read_first_samples`: the maximum duration in microseconds, and the topics seen so far.
+    first_samples: Option<(u64, HashSet<&'a [u8], RandomState>)>,
+}
+
+impl<'a> RangeScan<'a> {
+    /// For `read_first_samples`: marks a record's topic as seen, and ends the span at most `window_us` after that
+    /// record.
+    fn observe(&mut self, names: &'a TopicSet, topic: &str, time_us: u64) {
+        let Some((window_us, seen)) = &mut self.first_samples else { return };
+        seen.extend(names.names.get(topic.as_bytes()).map(|name| &**name));
+        self.time_range.end = self.time_range.end.min(time_us.saturating_add(*window_us));
+    }
+}
+
+fn run_scan<'a>(
+    partition: &Partition,
+    names: &'a TopicSet,
+    scan: &mut RangeScan<'a>,
+    budget: &mut usize,
+    sink: RecordSink<'_>,
+) -> Result<bool, StoreError> {
+    if names.names.is_empty() {
+        return Ok(true);
+    }
+    let times = IngestTimes::new(partition);
+    for range in times.ranges() {
+        if !scan_monotonic_range(partition, names, &times, range, scan, budget, sink)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Reads the records whose timestamps are in the requested range from one monotonic range of the partition.
+fn scan_monotonic_range<'a>(
+    partition: &Partition,
+    names: &'a TopicSet,
+    times: &IngestTimes<'_>,
+    range: &MonotonicRange,
+    scan: &mut RangeScan<'a>,
+    budget: &mut usize,
+    sink: RecordSink<'_>,
+) -> Result<bool, StoreError> {
+    let selected = |topic: &str| names.contains(topic.as_bytes());
+    let end = partition.end().min(range.end);
+    let mut search = partition.log.topic_search(&selected);
+    let start = match scan.first_samples {
+        Some(_) => search.start_short_scan(range.from, scan.time_range.start),
+        // `start_short_scan` is not used here. It may read blocks without a matching topic, which could use up
+        // `budget`.
+        None => partition.log.offset_at_time(range.from, scan.time_range.start),
+    };
+    let mut next = start.max(partition.start());
+    let mut read_ahead = ReadAheadSize::default();
+    while next < end {
+        let from = search.next(next, end);
+        if scan.first_samples.is_some() {
+            // `read_first_samples` needs only a few records, so its reads stay small. A larger read would mostly
+            // decompress non-matching records.
+            read_ahead = ReadAheadSize::default();
+        }
+        let batches = match reader::read_up_to(partition, from, end, read_ahead.next(next, from)) {
+            // Lost records cannot be shown, but the records after them can.
+            Err(StoreError::Gap(gap)) => {
+                next = gap.resume.max(from.next());
+                continue;
+            }
+            read => read?,
+        };
+        if batches.is_empty() {
+            return Ok(true);
+        }
+        let mut read = READ_COST_BYTES;
+        for batch in &batches {
+            let BatchHeader { base_offset, first_time_us, .. } = batch.header;
+            let ingest_time_us = times.ingest_time_us(base_offset, first_time_us);
+            // `came_in_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
+            // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its
+            // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
+            // `time_range`, none of them is wanted.
+            let is_before =
+                ingest_time_us < first_time_us && ingest_time_us < scan.time_range.start;
+            if is_before || ingest_time_us >= scan.time_range.end {
+                return Ok(true);
+            }
+            read += batch.body.len();
+            next = batch.header.end_offset().max(next);
+            if !names.may_match_batch(batch) {
+                continue;
+            }
+            for record in reader::filtered_records(batch, from, |name| names.contains(name)) {
+                let (offset, record) = record?;
+                let time_us = times.ingest_time_us(offset, record.time_us);
+                if scan.time_range.contains(&time_us) && offset < end {
+                    sink(partition.id, offset, &Record { time_us, ..record });
+                    scan.observe(names, record.topic, time_us);
+                }
+            }
+            if scan.first_samples.as_ref().is_some_and(|(_, seen)| seen.len() == names.names.len())
+            {
+                return Ok(true);
+            }
+        }
+        if *budget < read {
+            *budget = 0;
+            return Ok(false);
+        }
+        *budget -= read;
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn common_prefix_is_the_longest_shared_one() {
+        let prefix_of = |names: &[&str]| {
+            let names = names.iter().map(|name| name.as_bytes().into()).collect();
+            String::from_utf8(common_prefix(&names)).expect("ASCII")
+        };
+        assert_eq!(prefix_of(&[]), "");
+        assert_eq!(prefix_of(&["a/b/cpu"]), "a/b/cpu");
+        assert_eq!(prefix_of(&["a/b/cpu", "a/b/cpus", "a/b/memory"]), "a/b/");
+        assert_eq!(prefix_of(&["a/b", "b/a"]), "");
+    }
+}
