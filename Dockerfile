@@ -25,18 +25,18 @@ ENV CARGO_PROFILE_DIST_DEBUG=0 CARGO_PROFILE_DIST_STRIP=true
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo .cargo
 COPY common/Cargo.toml common/
-COPY auth/Cargo.toml auth/
-COPY queue/Cargo.toml queue/
-COPY promql/Cargo.toml promql/
-COPY log/Cargo.toml log/
-COPY store/Cargo.toml store/
+COPY crates/auth/Cargo.toml auth/
+COPY crates/queue/Cargo.toml queue/
+COPY crates/promql/Cargo.toml promql/
+COPY crates/log/Cargo.toml log/
+COPY crates/store/Cargo.toml store/
 COPY broker/Cargo.toml broker/
 COPY producer/Cargo.toml producer/
 COPY consumer/Cargo.toml consumer/
 COPY stress/Cargo.toml stress/
-COPY cli/Cargo.toml cli/
-COPY oracle/Cargo.toml oracle/
-COPY sim/Cargo.toml sim/
+COPY crates/cli/Cargo.toml cli/
+COPY tests/oracle/Cargo.toml oracle/
+COPY tests/sim/Cargo.toml sim/
 # A replacement for a crate that openraft depends on.
 COPY stand-ins stand-ins
 # Empty crates take the place of AKLight's own ones, so that cargo builds only the dependencies. The command is
@@ -44,8 +44,8 @@ COPY stand-ins stand-ins
 RUN for crate in common auth log queue promql store broker producer consumer stress cli oracle sim; do \
       mkdir -p "$crate/src" && : > "$crate/src/lib.rs" && echo 'fn main() {}' > "$crate/src/main.rs"; \
     done \
- && rm common/src/main.rs auth/src/main.rs log/src/main.rs queue/src/main.rs promql/src/main.rs \
-       store/src/main.rs oracle/src/main.rs \
+ && rm common/src/main.rs crates/auth/src/main.rs crates/log/src/main.rs crates/queue/src/main.rs crates/promql/src/main.rs \
+       crates/store/src/main.rs tests/oracle/src/main.rs \
  && cargo build --profile dist --locked \
       -p aklight -p aklight-stress
 
@@ -76,7 +76,7 @@ RUN apt-get update \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
  && chmod g+w /app/spool /app/data /app/keys/jobs-server
 COPY --from=build /src/target/dist/aklight /usr/local/bin/
-COPY docker/health /usr/local/bin/aklight-health
+COPY deploy/docker/health /usr/local/bin/aklight-health
 # The licence of Swagger UI, which the program contains, requires this notice.
 COPY LICENSE /usr/share/doc/aklight/
 WORKDIR /app
@@ -121,8 +121,8 @@ ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"",
 
 # For the services `keys`, `jobs-keys` and `login` of docker-compose.yml. They keep no data and need no health check.
 FROM runtime AS command
-COPY docker/login /usr/local/bin/aklight-login
-COPY docker/jobs-keys /usr/local/bin/aklight-jobs-keys
+COPY deploy/docker/login /usr/local/bin/aklight-login
+COPY deploy/docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENTRYPOINT ["aklight"]
 
 # A broker, a producer and a consumer in one container, for deploy/single.yml. The last target is the default one.

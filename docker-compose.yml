@@ -79,7 +79,7 @@ x-command: &command
 # The jobs server and its workers. They talk to each other without a login, on ports that are not published.
 x-jobs: &jobs
   <<: *service
-  build: { context: ., dockerfile: jobs/Dockerfile }
+  build: { context: ., dockerfile: crates/jobs/Dockerfile }
   profiles: [jobs]
   depends_on: [jobs-keys]
   # Programs may leave processes behind, which the first process of a container must collect.

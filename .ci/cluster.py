@@ -13,7 +13,7 @@ PATIENCE = 60
 
 
 def new_secret(path):
-    """Writes a secret, and returns the key `root` as auth/src/secret.rs derives it."""
+    """Writes a secret, and returns the key `root` as crates/auth/src/secret.rs derives it."""
     secret = os.urandom(32)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         file.write(base64.b64encode(secret) + b"\n")

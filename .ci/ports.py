@@ -1,4 +1,4 @@
-"""Reserves ports on loopback, for the programs that the scripts start. common/src/ports.rs explains how."""
+"""Reserves ports on loopback, for the programs that the scripts start. crates/app/src/ports.rs explains how."""
 import socket
 
 # The sockets hold their ports until the script ends.

@@ -54,7 +54,7 @@ services:
   # Answers `aklight sql` and runs jobs. It has no workers, so it opens no port.
   jobs:
     profiles: [jobs]
-    build: { context: .., dockerfile: jobs/Dockerfile }
+    build: { context: .., dockerfile: crates/jobs/Dockerfile }
     image: aklight-jobs
     container_name: aklight-jobs
     command: [server, --id=jobs1]

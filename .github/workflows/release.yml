@@ -30,7 +30,7 @@ jobs:
         run: |
           docker run --rm -v "$PWD:/src" -w /src "rust:$(sed -n 's/^channel = "\([0-9]*\.[0-9]*\).*/\1/p' rust-toolchain.toml)-bookworm" \
             sh -c 'deploy/package && strip -o aklight target/dist/aklight &&
-              cargo build --release --locked --manifest-path jobs/Cargo.toml && cp jobs/target/release/aklight-jobs .'
+              cargo build --release --locked --manifest-path crates/jobs/Cargo.toml && cp crates/jobs/target/release/aklight-jobs .'
           mkdir dist
           tar -czf "dist/aklight-$GITHUB_REF_NAME-linux-${{ matrix.arch }}.tar.gz" aklight README.md LICENSE
           tar -czf "dist/aklight-jobs-$GITHUB_REF_NAME-linux-${{ matrix.arch }}.tar.gz" aklight-jobs LICENSE

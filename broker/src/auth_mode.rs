@@ -17,11 +17,12 @@ use std::sync::Arc;
 use aklight_auth::{AuthConfig, Authenticator, SECRET_FILE, SecretError, Secrets};
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
+use aklight_net::host_of;
+use aklight_net::tls::CertificateSources;
 use aklight_store::data_dir;
 use aklight_store::events::EventLog;
 
-use crate::config::{BrokerConfig, TlsMode, host_of, is_local, is_loopback};
-use crate::tls::CertificateSources;
+use crate::config::{BrokerConfig, TlsMode, is_local, is_loopback};
 
 /// Why a broker has no usable secret.
 #[derive(Debug, thiserror::Error)]

@@ -12,11 +12,21 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use aklight_app::file_mode;
+use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_auth::Authenticator;
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_common::file_mode;
-use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
+use aklight_http as http;
+use aklight_kafka as kafka;
+use aklight_kafka::KafkaServer;
+use aklight_line as line;
+use aklight_line::LineServer;
 use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
+use aklight_mqtt as mqtt;
+use aklight_mqtt::MqttServer;
+use aklight_net::framed::Listener;
+use aklight_net::tls::{Acceptor, CertificateError, CertificateReloader};
+use aklight_net::{Limits, host_of, malloc_trim};
 use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
@@ -34,15 +44,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth_mode::{AuthConfigError, AuthMode, web_ui_url};
-use crate::config::{BrokerArgs, BrokerConfig, Limits, host_of};
-use crate::doors::framed::Listener;
-use crate::doors::kafka::{self, KafkaServer};
-use crate::doors::line::{self, LineServer};
-use crate::doors::mqtt::{self, MqttServer};
-use crate::doors::{http, peer};
-use crate::malloc_trim;
-use crate::runtime;
-use crate::tls::{Acceptor, CertificateError, CertificateReloader};
+use crate::config::{BrokerArgs, BrokerConfig};
+use crate::{peer, runtime};
 
 /// The number of file descriptors reserved for the logs' small files, listeners, connections to other
 /// brokers, and the runtime. Clients, HTTP and log segments are counted separately.

@@ -9,19 +9,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use aklight_app::settings::state_dir;
 use aklight_common::BrokerId;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::series::PER_SOURCE_MAX;
-use aklight_common::settings::state_dir;
+use aklight_http::{HttpConfig, MetricNames};
 use aklight_log::{Fsync, LogOptions, Retention};
+use aklight_net::{Limits, host_of};
+use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
 use clap::{Args, ValueEnum};
-
 use listeners::parse_address;
 pub use listeners::{ListenerArgs, ListenerConfig};
 use peers::{parse_peers, peer_port};
-pub(crate) use security::host_of;
 pub use security::{SecurityArgs, TlsMode};
 
 /// The maximum number of partitions. Each costs a writer thread and a Raft group.
@@ -49,16 +50,6 @@ pub enum FsyncArg {
     Interval,
     /// When the kernel decides; a power loss may lose acknowledged records.
     Never,
-}
-
-/// Which names `/metrics` uses for container metrics.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum MetricNames {
-    /// OpenTelemetry's names: container_cpu_usage, container_memory_usage_bytes, …
-    #[default]
-    Otel,
-    /// cAdvisor's names: container_cpu_usage_seconds_total, …, for dashboards made for it
-    Cadvisor,
 }
 
 /// Settings of the broker. A flag takes precedence over its environment variable, and that over --config FILE.
@@ -225,43 +216,6 @@ pub enum Compression {
     Lz4,
     /// As they were written
     None,
-}
-
-/// The settings of HTTP.
-#[derive(Debug, Clone, Default)]
-pub struct HttpConfig {
-    /// Additional host names under which this broker accepts HTTP requests: `--http-hosts`, and the host of
-    /// `--public-url`.
-    pub hosts: Vec<String>,
-    /// How the command line tool is started for this broker (`--cli-command`).
-    pub cli_command: String,
-    /// The naming scheme for the metrics of containers.
-    pub metric_names: MetricNames,
-    /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
-    pub series_max: usize,
-    /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
-    pub source_series_max: usize,
-    /// The external URL of the web UI (`--public-url`).
-    pub public_url: Option<String>,
-    /// Whether the broker runs with `--insecure`.
-    pub is_insecure: bool,
-    /// Whether plain text is refused (`--tls required`).
-    pub requires_tls: bool,
-    /// Whether the user has supplied a certificate (`--tls-cert`).
-    pub has_own_certificate: bool,
-    /// Whether `/readyz` requires a working consumer even if none is known (`--expect-consumer`).
-    pub expects_consumer: bool,
-}
-
-/// The limits for clients.
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    /// The maximum length of a line that a client sends, in bytes.
-    pub line_bytes_max: usize,
-    /// The maximum number of connections.
-    pub connections_max: usize,
-    /// How long a client may go without reading any of its pending output. After that, the client is disconnected.
-    pub stall_timeout: Duration,
 }
 
 /// All errors in the settings.
@@ -433,10 +387,6 @@ impl BrokerArgs {
         names.chain(self.security.public_host()).map(str::to_owned).collect()
     }
 }
-
-/// The default HTTP port is the client port plus this number. For example, client port 7000 gives 7070, and
-/// 7001 gives 7071. So brokers on one host use different HTTP ports.
-pub const HTTP_PORT_OFFSET: u16 = 70;
 
 /// Returns the default address for HTTP, which depends on `--listen`. If the port of `--listen` is 0, the port for HTTP
 /// is 0 too, so that the system chooses both.

@@ -10,16 +10,14 @@
 //! auth_mode  decides whether authentication is required
 //! broker     starts and stops everything, in order
 //! ```
+// The futures of the store are nested more deeply than the default limit allows.
+#![recursion_limit = "256"]
 
 mod auth_mode;
 mod broker;
 pub mod config;
-pub mod connection_limit;
-pub mod doors;
-mod malloc_trim;
+pub mod peer;
 mod runtime;
-mod socket_writer;
-pub mod tls;
 
 pub use auth_mode::AuthConfigError;
 pub use broker::{Broker, StartError, run};

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
+use aklight_app::logging::LogArgs;
+use aklight_app::settings;
 use aklight_broker::BrokerArgs;
-use aklight_common::logging::LogArgs;
-use aklight_common::settings;
 use clap::Parser;
 
 /// The AKLight broker: a replicated, partitioned log of records with a line-based protocol

@@ -11,7 +11,7 @@ const LANES: usize = 16;
 
 /// Whether `predicate` is false for every byte.
 #[inline]
-pub(crate) fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
+pub fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
     let any = |bytes: &[u8]| bytes.iter().fold(0, |any, byte| any | u8::from(predicate(*byte)));
     if let Some(last) = bytes.last_chunk::<LANES>() {
         let (whole, _) = bytes.as_chunks::<LANES>();
@@ -25,7 +25,7 @@ pub(crate) fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> b
 
 /// Whether `predicate` is false for every pair of adjacent bytes.
 #[inline]
-pub(crate) fn has_no_pair(bytes: &[u8], predicate: impl Fn(u8, u8) -> bool + Copy) -> bool {
+pub fn has_no_pair(bytes: &[u8], predicate: impl Fn(u8, u8) -> bool + Copy) -> bool {
     let any = |firsts: &[u8], seconds: &[u8]| {
         let pairs = firsts.iter().zip(seconds);
         pairs.fold(0, |any, (first, second)| any | u8::from(predicate(*first, *second)))

@@ -6,33 +6,21 @@
 //!
 //! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
 
-pub mod atomic_file;
-mod byte_scan;
-#[cfg(feature = "client")]
-pub mod client;
+pub mod byte_scan;
 pub mod clock;
-pub mod file_mode;
 pub mod ids;
-#[cfg(feature = "client")]
-pub mod jobs;
 pub mod limits;
-pub mod logging;
 pub mod matcher;
 pub mod metrics;
 pub mod partitioner;
 pub mod pattern;
-pub mod ports;
 pub mod queue;
 pub mod record;
-#[cfg(feature = "client")]
 pub mod series;
-pub mod settings;
 pub mod text;
 pub mod tls;
 pub mod topic;
 pub mod tree;
-pub mod wire;
-pub mod worker;
 
 pub use ids::{BrokerId, Offset, PartitionId, RaftIndex, Term};
 pub use pattern::{Pattern, PatternError};

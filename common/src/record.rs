@@ -29,13 +29,12 @@ mod raw;
 
 use std::hash::BuildHasher;
 
+pub use attributes::{RecordAttributes, RecordAttributesBuf};
 use bytes::Bytes;
 use foldhash::fast::FixedState;
+pub use raw::{RawRecord, RawRecords};
 
 use crate::topic::check_topic;
-
-pub use attributes::{RecordAttributes, RecordAttributesBuf};
-pub use raw::{RawRecord, RawRecords};
 
 const INLINE_TOPIC: u8 = 1;
 const HAS_SEQUENCE: u8 = 2;

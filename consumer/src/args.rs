@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use aklight_app::settings::state_dir;
+use aklight_client::LoginArgs;
 use aklight_common::Pattern;
-use aklight_common::client::LoginArgs;
-use aklight_common::settings::state_dir;
 
 use crate::notify::ChannelArgs;
 use crate::notify::console::OutputFormat;

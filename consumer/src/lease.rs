@@ -40,13 +40,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::{
-    Backoff, Client, ClientConfig, ClientError, FetchRequest, Message, Producer,
-};
+use aklight_client::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Message, Producer};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::wire::{ErrorCode, WireError};
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::wire::{ErrorCode, WireError};
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};

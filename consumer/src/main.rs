@@ -3,8 +3,8 @@
 
 use std::process::ExitCode;
 
-use aklight_common::logging::LogArgs;
-use aklight_common::settings;
+use aklight_app::logging::LogArgs;
+use aklight_app::settings;
 use aklight_consumer::ConsumerArgs;
 use clap::Parser;
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use aklight_common::client::Message;
+use aklight_client::Message;
 
 use crate::rules::Subject;
 use crate::rules::container::{belongs_to_host, host_of};

@@ -12,15 +12,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_app::file_mode;
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_common::file_mode;
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
 
 use crate::RetryArgs;
 use crate::alerts::dead_letter::{DeadLetter, DeadLetterFile};
-use crate::alerts::describe;
-use crate::alerts::{Alert, ConsumerState, Destination, PendingNotification, store};
+use crate::alerts::{Alert, ConsumerState, Destination, PendingNotification, describe, store};
 use crate::notify::ChannelArgs;
 use crate::notify::format::format_time;
 use crate::notify::notifier::Notifier;

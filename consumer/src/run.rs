@@ -20,13 +20,18 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::client::{BrokerInfo, Client, ClientConfig, Subscription, SubscriptionEvent};
+use activity::{Activity, send_heartbeats};
+use aklight_app::file_mode;
+use aklight_client::{BrokerInfo, Client, ClientConfig, Subscription, SubscriptionEvent};
 use aklight_common::clock::SharedClock;
-use aklight_common::file_mode;
 use aklight_common::text::with_causes;
-use aklight_common::wire::{ErrorCode, WireError};
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_protocol::wire::{ErrorCode, WireError};
 use anyhow::bail;
+use clock_jump::ClockJumpDetector;
+use lease_task::{LeaseTask, lease_changed};
+pub use process::run;
+use signals::Signals;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
@@ -46,11 +51,6 @@ use crate::rules::RuleEvaluator;
 use crate::setup::{Setup, warn_unconfigured_channels};
 use crate::status::ConsumerStatus;
 use crate::watchdog::Progress;
-use activity::{Activity, send_heartbeats};
-use clock_jump::ClockJumpDetector;
-use lease_task::{LeaseTask, lease_changed};
-pub use process::run;
-use signals::Signals;
 
 /// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);

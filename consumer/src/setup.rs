@@ -1,9 +1,9 @@
 //! Checks the user's settings. All errors are reported at once, before anything is started.
 
-use aklight_common::client::{ClientConfig, parse_brokers};
+use aklight_client::{ClientConfig, parse_brokers};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
-use aklight_common::wire::command::check_client_id;
+use aklight_protocol::wire::command::check_client_id;
 use anyhow::anyhow;
 use tracing::warn;
 

@@ -1,9 +1,9 @@
 //! Reads the records that another consumer with the same id has stored at a broker, so that this
 //! consumer can take over from it. See [`PredecessorState`].
 
-use aklight_common::client::{Client, ClientConfig, ClientError};
-use aklight_common::wire::ErrorCode;
+use aklight_client::{Client, ClientConfig, ClientError};
 use aklight_common::{Pattern, PatternError};
+use aklight_protocol::wire::ErrorCode;
 
 use crate::alerts::actions;
 use crate::engine::failover::PredecessorState;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use aklight_common::client::{BrokersError, Login, LoginArgs, parse_brokers};
-use aklight_common::settings::state_dir;
-use aklight_common::wire::command::check_client_id;
+use aklight_app::settings::state_dir;
+use aklight_client::{BrokersError, Login, LoginArgs, parse_brokers};
+use aklight_protocol::wire::command::check_client_id;
 use anyhow::{Context, bail};
 use sysinfo::System;
 

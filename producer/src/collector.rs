@@ -16,7 +16,6 @@
 //! Forking duplicates only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
 //! therefore refuses if the process has more than one thread.
 
-use aklight_common::metrics::Metric;
 use std::convert::Infallible;
 use std::ffi::CStr;
 use std::io;
@@ -24,6 +23,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use aklight_common::clock::SharedClock;
+use aklight_common::metrics::Metric;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -37,13 +37,12 @@ pub mod ticker;
 
 use std::process::ExitCode;
 
+use aklight_app::file_mode;
+use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_common::clock::SystemClock;
-use aklight_common::file_mode;
-use aklight_common::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
+pub use args::ProducerArgs;
 use sysinfo::System;
 use tracing::info;
-
-pub use args::ProducerArgs;
 
 use crate::collector::CollectorConfig;
 use crate::host::FsRoot;

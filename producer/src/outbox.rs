@@ -22,9 +22,9 @@ use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use aklight_common::client::blocking::{ProducerEvent, ProducerLink};
+use aklight_client::blocking::{ProducerEvent, ProducerLink};
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::wire::{ErrorCode, WireError};
+use aklight_protocol::wire::{ErrorCode, WireError};
 use tracing::{info, warn};
 
 use crate::backlog::{Backlog, BacklogEntry};
@@ -346,7 +346,7 @@ mod tests {
     use std::io::Write;
     use std::net::TcpListener;
 
-    use aklight_common::client::ClientConfig;
+    use aklight_client::ClientConfig;
     use aklight_common::clock::SystemClock;
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 

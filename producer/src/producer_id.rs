@@ -32,7 +32,7 @@ pub fn generate(name: &str) -> Arc<str> {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::wire::command::check_client_id;
+    use aklight_protocol::wire::command::check_client_id;
 
     use super::*;
 

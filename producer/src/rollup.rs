@@ -22,9 +22,9 @@
 //! Limitations: a minute in which the producer was restarted has two records, which must be weighted by
 //! `count`. If the producer was killed, the first of these two records is missing.
 
-use aklight_common::metrics::{Metric, number};
 use std::collections::HashMap;
 
+use aklight_common::metrics::{Metric, number};
 use tracing::warn;
 
 use crate::record::Record;

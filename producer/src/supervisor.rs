@@ -20,12 +20,12 @@
 //! A collector that dies is forked again as soon as `RESTART_DELAY_US` has passed since its last fork. Without
 //! this delay, a collector that dies at its start would keep a CPU busy.
 
-use aklight_common::metrics::Metric;
 use std::os::fd::AsFd;
 
-use aklight_common::client::ClientConfig;
-use aklight_common::client::blocking::ProducerLink;
+use aklight_client::ClientConfig;
+use aklight_client::blocking::ProducerLink;
 use aklight_common::clock::SharedClock;
+use aklight_common::metrics::Metric;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal, kill};

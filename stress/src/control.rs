@@ -3,10 +3,9 @@
 //! A mutex guards the state, and a condition variable wakes the threads that wait for a change. The end of the run is
 //! final: the first reason is kept, and the threads cannot be made to work or rest again.
 
-use std::io;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::{Condvar, Mutex};

@@ -3,10 +3,9 @@
 //! Everything is read from the kernel's own files. A file that is missing or has unexpected content is ignored,
 //! because a container may hide any of them.
 
-use std::fs;
 use std::num::NonZero;
 use std::path::Path;
-use std::thread;
+use std::{fs, thread};
 
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;

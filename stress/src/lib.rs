@@ -19,8 +19,8 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
+use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_common::clock::{Clock, SystemClock};
-use aklight_common::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use aklight_common::settings::EXIT_FAILED;
+use aklight_app::settings::EXIT_FAILED;
 use clap::Parser;
 
 /// Load this host for some seconds, to see AKLight's alerts fire.

@@ -75,7 +75,7 @@ def new_checkout(tmp_path_factory, programs_image):
         for name in (".dockerignore", "LICENSE", "README.md", "docker-compose.yml"):
             shutil.copy(ROOT / name, directory)
         (directory / "jobs").mkdir()
-        for name in ("Dockerfile", "jobs/Dockerfile"):
+        for name in ("Dockerfile", "crates/jobs/Dockerfile"):
             first_stage = r"(?ms)^FROM \S+ AS build$.*?(?=^FROM )"
             text = re.sub(first_stage, f"FROM {programs_image} AS build\n", (ROOT / name).read_text())
             (directory / name).write_text(text)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = [ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug" / name for name in ("aklight", "stress")]
-JOBS_PROGRAM = ROOT / os.environ.get("CARGO_TARGET_DIR", "jobs/target") / "debug/aklight-jobs"
+JOBS_PROGRAM = ROOT / os.environ.get("CARGO_TARGET_DIR", "crates/jobs/target") / "debug/aklight-jobs"
 # Checked once, because `.ci/run` may still be building the program in the background.
 HAS_JOBS_PROGRAM = JOBS_PROGRAM.exists()
 

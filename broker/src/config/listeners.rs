@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
+use aklight_net::host_of;
 use clap::Args;
-
-use super::security::host_of;
 
 /// The settings for Kafka and MQTT clients.
 #[derive(Debug, Clone, Default, Args)]

@@ -7,6 +7,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use aklight_auth::LOGINS_PER_MINUTE;
+use aklight_net::host_of;
 use clap::{Args, ValueEnum};
 
 /// Whether clients must use TLS.
@@ -90,13 +91,4 @@ impl SecurityArgs {
         let host = host_of(rest.split('/').next()?);
         (is_plain && !host.is_empty()).then_some(host)
     }
-}
-
-/// Returns the host of `host` or `host:port`, without the brackets of an IPv6 address.
-pub(crate) fn host_of(address: &str) -> &str {
-    let host = match address.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        _ => address,
-    };
-    host.trim_matches(['[', ']'])
 }

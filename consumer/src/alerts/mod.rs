@@ -48,7 +48,6 @@ pub mod state;
 pub mod store;
 
 pub use actions::{Acknowledgement, Action, Mute};
-
 #[cfg(test)]
 pub(crate) use alert::DESCRIPTION_CHARS_MAX;
 pub(crate) use alert::summarize;

@@ -442,7 +442,7 @@ mod tests {
         let (one, two) = (ConsumerState::new("c", 5), ConsumerState::new("c", 6));
         assert_ne!(one.producer, two.producer);
         let long = ConsumerState::new(&"é".repeat(64), u64::MAX).producer;
-        aklight_common::wire::command::check_client_id(long.as_bytes()).expect("an id");
+        aklight_protocol::wire::command::check_client_id(long.as_bytes()).expect("an id");
     }
 
     #[test]

@@ -107,7 +107,7 @@ pub(crate) fn write_watchdog(path: &Path, content: Option<&[u8]>) -> io::Result<
         return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
     };
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    aklight_common::atomic_file::write(path, content)
+    aklight_app::atomic_file::write(path, content)
 }
 
 /// The state file of a consumer.
@@ -157,7 +157,7 @@ impl StateFile {
     /// # Errors
     /// [`StateFileError::Write`]; the old file is then still there.
     pub fn write(&self, state: &ConsumerState) -> Result<(), StateFileError> {
-        aklight_common::atomic_file::write(&self.path, &encode(state))
+        aklight_app::atomic_file::write(&self.path, &encode(state))
             .map_err(|source| StateFileError::Write { path: self.path.clone(), source })
     }
 

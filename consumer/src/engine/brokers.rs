@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use aklight_client::BrokerInfo;
 use aklight_common::Topic;
-use aklight_common::client::BrokerInfo;
 use serde_json::json;
 
 use super::Engine;

@@ -8,7 +8,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use aklight_common::client::Message;
+use aklight_client::Message;
 use aklight_common::{Pattern, Topic};
 use serde::Deserialize;
 use tracing::info;

@@ -23,8 +23,13 @@ mod rules;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
-use aklight_common::client::Message;
+use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use backlog::Backlog;
+use checkpoint::{DirtyState, LoggedWarning};
+use context::AlertContext;
+use dispatch::{EvaluationState, LeaseRole};
+use rules::Subscriptions;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -41,11 +46,6 @@ use crate::rules::evaluator::EvalResult;
 use crate::rules::{AlertTransition, Channel, QuietHours, Rule, RuleEvaluator, Subject};
 use crate::sample::{Sample, SampleError};
 use crate::status::{ConsumerStatus, NAMES_MAX, mute_statuses};
-use backlog::Backlog;
-use checkpoint::{DirtyState, LoggedWarning};
-use context::AlertContext;
-use dispatch::{EvaluationState, LeaseRole};
-use rules::Subscriptions;
 
 /// A record under `consumers/{id}` has this value in its field `state` if a user has removed the consumer from
 /// monitoring.

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use aklight_client::Message;
 use aklight_common::Topic;
-use aklight_common::client::Message;
 use serde::Deserialize;
 
 use super::Engine;

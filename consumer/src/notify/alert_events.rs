@@ -12,9 +12,9 @@
 
 use std::collections::HashSet;
 
-use aklight_common::client::{ClientConfig, Producer};
+use aklight_client::{ClientConfig, Producer};
 use aklight_common::clock::SharedClock;
-use aklight_common::wire::ErrorCode;
+use aklight_protocol::wire::ErrorCode;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::sync::mpsc;

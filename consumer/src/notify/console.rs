@@ -5,15 +5,14 @@
 
 use std::io::{self, Write};
 
-use aklight_common::client::Message;
+use aklight_client::Message;
 use aklight_common::text::{one_line, shorten};
 use anstyle::{AnsiColor, Style};
 use serde_json::json;
 
 use super::format::{format_time, format_value};
 use super::message::banner;
-use crate::alerts::Alert;
-use crate::alerts::describe;
+use crate::alerts::{Alert, describe};
 use crate::rules::{ChangeKind, Severity, Subject};
 use crate::sample::{Sample, VALUE};
 

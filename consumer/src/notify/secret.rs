@@ -1,9 +1,8 @@
 //! Secret strings that must never be shown: tokens, and URLs that contain a token.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::{fmt, io};
 
 /// A text that is never shown.
 #[derive(Clone, Default, PartialEq, Eq)]

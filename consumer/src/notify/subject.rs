@@ -2,10 +2,9 @@
 //!
 //! Topics that AKLight does not write itself are shown as they are.
 
-use aklight_common::Topic;
 use aklight_common::metrics::Metric;
-use aklight_common::series;
 use aklight_common::topic::unescape;
+use aklight_common::{Topic, series};
 
 use crate::rules::Subject;
 use crate::rules::container::{BROKERS, host_of};

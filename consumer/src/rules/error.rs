@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use aklight_common::settings::nearest;
+use aklight_app::settings::nearest;
 
 /// An error in a rules file.
 #[derive(Debug, Clone, PartialEq, Eq)]

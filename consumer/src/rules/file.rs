@@ -9,9 +9,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::Path;
 
+use aklight_app::settings::nearest;
 use aklight_common::Pattern;
-use aklight_common::settings::nearest;
-use aklight_common::wire::command::check_client_id;
+use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
 use super::condition::{Condition, ValueCondition, Window};

@@ -29,8 +29,6 @@ mod values;
 use std::collections::BTreeSet;
 
 use aklight_common::Pattern;
-use serde::{Deserialize, Serialize};
-
 pub use condition::{Condition, Predicate, ValueCondition, Window};
 pub use container::{Container, Subject};
 pub use duplicate_ids::DUPLICATES_FIELD;
@@ -38,6 +36,7 @@ pub use error::{RuleError, RuleErrors};
 pub use evaluator::{AlertTransition, RuleEvaluator};
 pub use file::{DEFAULTS, defaults};
 pub use quiet_hours::QuietHours;
+use serde::{Deserialize, Serialize};
 pub use state_machine::{Audience, ChangeKind, StateChange};
 pub use threshold::{Comparison, Threshold};
 

@@ -45,11 +45,11 @@
 mod state;
 
 use serde::{Deserialize, Serialize};
+pub use state::{AlertPhase, TopicState};
 
 use super::condition::{FieldValue, ValueCondition, Window, WindowMean};
 use super::{Condition, Rule};
 use crate::sample::Sample;
-pub use state::{AlertPhase, TopicState};
 
 /// The maximum time, in milliseconds, by which samples may arrive out of order. A busy broker may store a later sample
 /// first. If a sample is older than the previous one by more than this limit, the consumer assumes that the clock of

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use aklight_common::client::SubscriptionEvent;
+use aklight_client::SubscriptionEvent;
 use aklight_common::clock::SharedClock;
 use tracing::{info, warn};
 

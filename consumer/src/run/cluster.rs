@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use aklight_common::client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
+use aklight_client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
 use tokio::sync::mpsc;
 
 use super::MainLoop;

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use aklight_common::client::{Client, ClientError, FetchRequest, Subscription};
-use aklight_common::wire::ErrorCode;
+use aklight_client::{Client, ClientError, FetchRequest, Subscription};
 use aklight_common::{Offset, Pattern};
+use aklight_protocol::wire::ErrorCode;
 use anyhow::bail;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use aklight_common::client::{Client, ClientError, PartitionInfo};
+use aklight_client::{Client, ClientError, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
-use aklight_common::wire::ErrorCode;
 use aklight_common::{Offset, PartitionId};
+use aklight_protocol::wire::ErrorCode;
 
 use crate::ConsumerArgs;
 

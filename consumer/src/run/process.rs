@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_app::file_mode;
 use aklight_common::clock::SystemClock;
-use aklight_common::file_mode;
 use anyhow::{Context as _, anyhow};
 use tracing::error;
 

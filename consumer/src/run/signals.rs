@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use aklight_common::settings::EXIT_INTERRUPTED;
+use aklight_app::settings::EXIT_INTERRUPTED;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub(super) struct Signals {

@@ -27,7 +27,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use aklight_common::wire::command::check_client_id;
+use aklight_protocol::wire::command::check_client_id;
+use detector::{OutageDetector, OutageTransition};
+use outbox::Outbox;
+pub use progress::{Component, Progress};
+pub use supervised::SupervisorWatchdog;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tracing::error;
@@ -39,10 +43,6 @@ use crate::notify::console::Console;
 use crate::notify::notifier::Notifier;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
 use crate::rules::{ChangeKind, Severity, format_duration};
-use detector::{OutageDetector, OutageTransition};
-use outbox::Outbox;
-pub use progress::{Component, Progress};
-pub use supervised::SupervisorWatchdog;
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

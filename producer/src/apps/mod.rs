@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::series::Series;
+pub use target::{SCRAPE_LABEL, ScrapeArg, ScrapeTarget};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -35,7 +36,6 @@ use tracing::warn;
 
 use crate::pipe::PipeBuffer;
 use crate::record::Record;
-pub use target::{SCRAPE_LABEL, ScrapeArg, ScrapeTarget};
 
 /// The maximum number of records that are sent to the parent process in each `BATCH_PAUSE`. That is 20,000 a second.
 const BATCH_RECORDS_MAX: usize = 1_000;

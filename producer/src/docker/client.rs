@@ -11,11 +11,10 @@
 //! ssh are not supported, but a proxy or a tunnel can provide them. Named pipes are not supported either.
 //! [`super::api_types`] defines only the parts of the engine's replies that are needed.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::{Bytes, Incoming};

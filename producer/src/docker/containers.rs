@@ -33,9 +33,8 @@ use super::reading::ContainerReading;
 use super::state_file::{SavedContainer, StateFile};
 use super::topics::ContainerTopics;
 use crate::apps::{SCRAPE_LABEL, ScrapeTarget};
-use crate::host::ClockReading;
 use crate::host::cpu::HostCpuTimes;
-use crate::host::memory;
+use crate::host::{ClockReading, memory};
 use crate::pipe::PipeBuffer;
 use crate::ticker::round_up_to_ticks;
 

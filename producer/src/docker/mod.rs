@@ -46,21 +46,21 @@ use std::pin::pin;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use cgroup::CgroupHierarchies;
+use client::EngineAddress;
+use containers::{ContainerRegistry, DockerUpdate};
+use filter::ContainerFilter;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use watcher::{EngineWatcher, StatsTargets};
 
 use crate::apps::AppCollector;
 use crate::host::{ClockReading, FsRoot};
 use crate::pipe::PipeBuffer;
 use crate::record::{CollectorStats, stats_line};
 use crate::ticker::Ticker;
-use cgroup::CgroupHierarchies;
-use client::EngineAddress;
-use containers::{ContainerRegistry, DockerUpdate};
-use filter::ContainerFilter;
-use watcher::{EngineWatcher, StatsTargets};
 
 /// The maximum number of messages from the container engine that wait to be processed. The queue is normally emptied
 /// before this many arrive. If it is full, the task that receives the messages ([`watcher`]) waits before it passes on

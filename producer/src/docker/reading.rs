@@ -4,8 +4,9 @@
 //! Most of them are counters. [`ContainerSampler`] keeps the last value of each counter and computes samples from the
 //! changes, with the same formulas as for the producer's own metrics. A value that cannot be read gives no sample.
 
-use aklight_common::metrics::Metric;
 use std::collections::HashMap;
+
+use aklight_common::metrics::Metric;
 
 use super::api_types::{ContainerStats, CpuStats, InterfaceStats};
 use crate::host::counters::DeviceCounters;

@@ -5,10 +5,10 @@
 //! bytes that are not visible ASCII characters are written as `%` and two hexadecimal digits. A name that is too long
 //! for a topic is cut and ends with the container's id, so that two long names stay distinct.
 
-use aklight_common::metrics::Metric;
 use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
+use aklight_common::metrics::Metric;
 
 /// The longest prefix of a rollup topic. The producer's topic names must be short enough to allow for it.
 pub const LONGEST_PREFIX: &str = "rollup/30d/";

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::{FakeBroker, ProducerProcess, StoredRecord, wait_until};
 use aklight_producer::outgoing::OutgoingRecord;
 use aklight_producer::spool::Spool;
 use nix::sys::signal::Signal;
+
+use crate::support::{FakeBroker, ProducerProcess, StoredRecord, wait_until};
 
 const METRICS: [&str; 4] = ["cpu", "memory", "disk", "network"];
 

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{FakeBroker, ProducerProcess, alive, send, wait_until};
 use nix::sys::signal::Signal;
+
+use crate::support::{FakeBroker, ProducerProcess, alive, send, wait_until};
 
 #[test]
 fn parent_and_collectors_show_by_name_and_have_one_thread_each() {

@@ -38,13 +38,12 @@ use tracing::{info, warn};
 
 use self::breaker::CircuitBreaker;
 use self::job::{DeliveryJob, DeliveryStage, JobOutcome, milliseconds};
+pub use self::retry_policy::RetryPolicy;
 use super::delivery::{DeliveryError, OutgoingMessage};
 use super::message::link;
 use super::notifier::Notifier;
 use crate::alerts::state::NOTIFICATIONS_MAX;
 use crate::alerts::{Alert, PendingNotification};
-
-pub use self::retry_policy::RetryPolicy;
 
 /// The maximum number of unfinished messages in the sending task. The consumer's state has the same limit on the unsent
 /// messages of one channel, such as e-mail.

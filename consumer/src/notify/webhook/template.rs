@@ -29,8 +29,7 @@ use reqwest::Url;
 use serde_json::{Value, json};
 
 use super::services::SERVICES;
-use crate::alerts::describe;
-use crate::alerts::{Alert, Destination, PendingNotification};
+use crate::alerts::{Alert, Destination, PendingNotification, describe};
 use crate::notify::delivery::OutgoingMessage;
 use crate::notify::message::{highest_severity, lines, sorted_by_severity, state, title};
 use crate::notify::sanitize::{chat, discord, slack};

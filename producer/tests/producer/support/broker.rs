@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use aklight_common::limits::{LINE_BYTES_MAX, SEQUENCE_WINDOW};
-use aklight_common::wire::{Command, Line, LineDecoder};
+use aklight_protocol::wire::{Command, Line, LineDecoder};
 
 /// A record that the fake broker has stored.
 #[derive(Debug, Clone)]
@@ -70,7 +70,7 @@ impl FakeBroker {
             stopping: AtomicBool::new(false),
         });
         // The port is reserved, so that it is still free when the broker restarts.
-        let address = aklight_common::ports::reserve(0).expect("a port");
+        let address = aklight_app::ports::reserve(0).expect("a port");
         let listener = TcpListener::bind(address).expect("the reserved port");
         let mut broker = Self { address, shared, accepting: None };
         broker.accept_on(listener);

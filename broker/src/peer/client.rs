@@ -1,0 +1,168 @@
+//! Sends messages to other brokers: a [`PeerTransport`] over gRPC.
+//!
+//! A message that is too long is refused here, before any part of it is sent. All other errors are reported
+//! as `Unreachable`, because without a reply the sender cannot know whether its message was processed.
+//!
+//! For a stream, a separate task reads the outgoing messages, and the caller reads the replies. Both
+//! directions end together: when the replies end or are dropped, the call ends and the remaining messages
+//! are dropped.
+
+use std::error::Error;
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use aklight_net::tls::PeerTls;
+use aklight_store::transport::{
+    Envelope, Lane, Peer, PeerError, PeerTransport, ResponseStream, RpcKind,
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, Stream, StreamExt};
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::links::{LinkPool, PeerLink};
+use super::wire::{self, check_length};
+
+/// Carries messages over gRPC. Its futures must be polled within a tokio runtime.
+#[derive(Default)]
+pub struct GrpcTransport {
+    links: Arc<LinkPool>,
+}
+
+impl GrpcTransport {
+    /// Creates a transport that does not encrypt. It has no connections yet.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret. It has no connections
+    /// yet.
+    #[must_use]
+    pub fn with_tls(tls: Option<PeerTls>) -> Self {
+        Self { links: Arc::new(LinkPool::with_tls(tls)) }
+    }
+}
+
+impl PeerTransport for GrpcTransport {
+    fn call(
+        &self,
+        to: &Peer,
+        message: Envelope,
+        ttl: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let (links, address) = (self.links.clone(), to.address.clone());
+        async move {
+            check_length(&message)?;
+            let lane = RpcKind::from_number(message.kind).map_or(Lane::Control, RpcKind::lane);
+            let link = links.get(&address, lane)?;
+            let message = wire::Envelope::from(message);
+            let result = timeout(ttl, link.client().call(message)).await;
+            let reply = outcome(&links, &link, result, ttl)?;
+            link.record_response();
+            reply.into_inner().into()
+        }
+        .boxed()
+    }
+
+    fn stream(
+        &self,
+        to: &Peer,
+        kind: RpcKind,
+        messages: BoxStream<'static, Envelope>,
+        ttl: Duration,
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
+        let (links, address) = (self.links.clone(), to.address.clone());
+        async move {
+            let link = links.get(&address, kind.lane())?;
+            let refused = Arc::new(OnceLock::new());
+            let messages = until_oversized(messages, refused.clone());
+            let opened = timeout(ttl, link.client().stream(messages)).await;
+            let replies = outcome(&links, &link, opened, ttl)?.into_inner();
+            link.record_response();
+            let reader = ReplyReader { links, link, replies, refused };
+            Ok(stream::unfold(Some(reader), ReplyReader::next).boxed())
+        }
+        .boxed()
+    }
+}
+
+/// Reads the replies to a stream until they end.
+struct ReplyReader {
+    links: Arc<LinkPool>,
+    link: Arc<PeerLink>,
+    replies: Streaming<wire::Reply>,
+    /// The error for a message that could not be sent. The caller receives it after the replies to all earlier
+    /// messages.
+    refused: Arc<OnceLock<PeerError>>,
+}
+
+impl ReplyReader {
+    async fn next(reader: Option<Self>) -> Option<(Result<Bytes, PeerError>, Option<Self>)> {
+        let mut reader = reader?;
+        match reader.replies.message().await {
+            Ok(Some(reply)) => {
+                reader.link.record_response();
+                let response = Result::from(reply);
+                let rest = response.is_ok().then_some(reader);
+                Some((response, rest))
+            }
+            Ok(None) => reader.refused.get().map(|error| (Err(error.clone()), None)),
+            Err(status) => {
+                reader.links.remove(&reader.link);
+                Some((Err(unreachable(&reader.link, &status)), None))
+            }
+        }
+    }
+}
+
+/// Passes on the messages of a stream, and ends the stream at the first message that is too long to be sent.
+fn until_oversized(
+    messages: BoxStream<'static, Envelope>,
+    refused: Arc<OnceLock<PeerError>>,
+) -> impl Stream<Item = wire::Envelope> + Send {
+    // The stream ends at the first message that is too long, so `refused` is set only once.
+    messages.scan(refused, |refused, message| {
+        let checked = check_length(&message).map_err(|error| refused.set(error));
+        ready(checked.is_ok().then(|| wire::Envelope::from(message)))
+    })
+}
+
+/// Returns the reply or the error of a call. The call's connection (`link`) is discarded after several timeouts in a
+/// row, or at once after any other failure.
+fn outcome<T>(
+    links: &LinkPool,
+    link: &Arc<PeerLink>,
+    sent: Result<Result<T, Status>, tokio::time::error::Elapsed>,
+    ttl: Duration,
+) -> Result<T, PeerError> {
+    match sent {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(status)) => {
+            links.remove(link);
+            Err(unreachable(link, &status))
+        }
+        Err(_) => {
+            links.record_timeout(link);
+            let message = format!("{}: no response within {} ms", link.address, ttl.as_millis());
+            Err(PeerError::Unreachable(message))
+        }
+    }
+}
+
+/// Returns an error with the text of the innermost cause, because "transport error" alone does not help.
+fn unreachable(link: &PeerLink, status: &Status) -> PeerError {
+    let mut reason = match status.message() {
+        "" => status.code().description().to_owned(),
+        text => text.to_owned(),
+    };
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        reason = error.to_string();
+        cause = error.source();
+    }
+    PeerError::Unreachable(format!("{}: {reason}", link.address))
+}

@@ -1,0 +1,213 @@
+//! Manages the connections (links) to other brokers. Messages are divided into classes (lanes), such as
+//! heartbeats or snapshots. There is one connection for each combination of address and lane. It is made
+//! when it is first needed.
+//!
+//! A connection that fails is dropped. The next message makes a new connection at once, without a pause. The
+//! new connection resolves the broker's name again, because the old address may no longer be valid. If the
+//! other host is down or the network is cut, a connection may accept messages but deliver no replies.
+//! Such a connection is dropped after [`TIMEOUTS_MAX`] timeouts.
+//!
+//! Invariant: At most [`LINKS_MAX`] links are kept. Dropping a link does no harm, because calls in progress
+//! continue and the connection closes only after the last of them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use aklight_net::tls::PeerTls;
+use aklight_store::transport::{Lane, PeerError};
+use parking_lot::Mutex;
+use tonic::codegen::http::Uri;
+
+use super::WIRE_BYTES_MAX;
+use super::connection::{Connection, H2Service};
+use super::wire::peer_client::PeerClient;
+
+/// The maximum number of connections (links) at once. This is enough for sixteen brokers with four classes
+/// of messages each. At this limit, a new connection replaces the least recently used one, such as a
+/// connection to a removed broker.
+const LINKS_MAX: usize = 64;
+
+/// The number of consecutive timeouts after which a connection is dropped. For heartbeats, this many timeouts take
+/// about a second. If a broker is merely slow, some of its replies arrive in time, so its connection is kept.
+const TIMEOUTS_MAX: u32 = 4;
+
+/// A connection to one broker, for one class of messages (lane).
+pub(super) struct PeerLink {
+    pub(super) address: String,
+    lane: Lane,
+    client: PeerClient<H2Service>,
+    connection: Arc<Connection>,
+    timeouts: AtomicU32,
+}
+
+/// All connections to other brokers.
+#[derive(Default)]
+pub(super) struct LinkPool {
+    state: Mutex<PoolState>,
+    tls: Option<PeerTls>,
+}
+
+#[derive(Default)]
+struct PoolState {
+    links: HashMap<(String, Lane), PoolEntry>,
+    /// A logical clock that is incremented whenever a connection (link) is used. Each use stores the current
+    /// value in the link's `last_used`, so the link with the lowest `last_used` is the least recently used.
+    now: u64,
+}
+
+struct PoolEntry {
+    link: Arc<PeerLink>,
+    last_used: u64,
+}
+
+impl LinkPool {
+    pub(super) fn with_tls(tls: Option<PeerTls>) -> Self {
+        Self { state: Mutex::default(), tls }
+    }
+
+    /// Returns the connection to this address for this class of messages. If no connection works, creates
+    /// a new one, which starts to connect.
+    pub(super) fn get(&self, address: &str, lane: Lane) -> Result<Arc<PeerLink>, PeerError> {
+        let key = (address.to_owned(), lane);
+        let mut state = self.state.lock();
+        state.now += 1;
+        let now = state.now;
+        if let Some(entry) = state.links.get_mut(&key)
+            && !entry.link.connection.is_broken()
+        {
+            entry.last_used = now;
+            return Ok(entry.link.clone());
+        }
+        let link = Arc::new(PeerLink::new(address, lane, self.tls.clone())?);
+        state.links.insert(key, PoolEntry { link: link.clone(), last_used: now });
+        if state.links.len() > LINKS_MAX {
+            let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
+            if let Some(key) = oldest.map(|(key, _)| key.clone()) {
+                state.links.remove(&key);
+            }
+        }
+        Ok(link)
+    }
+
+    /// Drops a connection that failed, unless another one has already replaced it.
+    pub(super) fn remove(&self, link: &Arc<PeerLink>) {
+        let key = (link.address.clone(), link.lane);
+        let mut state = self.state.lock();
+        if state.links.get(&key).is_some_and(|entry| Arc::ptr_eq(&entry.link, link)) {
+            state.links.remove(&key);
+        }
+    }
+
+    /// Records that a message timed out.
+    pub(super) fn record_timeout(&self, link: &Arc<PeerLink>) {
+        if link.timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= TIMEOUTS_MAX {
+            self.remove(link);
+        }
+    }
+}
+
+impl PeerLink {
+    fn new(address: &str, lane: Lane, tls: Option<PeerTls>) -> Result<Self, PeerError> {
+        let origin: Uri = format!("http://{address}").parse().map_err(|error| {
+            PeerError::Unreachable(format!("{address:?} is not of the form host:port: {error}"))
+        })?;
+        let connection = Arc::new(Connection::new(address, tls));
+        let client = PeerClient::with_origin(H2Service::new(connection.clone()), origin)
+            .max_decoding_message_size(WIRE_BYTES_MAX);
+        let (address, timeouts) = (address.to_owned(), AtomicU32::new(0));
+        Ok(Self { address, lane, client, connection, timeouts })
+    }
+
+    /// Returns a client that sends messages over this connection.
+    pub(super) fn client(&self) -> PeerClient<H2Service> {
+        self.client.clone()
+    }
+
+    /// Resets the count of consecutive timeouts, because the broker has replied. An error reply counts too.
+    pub(super) fn record_response(&self) {
+        self.timeouts.store(0, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// Returns a listener and a function. The function maps each number to a different address, and all these
+    /// addresses reach the listener.
+    async fn listener() -> (TcpListener, impl Fn(usize) -> String) {
+        let listener = TcpListener::bind("0.0.0.0:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        (listener, move |n| format!("127.0.0.{}:{port}", n + 1))
+    }
+
+    #[tokio::test]
+    async fn a_link_is_cached_for_each_address_and_lane() {
+        let (_listener, address) = listener().await;
+        let links = LinkPool::default();
+        let first = links.get(&address(0), Lane::Control).expect("an address");
+        assert!(Arc::ptr_eq(&first, &links.get(&address(0), Lane::Control).expect("an address")));
+        assert!(!Arc::ptr_eq(&first, &links.get(&address(0), Lane::Bulk).expect("an address")));
+        assert!(!Arc::ptr_eq(&first, &links.get(&address(1), Lane::Control).expect("an address")));
+    }
+
+    #[tokio::test]
+    async fn the_least_recently_used_link_is_evicted() {
+        let (_listener, address) = listener().await;
+        let links = LinkPool::default();
+        let get = |n| links.get(&address(n), Lane::Append).expect("an address");
+        let all: Vec<_> = (0..LINKS_MAX).map(get).collect();
+        get(0);
+        get(LINKS_MAX);
+        assert_eq!(links.state.lock().links.len(), LINKS_MAX);
+        assert!(Arc::ptr_eq(&all[0], &get(0)));
+        assert!(!Arc::ptr_eq(&all[1], &get(1)));
+    }
+
+    #[tokio::test]
+    async fn a_link_that_keeps_timing_out_is_dropped_and_a_slow_one_is_not() {
+        let (_listener, address) = listener().await;
+        let links = LinkPool::default();
+        let get = || links.get(&address(0), Lane::Control).expect("an address");
+        let link = get();
+        for _ in 0..3 {
+            (1..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
+            link.record_response();
+        }
+        assert!(Arc::ptr_eq(&link, &get()));
+        (0..TIMEOUTS_MAX).for_each(|_| links.record_timeout(&link));
+        let new = get();
+        assert!(!Arc::ptr_eq(&link, &new));
+        // The old connection (`link`) is reported as failed after it was replaced. This must not remove `new`.
+        links.remove(&link);
+        assert!(Arc::ptr_eq(&new, &get()));
+    }
+
+    #[tokio::test]
+    async fn a_broken_link_is_replaced_before_anything_is_sent_on_it() {
+        let (listener, address) = listener().await;
+        let links = LinkPool::default();
+        let link = links.get(&address(0), Lane::Control).expect("an address");
+        drop(listener.accept().await.expect("connected"));
+        timeout(TEST_TIMEOUT, link.connection.until_broken()).await.expect("it breaks");
+        let new = links.get(&address(0), Lane::Control).expect("an address");
+        assert!(!Arc::ptr_eq(&link, &new));
+    }
+
+    #[tokio::test]
+    async fn an_invalid_address_is_reported() {
+        let error = LinkPool::default()
+            .get("not an address", Lane::Control)
+            .map(drop)
+            .expect_err("an error");
+        assert!(error.to_string().contains("host:port"), "{error}");
+    }
+}

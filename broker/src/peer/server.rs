@@ -1,0 +1,344 @@
+//! Accepts connections of other brokers, and passes their messages to a [`PeerHandler`].
+//!
+//! Each connection runs in a task of its own, and so does each message or stream on it. If the sending broker gives up
+//! or disconnects, the handler of its message is dropped at an `await`. The handler must therefore not leave an
+//! operation half done at any `await`. Work that must continue belongs in a task of its own.
+//!
+//! A shutdown has these steps: new connections are no longer accepted; streams end with an error, because
+//! they could last forever; messages that are being handled have [`DRAIN_TIMEOUT`] to finish; then all connections
+//! are closed.
+//!
+//! A connection that sends no data is closed, because a broker connects only when it has something to send. A
+//! connection that does not speak HTTP/2 is closed too. When there are too many connections, a new one replaces a
+//! connection that has not sent a valid message yet. If all have sent one, the new connection replaces the connection
+//! that has been idle for longest. Untrusted clients therefore cannot lock brokers out.
+//!
+//! With a secret, a new connection first counts towards a separate pre-auth limit. It counts as a broker's connection
+//! only after its TLS handshake. So an untrusted client can never evict a broker's connection.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use aklight_common::clock::SharedClock;
+use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
+use aklight_net::tls::{MaybeTlsStream, PeerTls, PeerTlsStream};
+use aklight_store::transport::{Envelope, PeerHandler, ResponseStream, RpcKind};
+use futures_util::future::ready;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::codegen::Service;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::connection::prepare;
+use super::wire::peer_server::{Peer, PeerServer};
+use super::wire::{self, Reply};
+use super::{
+    CONNECTION_WINDOW, FRAME_BYTES_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, WIRE_BYTES_MAX,
+};
+
+/// The maximum number of connections at once. Each other broker opens several connections, one for each class of
+/// messages (such as heartbeats or snapshots). Its old connections may still be closing while it connects again.
+const CONNECTIONS_MAX: usize = 128;
+
+/// The maximum number of connections that have not finished their TLS handshake.
+const PRE_AUTH_MAX: usize = 128;
+
+/// How long a handshake may take when the pre-auth limit is reached. A handshake between two continents needs less.
+/// Within this time, a connection is evicted only if its address has more than its share of the permits.
+const PRE_AUTH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The maximum number of messages and streams in progress on one connection. The sender delays any others. This
+/// allows for one stream for each partition, and for the requests of many connected clients.
+const STREAMS_MAX: u32 = 1024;
+
+/// The time within which a new connection must send the complete header of its first message.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How long a shutdown waits for messages that are being handled. A longer wait is not useful, because other brokers
+/// have long switched to the next leader by then.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state that all connections of other brokers share.
+#[derive(Clone)]
+pub struct PeerRpcServer {
+    handler: Arc<dyn PeerHandler>,
+    stopping: CancellationToken,
+    first_message_timeout: Duration,
+}
+
+impl PeerRpcServer {
+    /// Creates the server state for connections from other brokers. Their messages are passed to `handler` until
+    /// `stopping` is cancelled.
+    #[must_use]
+    pub fn new(handler: Arc<dyn PeerHandler>, stopping: CancellationToken) -> Self {
+        Self { handler, stopping, first_message_timeout: FIRST_MESSAGE_TIMEOUT }
+    }
+}
+
+/// Serves other brokers until `stopping` is cancelled. Then closes all connections within about two seconds. Without
+/// `tls`, everybody who connects counts as a broker.
+///
+/// # Errors
+/// When the listener fails, so that no broker could connect any more.
+pub async fn serve(
+    listener: TcpListener,
+    tls: Option<PeerTls>,
+    handler: Arc<dyn PeerHandler>,
+    clock: SharedClock,
+    stopping: CancellationToken,
+) -> io::Result<()> {
+    serve_with(listener, tls, handler, clock, stopping, FIRST_MESSAGE_TIMEOUT).await
+}
+
+pub(super) async fn serve_with(
+    listener: TcpListener,
+    tls: Option<PeerTls>,
+    handler: Arc<dyn PeerHandler>,
+    clock: SharedClock,
+    stopping: CancellationToken,
+    first_message_timeout: Duration,
+) -> io::Result<()> {
+    // If the listener fails, this function cancels `stopping` itself. It therefore uses a child token,
+    // because cancelling the caller's token would stop the whole broker.
+    let stopping = stopping.child_token();
+    let server =
+        PeerRpcServer { first_message_timeout, ..PeerRpcServer::new(handler, stopping.clone()) };
+    let pre_auth = ConnectionLimiter::new(PRE_AUTH_MAX, PRE_AUTH_TIMEOUT, clock.clone());
+    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, Duration::ZERO, clock);
+    let connections = TaskTracker::new();
+    let abort = CancellationToken::new();
+    // Closes all connections when this function ends, even if its future is dropped.
+    let _abort_guard = abort.clone().drop_guard();
+    let accepting = async {
+        loop {
+            let Some((socket, from)) = accept(&listener).await? else { continue };
+            // The loop never waits for a pre-auth permit, because a real broker may be next in the accept queue.
+            let permit = if tls.is_some() {
+                pre_auth.try_acquire(from.ip())
+            } else {
+                Some(limiter.acquire(from.ip()).await)
+            };
+            let Some(permit) = permit else { continue };
+            // An idle connection may be evicted. The other broker then reconnects when it has something to send.
+            permit.set_busy(false);
+            let (tls, limiter, server, abort) =
+                (tls.clone(), limiter.clone(), server.clone(), abort.clone());
+            connections.spawn(async move {
+                let served =
+                    abort.run_until_cancelled(authenticate(socket, permit, tls, limiter, server));
+                if let Some(Err(error)) = served.await {
+                    tracing::debug!(%error, "a connection of another broker broke");
+                }
+            });
+        }
+    };
+    let accepted = stopping.run_until_cancelled(accepting).await.unwrap_or(Ok(()));
+    drop(listener);
+    stopping.cancel();
+    connections.close();
+    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
+        tracing::debug!(left = connections.len(), "closing connections of other brokers");
+    }
+    accepted
+}
+
+/// Accepts the next connection. Returns `None` if this attempt failed but a later one may succeed.
+async fn accept(listener: &TcpListener) -> io::Result<Option<(TcpStream, SocketAddr)>> {
+    match listener.accept().await {
+        Ok(accepted) => Ok(Some(accepted)),
+        // accept(2) returns this error for a socket that does not listen. The error is permanent.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error),
+        Err(error) => {
+            tracing::warn!(%error, "a connection of another broker cannot be accepted");
+            sleep(ACCEPT_BACKOFF).await;
+            Ok(None)
+        }
+    }
+}
+
+/// Performs the handshake if there is a secret, and then serves the connection. If there is a secret, `permit` is a
+/// pre-auth permit, and is exchanged for one of `places` after the handshake.
+async fn authenticate(
+    socket: TcpStream,
+    permit: ConnectionPermit,
+    tls: Option<PeerTls>,
+    limiter: Arc<ConnectionLimiter>,
+    server: PeerRpcServer,
+) -> io::Result<()> {
+    prepare(&socket)?;
+    let Some(tls) = tls else {
+        let plain = PeerTlsStream {
+            stream: MaybeTlsStream::Plain(socket),
+            revoked: CancellationToken::new(),
+        };
+        return serve_stream(plain, server, permit).await;
+    };
+    let from = socket.peer_addr()?.ip();
+    let authenticating =
+        async { Some((tls.accept(socket, from).await?, limiter.acquire(from).await)) };
+    let authenticated = tokio::select! {
+        authenticated = Box::pin(authenticating) => authenticated,
+        () = permit.evicted().cancelled() => None,
+        () = server.stopping.cancelled() => None,
+    };
+    drop(permit);
+    let Some((stream, permit)) = authenticated else { return Ok(()) };
+    permit.set_busy(false);
+    serve_stream(stream, server, permit).await
+}
+
+async fn serve_stream(
+    stream: PeerTlsStream<MaybeTlsStream>,
+    server: PeerRpcServer,
+    permit: ConnectionPermit,
+) -> io::Result<()> {
+    let ((reader, writer), permit) = (stream.stream.split(), Arc::new(permit));
+    tokio::select! {
+        ended = Box::pin(serve_connection(reader, writer, server, permit.clone())) => ended,
+        () = permit.evicted().cancelled() => Err(io::Error::other("evicted by another connection")),
+        () = stream.revoked.cancelled() => Err(io::Error::other("a secret was removed")),
+    }
+}
+
+/// Serves another broker over a reader and a writer, until either side ends the connection.
+///
+/// # Errors
+/// When the connection breaks, or the other side does not speak HTTP/2.
+pub async fn serve_connection(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    server: PeerRpcServer,
+    permit: Arc<ConnectionPermit>,
+) -> io::Result<()> {
+    let PeerRpcServer { handler, stopping, first_message_timeout } = server;
+    let socket = ActivityTracker { inner: tokio::io::join(reader, writer), permit: permit.clone() };
+    let peer_service = PeerService { handler, stopping: stopping.clone(), permit };
+    let has_message = Arc::new(AtomicBool::new(false));
+    let peer = PeerServer::new(peer_service).max_decoding_message_size(WIRE_BYTES_MAX);
+    let service = {
+        let has_message = has_message.clone();
+        service_fn(move |request: hyper::Request<Incoming>| {
+            has_message.store(true, Ordering::Relaxed);
+            peer.clone().call(request)
+        })
+    };
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
+    let mut first_message_timer = pin!(sleep(first_message_timeout));
+    let (mut is_timer_armed, mut open) = (true, true);
+    loop {
+        tokio::select! {
+            ended = connection.as_mut() => return ended.map_err(io::Error::other),
+            () = first_message_timer.as_mut(), if is_timer_armed => is_timer_armed = false,
+            () = stopping.cancelled(), if open => {
+                open = false;
+                connection.as_mut().graceful_shutdown();
+            }
+        }
+        // Either the time limit for the first message has expired, or the broker is stopping. In both cases, the
+        // connection is closed if it has not sent a message yet.
+        if !has_message.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+    }
+}
+
+/// Passes the messages of one connection to the handler.
+struct PeerService {
+    handler: Arc<dyn PeerHandler>,
+    stopping: CancellationToken,
+    permit: Arc<ConnectionPermit>,
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    type StreamStream = BoxStream<'static, Result<Reply, Status>>;
+
+    async fn call(&self, request: Request<wire::Envelope>) -> Result<Response<Reply>, Status> {
+        let message: Envelope = request.into_inner().into();
+        // A successful request proves that the sender is a broker. A `Handshake` request proves nothing, because anyone
+        // gets a response to it.
+        let is_authenticating =
+            RpcKind::from_number(message.kind).is_some_and(|kind| kind != RpcKind::Handshake);
+        let response = self.handler.call(message).await;
+        if is_authenticating && response.is_ok() {
+            self.permit.mark_valid();
+        }
+        Ok(Response::new(response.into()))
+    }
+
+    async fn stream(
+        &self,
+        request: Request<Streaming<wire::Envelope>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        let broken = Arc::new(OnceLock::new());
+        let messages = until_error(request.into_inner(), broken.clone());
+        let permit = self.permit.clone();
+        let responses = self.handler.stream(messages.boxed());
+        let responses = responses.inspect(move |response| {
+            if response.is_ok() {
+                permit.mark_valid();
+            }
+        });
+        let responses = responses.boxed();
+        let replies = ReplyStream { responses, broken, stopping: self.stopping.clone() };
+        Ok(Response::new(stream::unfold(Some(replies), ReplyStream::next).boxed()))
+    }
+}
+
+/// Passes on the messages of a stream, and ends the stream at the first message that cannot be read.
+fn until_error(
+    messages: Streaming<wire::Envelope>,
+    broken: Arc<OnceLock<Status>>,
+) -> impl Stream<Item = Envelope> + Send {
+    messages.scan(broken, |broken, message| {
+        // The stream ends at the first error, so `broken` is set only once.
+        ready(message.map_err(|status| broken.set(status)).ok().map(Envelope::from))
+    })
+}
+
+/// The responses that are still to be sent for another broker's stream of messages.
+struct ReplyStream {
+    responses: ResponseStream,
+    /// The error for a message that could not be read. It is sent after the responses to all earlier messages.
+    broken: Arc<OnceLock<Status>>,
+    stopping: CancellationToken,
+}
+
+impl ReplyStream {
+    async fn next(replies: Option<Self>) -> Option<(Result<Reply, Status>, Option<Self>)> {
+        let mut replies = replies?;
+        match replies.stopping.run_until_cancelled(replies.responses.next()).await {
+            Some(Some(response)) => {
+                let rest = response.is_ok().then_some(replies);
+                Some((Ok(Reply::from(response)), rest))
+            }
+            Some(None) => replies.broken.get().map(|status| (Err(status.clone()), None)),
+            None => Some((Err(Status::unavailable("this broker is stopping")), None)),
+        }
+    }
+}

@@ -1,0 +1,618 @@
+//! Tests the messages between brokers over real sockets, on ports that the system chooses.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use std::{io, iter};
+
+use aklight_common::BrokerId;
+use aklight_common::clock::SystemClock;
+use aklight_store::transport::{
+    Envelope, Lane, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream,
+    RpcKind,
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::links::LinkPool;
+use super::server::serve_with;
+use super::{GrpcTransport, STREAM_WINDOW, serve, wire};
+
+/// The time limit for each step of these tests. A step that takes longer is assumed to hang.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+const MIB: usize = 1 << 20;
+
+/// A test handler that treats the body of each message as a command. It also counts the messages.
+#[derive(Default)]
+struct TestHandler {
+    received: AtomicUsize,
+    responded: AtomicUsize,
+    /// The number of calls and streams that are in progress.
+    active: Arc<AtomicUsize>,
+}
+
+struct ActiveGuard(Arc<AtomicUsize>);
+
+impl ActiveGuard {
+    fn new(count: &Arc<AtomicUsize>) -> Self {
+        count.fetch_add(1, Ordering::SeqCst);
+        Self(count.clone())
+    }
+}
+
+impl Drop for ActiveGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+impl TestHandler {
+    async fn respond(&self, message: Envelope) -> Result<Bytes, PeerError> {
+        self.received.fetch_add(1, Ordering::SeqCst);
+        let response = match &message.body[..] {
+            b"refuse" => Err(PeerError::Refused("I do not lead it".to_owned())),
+            b"fail" => Err(PeerError::Unreachable("who leads it is gone".to_owned())),
+            b"wait" => std::future::pending().await,
+            b"panic" => panic!("as requested"),
+            b"a MiB" => Ok(Bytes::from(vec![1; MIB])),
+            b"who" => Ok(format!("{message:?}").into()),
+            _ => Ok(message.body),
+        };
+        self.responded.fetch_add(1, Ordering::SeqCst);
+        response
+    }
+
+    fn respond_to_all(self: Arc<Self>, messages: BoxStream<'static, Envelope>) -> ResponseStream {
+        let active = ActiveGuard::new(&self.active);
+        messages
+            .then(move |message| {
+                let _ = &active;
+                let handler = self.clone();
+                async move { handler.respond(message).await }
+            })
+            .boxed()
+    }
+
+    fn count(&self) -> usize {
+        self.active.load(Ordering::SeqCst)
+    }
+}
+
+struct SharedHandler(Arc<TestHandler>);
+
+impl PeerHandler for SharedHandler {
+    fn call(&self, message: Envelope) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let (handler, active) = (self.0.clone(), ActiveGuard::new(&self.0.active));
+        async move {
+            let _active = active;
+            handler.respond(message).await
+        }
+        .boxed()
+    }
+
+    fn stream(&self, messages: BoxStream<'static, Envelope>) -> ResponseStream {
+        self.0.clone().respond_to_all(messages)
+    }
+}
+
+/// A test broker that consists only of the server for other brokers.
+struct Broker {
+    handler: Arc<TestHandler>,
+    address: SocketAddr,
+    stopping: CancellationToken,
+    serving: JoinHandle<io::Result<()>>,
+}
+
+impl Broker {
+    async fn start() -> Self {
+        Self::start_at(aklight_app::ports::reserve(0).expect("a port")).await
+    }
+
+    async fn start_at(address: SocketAddr) -> Self {
+        let listener = TcpListener::bind(address).await.expect("a port");
+        let (handler, stopping) = (Arc::new(TestHandler::default()), CancellationToken::new());
+        let address = listener.local_addr().expect("bound");
+        let peer_handler = Arc::new(SharedHandler(handler.clone()));
+        let serving = tokio::spawn(serve(
+            listener,
+            None,
+            peer_handler,
+            SystemClock::shared(),
+            stopping.clone(),
+        ));
+        Self { handler, address, stopping, serving }
+    }
+
+    fn peer(&self) -> Peer {
+        Peer { id: BrokerId(1), address: self.address.to_string() }
+    }
+
+    /// Stops the broker as `kill -9` would: the kernel closes its connections.
+    async fn kill(self) -> SocketAddr {
+        self.serving.abort();
+        assert!(self.serving.await.expect_err("killed").is_cancelled());
+        self.address
+    }
+}
+
+fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
+    Envelope {
+        version: 1,
+        cluster: "c".to_owned(),
+        from: 2,
+        to: 1,
+        group: 3,
+        kind: kind as u32,
+        body: body.into(),
+    }
+}
+
+fn command(body: &'static str) -> Envelope {
+    envelope(RpcKind::Command, body)
+}
+
+async fn call(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
+    from.call(to, message, TEST_TIMEOUT).await
+}
+
+async fn open(
+    from: &GrpcTransport,
+    to: &Peer,
+    messages: impl futures_util::Stream<Item = Envelope> + Send + 'static,
+) -> ResponseStream {
+    from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT).await.expect("opened")
+}
+
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, waiting)
+        .await
+        .unwrap_or_else(|_| panic!("did not happen in time: {what}"));
+}
+
+fn unreachable(response: Result<Bytes, PeerError>) -> String {
+    match response {
+        Err(PeerError::Unreachable(reason)) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn refused(response: Result<Bytes, PeerError>) -> String {
+    match response {
+        Err(PeerError::Refused(reason)) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn brokers_call_one_another() {
+    let (one, two) = (Broker::start().await, Broker::start().await);
+    let (at_one, at_two) = (GrpcTransport::new(), GrpcTransport::new());
+    let message = command("who");
+    let expected = Bytes::from(format!("{message:?}"));
+    assert_eq!(call(&at_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
+    assert_eq!(call(&at_two, &one.peer(), message).await, Ok(expected));
+    assert_eq!(call(&at_two, &one.peer(), command("")).await, Ok(Bytes::new()));
+}
+
+#[tokio::test]
+async fn a_name_is_an_address_too() {
+    let broker = Broker::start().await;
+    let address = format!("localhost:{}", broker.address.port());
+    let peer = Peer { id: BrokerId(1), address };
+    assert!(call(&GrpcTransport::new(), &peer, command("hello")).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_refusal_and_an_unknown_outcome_are_distinguished() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    let response = call(&transport, &broker.peer(), command("refuse")).await;
+    assert_eq!(refused(response), "I do not lead it");
+    let response = call(&transport, &broker.peer(), command("fail")).await;
+    assert_eq!(unreachable(response), "who leads it is gone");
+}
+
+#[tokio::test]
+async fn responses_of_a_stream_keep_the_order_of_its_messages() {
+    let broker = Broker::start().await;
+    let body = |n: usize| Bytes::from(n.to_string());
+    let messages = stream::iter(0..100).map(move |n| envelope(RpcKind::Produce, body(n)));
+    let responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    let responses: Vec<_> = responses.collect().await;
+    assert_eq!(responses, (0..100).map(|n| Ok(body(n))).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_response_comes_before_the_next_message_is_sent() {
+    let broker = Broker::start().await;
+    let (sender, receiver) = tokio::sync::mpsc::channel(1);
+    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    for body in ["one", "two", "three"] {
+        sender.send(command(body)).await.expect("taken");
+        let response = timeout(TEST_TIMEOUT, responses.next()).await.expect("in time");
+        assert_eq!(response, Some(Ok(Bytes::from(body))));
+    }
+    drop(sender);
+    assert_eq!(responses.next().await, None);
+    until("the handler ends", || broker.handler.count() == 0).await;
+}
+
+#[tokio::test]
+async fn an_error_is_the_last_response() {
+    let broker = Broker::start().await;
+    let messages = stream::iter(["one", "refuse", "never"].map(command)).chain(stream::pending());
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
+    assert_eq!(refused(responses.next().await.expect("a response")), "I do not lead it");
+    assert_eq!(responses.next().await, None);
+    until("the handler ends", || broker.handler.count() == 0).await;
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test]
+async fn a_stalled_lane_blocks_no_other() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    // The test blocks one connection on purpose. It opens enough unread streams to fill the connection's HTTP/2
+    // flow-control window.
+    let mut stalled = Vec::new();
+    for _ in 0..10 {
+        let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
+        let messages = stream::iter(parts).map(|body| envelope(RpcKind::Snapshot, body));
+        let opened =
+            transport.stream(&broker.peer(), RpcKind::Snapshot, messages.boxed(), TEST_TIMEOUT);
+        stalled.push(opened.await.expect("opened"));
+    }
+    let body = Bytes::from(vec![0; 1000]);
+    let same = envelope(RpcKind::Snapshot, body.clone());
+    // The test needs a blocked connection. So it repeats a call until one gets no response, which shows that the unread
+    // streams have filled the connection.
+    let ttl = Duration::from_millis(100);
+    let call = || transport.call(&broker.peer(), same.clone(), ttl);
+    let filled = async { while call().await.is_ok() {} };
+    timeout(TEST_TIMEOUT, filled).await.expect("it fills");
+    // Messages of other kinds use other connections, and still get a response.
+    for kind in [RpcKind::Heartbeat, RpcKind::Append, RpcKind::Produce] {
+        let message = envelope(kind, body.clone());
+        let response = transport.call(&broker.peer(), message, TEST_TIMEOUT).await;
+        assert_eq!(response, Ok(body.clone()), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_handler_that_does_not_read_makes_the_sender_wait() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counting = sent.clone();
+    let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
+    let messages = stream::iter(parts).map(move |body| {
+        counting.fetch_add(1, Ordering::SeqCst);
+        envelope(RpcKind::Produce, body)
+    });
+    let responses = open(&transport, &broker.peer(), messages).await;
+    let window = STREAM_WINDOW as usize / MIB;
+    until("the window fills", || sent.load(Ordering::SeqCst) >= window).await;
+    for _ in 0..100 {
+        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
+    }
+    let sent = sent.load(Ordering::SeqCst);
+    assert!(sent <= 2 * window + 2, "{sent} messages of 1 MiB");
+    drop(responses);
+    until("the handler ends", || broker.handler.count() == 0).await;
+}
+
+#[tokio::test]
+async fn unread_responses_make_the_handler_wait() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    let messages = stream::repeat_with(|| command("a MiB"));
+    let responses = open(&transport, &broker.peer(), messages).await;
+    let responded = || broker.handler.responded.load(Ordering::SeqCst);
+    let window = STREAM_WINDOW as usize / MIB;
+    until("the window fills", || responded() >= window).await;
+    let before = responded();
+    for _ in 0..100 {
+        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
+    }
+    let more = responded() - before - 100;
+    assert!(before + more <= 2 * window + 2, "{before} and {more} responses of 1 MiB");
+    // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
+    assert_eq!(responses.take(20).filter(|a| std::future::ready(a.is_ok())).count().await, 20);
+}
+
+#[tokio::test]
+async fn dropped_responses_end_the_messages_and_the_handler() {
+    let broker = Broker::start().await;
+    let alive = Arc::new(AtomicUsize::new(0));
+    let guard = ActiveGuard::new(&alive);
+    let messages =
+        stream::iter(["one"].map(command)).chain(stream::pending()).map(move |message| {
+            let _ = &guard;
+            message
+        });
+    let mut responses = open(&GrpcTransport::new(), &broker.peer(), messages).await;
+    assert!(responses.next().await.expect("a response").is_ok());
+    assert_eq!((alive.load(Ordering::SeqCst), broker.handler.count()), (1, 1));
+    drop(responses);
+    until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
+    until("the handler ends", || broker.handler.count() == 0).await;
+}
+
+#[tokio::test]
+async fn a_timeout_of_the_sender_ends_the_handler() {
+    let broker = Broker::start().await;
+    let ttl = Duration::from_millis(50);
+    let response = GrpcTransport::new().call(&broker.peer(), command("wait"), ttl).await;
+    assert!(unreachable(response).contains("within 50 ms"));
+    until("the handler ends", || broker.handler.count() == 0).await;
+}
+
+#[tokio::test]
+async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found_at_once() {
+    let transport = GrpcTransport::new();
+    let mut broker = Broker::start().await;
+    let peer = broker.peer();
+    for _ in 0..5 {
+        assert!(call(&transport, &peer, command("hello")).await.is_ok());
+        let address = broker.kill().await;
+        let gone = async {
+            // The first message may still use the old connection to the killed broker, and its error is then not
+            // "refused". So the test sends several messages. Each must fail before its time limit expires.
+            let mut reason = String::new();
+            for _ in 0..10 {
+                reason = unreachable(call(&transport, &peer, command("hello")).await);
+            }
+            reason
+        };
+        let reason =
+            timeout(TEST_TIMEOUT / 2, gone).await.expect("reported before the ttl is over");
+        assert!(reason.contains("refused") && reason.contains(&peer.address), "{reason}");
+        broker = Broker::start_at(address).await;
+        let response = call(&transport, &peer, command("are you back?")).await;
+        assert!(response.is_ok(), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_reports_that_its_broker_died() {
+    let transport = GrpcTransport::new();
+    let broker = Broker::start().await;
+    let peer = broker.peer();
+    let messages = || stream::iter(["one"].map(command)).chain(stream::pending());
+    let mut responses = open(&transport, &peer, messages()).await;
+    assert!(responses.next().await.expect("a response").is_ok());
+    let address = broker.kill().await;
+    unreachable(
+        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
+    );
+    assert_eq!(responses.next().await, None);
+    let opened = transport.stream(&peer, RpcKind::Produce, messages().boxed(), TEST_TIMEOUT).await;
+    assert!(matches!(opened, Err(PeerError::Unreachable(_))));
+    let _broker = Broker::start_at(address).await;
+    assert!(open(&transport, &peer, messages()).await.next().await.expect("a response").is_ok());
+}
+
+#[tokio::test]
+async fn a_peer_that_never_responds_is_reconnected() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::new());
+    let thrice = async {
+        // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the failure
+        // only by the missing responses.
+        let mut connections = Vec::new();
+        while connections.len() < 3 {
+            let ttl = Duration::from_millis(20);
+            unreachable(transport.call(&peer, command("hello"), ttl).await);
+            connections.extend(listener.accept().now_or_never());
+        }
+    };
+    timeout(TEST_TIMEOUT, thrice).await.expect("it connects again");
+}
+
+#[tokio::test]
+async fn long_bodies_pass_and_too_long_ones_are_refused() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    for length in [8 * MIB, MESSAGE_BYTES_MAX] {
+        let body = Bytes::from(vec![5; length]);
+        let message = envelope(RpcKind::Append, body.clone());
+        assert!(call(&transport, &broker.peer(), message).await == Ok(body), "{length}");
+    }
+    let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + 1]);
+    let reason = refused(call(&transport, &broker.peer(), too_long.clone()).await);
+    assert!(reason.contains(&MESSAGE_BYTES_MAX.to_string()), "{reason}");
+
+    let messages = stream::iter([command("one"), too_long.clone(), command("never")]);
+    let mut responses = open(&transport, &broker.peer(), messages).await;
+    assert_eq!(responses.next().await, Some(Ok(Bytes::from("one"))));
+    assert_eq!(refused(responses.next().await.expect("a response")), reason);
+    assert_eq!(responses.next().await, None);
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 3);
+
+    // The server also refuses messages that are too long, in case the sender does not check them.
+    let link = LinkPool::default().get(&broker.peer().address, Lane::Append).expect("an address");
+    let mut unchecked = link.client();
+    let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + MIB]);
+    let message = wire::Envelope::from(too_long);
+    let status = unchecked.call(message.clone()).await.expect_err("too large");
+    assert!(status.message().contains("too large"), "{status:?}");
+    let messages = stream::iter([wire::Envelope::from(command("one")), message]);
+    let mut replies = unchecked.stream(messages).await.expect("opened").into_inner();
+    assert!(replies.message().await.expect("a response").is_some());
+    let status = replies.message().await.expect_err("too large");
+    assert!(status.message().contains("too large"), "{status:?}");
+    assert_eq!(broker.handler.received.load(Ordering::SeqCst), 4);
+}
+
+#[tokio::test]
+async fn a_handler_that_panics_harms_only_its_own_message() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    let (sender, receiver) = tokio::sync::mpsc::channel(1);
+    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
+    let mut responses = open(&transport, &broker.peer(), messages).await;
+    unreachable(call(&transport, &broker.peer(), command("panic")).await);
+    sender.send(command("still there?")).await.expect("taken");
+    assert!(responses.next().await.expect("a response").is_ok());
+    assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
+}
+
+#[tokio::test]
+async fn garbage_is_cut_off_and_harms_nobody() {
+    let broker = Broker::start().await;
+    let transport = GrpcTransport::new();
+    assert!(call(&transport, &broker.peer(), command("before")).await.is_ok());
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    let garbage: [&[u8]; 4] = [
+        b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"PRODUCE|a|b|c\nPRODUCE|a|b|c\n",
+        &[0xFF; 100],
+        &[&preface[..], &[0xEE; 100]].concat(),
+    ];
+    for bytes in garbage {
+        let mut socket = TcpStream::connect(broker.address).await.expect("connected");
+        socket.write_all(bytes).await.expect("sent");
+        let mut rest = Vec::new();
+        // A read error is ignored, because the broker may either close or reset the connection.
+        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest)).await.expect("cut off");
+    }
+    assert!(call(&transport, &broker.peer(), command("after")).await.is_ok());
+}
+
+#[tokio::test]
+async fn silent_unauthenticated_clients_do_not_keep_brokers_out() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound");
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
+    let stopping = CancellationToken::new();
+    tokio::spawn(serve_with(
+        listener,
+        None,
+        peer_handler,
+        SystemClock::shared(),
+        stopping,
+        TEST_TIMEOUT,
+    ));
+    let peer = Peer { id: BrokerId(1), address: address.to_string() };
+    let transport = GrpcTransport::new();
+    assert!(call(&transport, &peer, command("first")).await.is_ok());
+    let mut silent = Vec::new();
+    for _ in 0..200 {
+        silent.push(TcpStream::connect(address).await.expect("connected"));
+    }
+    assert!(call(&transport, &peer, command("still there")).await.is_ok(), "it is not evicted");
+    assert!(call(&GrpcTransport::new(), &peer, command("a new one")).await.is_ok());
+    // Anybody may send a Hello message. A connection that has sent only Hello messages is therefore not trusted, and
+    // cannot displace the connection of a real broker.
+    let mut responses =
+        open(&transport, &peer, stream::iter([command("one")]).chain(stream::pending())).await;
+    assert!(responses.next().await.expect("a response").is_ok());
+    let mut outsiders = Vec::new();
+    for _ in 0..200 {
+        let outsider = GrpcTransport::new();
+        assert!(call(&outsider, &peer, envelope(RpcKind::Handshake, "who are you?")).await.is_ok());
+        outsiders.push(outsider);
+    }
+    assert!(responses.next().now_or_never().is_none(), "the stream goes on");
+}
+
+#[tokio::test]
+async fn a_connection_that_sends_nothing_is_cut_off_and_an_idle_one_is_not() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound");
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
+    let time_limit = Duration::from_millis(300);
+    tokio::spawn(serve_with(
+        listener,
+        None,
+        peer_handler,
+        SystemClock::shared(),
+        CancellationToken::new(),
+        time_limit,
+    ));
+
+    let peer = Peer { id: BrokerId(1), address: address.to_string() };
+    let (sender, receiver) = tokio::sync::mpsc::channel(1);
+    let messages = stream::unfold(receiver, async |mut queue| Some((queue.recv().await?, queue)));
+    let mut quiet = open(&GrpcTransport::new(), &peer, messages).await;
+
+    let mut silent = TcpStream::connect(address).await.expect("connected");
+    let _ = timeout(TEST_TIMEOUT, silent.read_to_end(&mut Vec::new())).await.expect("cut off");
+    // The connection `silent` never sent anything, so it timed out. The connection `quiet` has been idle for longer,
+    // but it has opened a stream, so it must still work.
+    sender.send(command("still there?")).await.expect("taken");
+    assert!(quiet.next().await.expect("a response").is_ok());
+}
+
+#[tokio::test]
+async fn shutdown_waits_for_no_stream_call_or_silent_connection() {
+    let broker = Broker::start().await;
+    let (transport, peer) = (GrpcTransport::new(), broker.peer());
+    let messages = stream::iter(["one"].map(command)).chain(stream::pending());
+    let mut responses = open(&transport, &peer, messages).await;
+    assert!(responses.next().await.expect("a response").is_ok());
+    let _silent = TcpStream::connect(broker.address).await.expect("connected");
+    let endless = transport.call(&peer, command("wait"), TEST_TIMEOUT);
+    let endless = tokio::spawn(endless);
+    until("both are in progress", || broker.handler.count() == 2).await;
+
+    broker.stopping.cancel();
+    let reason = unreachable(
+        timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response"),
+    );
+    assert!(reason.contains("stopping"), "{reason}");
+    timeout(TEST_TIMEOUT, broker.serving)
+        .await
+        .expect("it ends")
+        .expect("no panic")
+        .expect("no failure");
+    unreachable(endless.await.expect("no panic"));
+    until("handlers end", || broker.handler.active.load(Ordering::SeqCst) == 0).await;
+    let reason = unreachable(call(&transport, &peer, command("hello")).await);
+    assert!(reason.contains("refused"), "{reason}");
+}
+
+#[tokio::test]
+async fn calls_in_progress_at_shutdown_are_completed() {
+    let broker = Broker::start().await;
+    let (transport, peer) = (GrpcTransport::new(), broker.peer());
+    let call = tokio::spawn(transport.call(&peer, command("a MiB"), TEST_TIMEOUT));
+    until("it is received", || broker.handler.received.load(Ordering::SeqCst) == 1).await;
+    broker.stopping.cancel();
+    assert_eq!(call.await.expect("no panic").map(|body| body.len()), Ok(MIB));
+    broker.serving.await.expect("no panic").expect("no failure");
+}
+
+#[tokio::test]
+async fn a_broken_listener_is_reported() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("shut");
+    let stopping = CancellationToken::new();
+    let peer_handler = Arc::new(SharedHandler(Arc::default()));
+    let served = timeout(
+        TEST_TIMEOUT,
+        serve(listener, None, peer_handler, SystemClock::shared(), stopping.clone()),
+    )
+    .await
+    .expect("reported");
+    assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
+    assert!(!stopping.is_cancelled(), "the broker itself is not stopped");
+}

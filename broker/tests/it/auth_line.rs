@@ -1,0 +1,474 @@
+//! The line protocol with authentication required: every client needs a credential, and is limited by its permissions.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use aklight_auth::{ROOT, Secrets};
+use aklight_common::series::{MetricFamily, MetricType, Series};
+use aklight_protocol::jobs::Job;
+use aklight_protocol::wire::Command;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support;
+use crate::support::cluster::Cluster;
+use crate::support::tokens::{invalid_tokens, token_of};
+use crate::support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
+
+/// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
+const COMMANDS: [(&str, &str); 22] = [
+    ("REGISTER_PRODUCER|p", "ERR|forbidden"),
+    ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
+    ("FORGET_CONSUMER|c", "ERR|forbidden"),
+    ("PRODUCE|a||1", "ERR|forbidden"),
+    ("PRODUCE_ONCE|1|a||1", "ERR|not_registered"),
+    ("PRODUCE_WITH|h=1|a||1", "ERR|forbidden"),
+    ("PRODUCE_ONCE_WITH|1|h=1|a||1", "ERR|not_registered"),
+    ("HEADERS", "OK"),
+    ("SUBSCRIBE|#", "ERR|forbidden"),
+    ("UNSUBSCRIBE|#", "OK"),
+    ("FETCH|#|0", "ERR|forbidden"),
+    ("ACK|a|0|0", "ERR|not_registered"),
+    ("LAST|#", "ERR|forbidden"),
+    ("TOPICS|#", "ERR|forbidden"),
+    ("PING|1", "PONG"),
+    ("TIME", "TIME"),
+    ("RECEIVE|q", "ERR|forbidden"),
+    ("DONE|q|0.1", "ERR|forbidden"),
+    ("RETURN|q|0.1", "ERR|forbidden"),
+    ("HOLD|q|0.1|1", "ERR|forbidden"),
+    ("SINCE|0", "OK"),
+    ("CLUSTER", "BROKER"),
+];
+
+/// Numbers the commands. A new command does not compile until it has a number, and then needs a line in `COMMANDS`.
+fn number(command: &Command<'_>) -> Option<usize> {
+    Some(match command {
+        Command::Auth { .. } | Command::Quit => return None,
+        Command::RegisterProducer { .. } => 0,
+        Command::RegisterConsumer { .. } => 1,
+        Command::ForgetConsumer { .. } => 2,
+        Command::Produce { .. } => 3,
+        Command::ProduceOnce { .. } => 4,
+        Command::ProduceWith { options: with, .. } => 5 + usize::from(with.sequence.is_some()),
+        Command::Headers => 7,
+        Command::Subscribe { .. } => 8,
+        Command::Unsubscribe { .. } => 9,
+        Command::Fetch { .. } => 10,
+        Command::Ack { .. } => 11,
+        Command::Last { .. } => 12,
+        Command::Topics { .. } => 13,
+        Command::Ping { .. } => 14,
+        Command::Time => 15,
+        Command::Receive { .. } => 16,
+        Command::Done { .. } => 17,
+        Command::Return { .. } => 18,
+        Command::Hold { .. } => 19,
+        Command::Since { .. } => 20,
+        Command::Cluster => COMMANDS.len() - 1,
+    })
+}
+
+/// A secret in a file, for the brokers of one test.
+struct AuthFixture {
+    dir: TempDir,
+    secrets: Secrets,
+}
+
+impl AuthFixture {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let secrets = Secrets::read_or_create(&dir.path().join("secret")).expect("created");
+        Self { dir, secrets }
+    }
+
+    fn file(&self) -> PathBuf {
+        self.dir.path().join("secret")
+    }
+
+    fn start(&self) -> BrokerProcess {
+        let file = self.file().display().to_string();
+        let flags = ["--closed", "--cluster-secret-file", &file, "--partitions", "1"];
+        BrokerProcess::start_with(&self.dir.path().join("data"), &flags)
+    }
+
+    fn root(&self, broker: SocketAddr) -> Nc {
+        logged_in(broker, &self.secrets.key(ROOT, 0))
+    }
+
+    fn head(&self, request: &str) -> String {
+        let key = self.secrets.key(ROOT, 0);
+        format!(
+            "{request} HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
+        )
+    }
+
+    fn add_key(&self, broker: &BrokerProcess, key: &Value) -> String {
+        self.request(broker, "POST /auth/keys", key)["key"].as_str().expect("a key").to_owned()
+    }
+
+    fn request(&self, broker: &BrokerProcess, request: &str, body: &Value) -> Value {
+        success_json(try_http(broker.http, &self.head(request), &body.to_string()).expect("served"))
+    }
+
+    fn log_in_with(&self, broker: &BrokerProcess, id: &str, permissions: &[&str]) -> Nc {
+        logged_in(
+            broker.address,
+            &self.add_key(broker, &json!({ "id": id, "rights": permissions })),
+        )
+    }
+
+    fn wait_for_audit(&self, broker: &BrokerProcess, account: &str, action: &str) {
+        let mut root = self.root(broker.address);
+        let entry =
+            format!(r#""who":"{account}","from":"127.0.0.1","action":"{action}","allowed":true"#);
+        wait_for(&entry, || {
+            root.listing("FETCH|$SYS/audit|0").iter().any(|it| it.contains(&entry))
+        });
+    }
+
+    /// Waits until the audit log has `count` refusals. Returns the principal and the action of each refusal.
+    fn denials(&self, broker: &BrokerProcess, count: usize) -> Vec<(Value, String)> {
+        let mut root = self.root(broker.address);
+        wait_until("the refusals are in the audit log", || {
+            let lines = root.listing("FETCH|$SYS/audit|0");
+            let entries = lines.iter().filter_map(|line| line.splitn(6, '|').nth(5));
+            let entries = entries.map(|escaped| escaped.replace("\\p", "|").replace("\\\\", "\\"));
+            let entries = entries.map(|entry| serde_json::from_str::<Value>(&entry).expect(&entry));
+            let refused: Vec<_> = entries
+                .filter(|entry| entry["allowed"] == false && entry["from"] == "127.0.0.1")
+                .map(|entry| {
+                    (entry["who"].clone(), entry["action"].as_str().expect("text").to_owned())
+                })
+                .collect();
+            (refused.len() >= count).then_some(refused)
+        })
+    }
+}
+
+fn success_json((status, body): (u16, String)) -> Value {
+    assert!((200..300).contains(&status), "{status}: {body}");
+    serde_json::from_str(&body).expect("JSON")
+}
+
+fn logged_in(broker: SocketAddr, credential: &str) -> Nc {
+    let mut nc = Nc::connect(broker);
+    assert_eq!(nc.request(&format!("AUTH|{credential}")), "OK");
+    nc
+}
+
+/// Returns the topics in the lines of a listing.
+fn topics(lines: &[String]) -> Vec<&str> {
+    let listed = lines.iter().filter(|line| !line.starts_with("END|"));
+    listed.map(|line| line.split('|').nth(1).expect("a topic")).collect()
+}
+
+#[test]
+fn no_command_is_executed_without_a_valid_credential_and_permission() {
+    for (at, (line, _)) in COMMANDS.iter().enumerate() {
+        assert_eq!(number(&Command::decode(line.as_bytes()).expect(line)), Some(at));
+    }
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let user = json!({ "username": "gone", "password": "correct horse" });
+    fixture.request(&broker, "POST /auth/register", &user);
+    let deleted_user_login =
+        success_json(support::post(broker.http, "/auth/login", &user.to_string()));
+    fixture.request(&broker, "DELETE /auth/users/gone", &json!({}));
+    let others = [
+        Secrets::random().key(ROOT, 0),
+        deleted_user_login["access_token"].as_str().expect("a token").to_owned(),
+    ];
+    let invalid = invalid_tokens(&fixture.secrets).map(|(_, token)| token);
+    let invalid = [&invalid[..], &others].concat();
+    let without_permissions = fixture.add_key(&broker, &json!({ "id": "none", "rights": [] }));
+    assert_eq!(
+        logged_in(broker.address, &token_of(&fixture.secrets, 0)).request("PING|1"),
+        "PONG|1"
+    );
+
+    let mut expect = Vec::new();
+    for (line, expected) in COMMANDS {
+        broker.connect().refused(line, "unauthorized");
+        expect.push(line.split('|').next().expect("a name"));
+        for credential in &invalid {
+            let mut nc = broker.connect();
+            nc.refused(&format!("AUTH|{credential}\n{line}"), "unauthorized");
+            assert_eq!(nc.line(), None, "{line} gets no reply");
+            expect.push("AUTH");
+        }
+        let response = logged_in(broker.address, &without_permissions).request(line);
+        assert!(response.starts_with(expected), "{line}: {response}");
+    }
+    let forbidden = COMMANDS.iter().filter(|(_, response)| *response == "ERR|forbidden").count();
+    let denials = fixture.denials(&broker, expect.len() + forbidden);
+    let (authenticated, unauthenticated): (Vec<_>, Vec<_>) =
+        denials.iter().partition(|(account, _)| account == "none");
+    assert_eq!(unauthenticated.iter().map(|(_, action)| action).collect::<Vec<_>>(), expect);
+    assert_eq!(authenticated.len(), forbidden, "{authenticated:?}");
+    assert_eq!(fixture.root(broker.address).listing("TOPICS|#"), ["END|0"]);
+}
+
+#[test]
+fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let mut nc = broker.connect();
+    assert!(nc.refused("ping", "unauthorized").contains("AUTH|id.secret"));
+    let key = fixture.secrets.key(ROOT, 0);
+    assert_eq!(nc.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")), "OK");
+    nc.expect("PONG|1");
+
+    let mut nc = broker.connect();
+    nc.send(&["PING|1"; 10].join("\n"));
+    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 3);
+    let mut nc = broker.connect();
+    nc.send_bytes(&[b'x'; 4096]);
+    assert_eq!(std::iter::from_fn(|| nc.line()).count(), 1);
+}
+
+#[test]
+fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let permissions =
+        ["read shop/#", "read +/cpu", "write shop/+", "producer till-*", "consumer c1"];
+    let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": permissions }));
+    let mut live = logged_in(broker.address, &key);
+    assert_eq!(live.request("SUBSCRIBE|#"), "OK");
+    let mut root = fixture.root(broker.address);
+    root.refused("PRODUCE|$SYS/audit||forged", "forbidden");
+    root.send(
+        &["bank/a", "shop/cpu", "bank/cpu", "bank/b"].map(|t| format!("PRODUCE|{t}||1")).join("\n"),
+    );
+    assert!((0..4).all(|_| root.line().is_some_and(|line| line.starts_with("ACK|"))));
+
+    let mut nc = logged_in(broker.address, &key);
+    nc.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
+    let responses = [(); 4].map(|()| nc.line().expect("a reply")[..3].to_owned());
+    assert_eq!(responses, ["ACK", "ERR", "ERR", "ACK"]);
+    let allowed = ["shop/cpu", "bank/cpu", "shop/a", "shop/b"];
+    assert_eq!(topics(&[(); 4].map(|()| live.line().expect("a record"))), allowed);
+    assert_eq!(topics(&nc.listing("FETCH|#|0")), allowed);
+    for listing in ["LAST|#", "TOPICS|#"] {
+        assert_eq!(BTreeSet::from_iter(topics(&nc.listing(listing))), allowed.into(), "{listing}");
+    }
+    assert_eq!(topics(&nc.listing("FETCH|bank/#|0")), ["bank/cpu"]);
+    for line in ["FETCH|bank/a|0", "LAST|$SYS/#", "REGISTER_PRODUCER|p1", "REGISTER_CONSUMER|c2|1"]
+    {
+        nc.refused(line, "forbidden");
+    }
+    for line in ["REGISTER_PRODUCER|shop:1", "REGISTER_PRODUCER|till-1", "REGISTER_CONSUMER|c1|1"] {
+        assert!(nc.request(line).starts_with("OK"), "{line}");
+    }
+    let mut many = logged_in(broker.address, &key);
+    let is_registered =
+        |n: &u32| many.request(&format!("REGISTER_CONSUMER|shop:{n}|1")).starts_with("OK");
+    assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
+    fixture.request(&broker, "PATCH /auth/keys/shop", &json!({ "rights": ["write shop/+"] }));
+    nc.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
+    nc.refused("ACK|shop/a|0|0", "forbidden");
+}
+
+#[test]
+fn a_key_sends_to_and_works_on_its_own_queues_only() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let [mut sender, mut worker] =
+        [("s", "write $queue/jobs"), ("w", "work jobs")].map(|(id, permission)| {
+            logged_in(
+                broker.address,
+                &fixture.add_key(&broker, &json!({ "id": id, "rights": [permission] })),
+            )
+        });
+    // The refusal for one queue must not be applied to the next line, which names another queue.
+    sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
+    let ack = sender.line().expect("a reply");
+    let id =
+        ack.strip_prefix("ACK|$queue/jobs|").and_then(|rest| rest.strip_suffix("|0")).expect(&ack);
+    sender.refused("RECEIVE|jobs", "forbidden");
+    for line in ["PRODUCE|$queue/jobs||b", "RECEIVE|other", "FETCH|$queue/jobs|0"] {
+        worker.refused(line, "forbidden");
+    }
+    assert_eq!(worker.listing("RECEIVE|jobs"), [&format!("TASK|jobs|{id}.1|1||a"), "END|1"]);
+    let done = format!("DONE|jobs|{id}.1");
+    sender.refused(&done, "forbidden");
+    assert_eq!(worker.request(&done), "OK");
+}
+
+#[test]
+fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
+    let fixture = AuthFixture::new();
+    let file = fixture.file().display().to_string();
+    let mut cluster = Cluster::planned(3, &["--closed", "--cluster-secret-file", &file]);
+    cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
+    cluster
+        .ids()
+        .into_iter()
+        .for_each(|id| drop(cluster.process(id).wait_for_log("serves clients")));
+    let new = json!({ "id": "shop", "rights": ["read #", "write #"] }).to_string();
+    // The first account can be created only after every broker has reported which data format it can read.
+    let created = wait_until("a key is created", || {
+        Some(cluster.http(1, &fixture.head("POST /auth/keys"), &new))
+            .filter(|(status, _)| *status != 503)
+    });
+    let key = success_json(created)["key"].as_str().expect("a key").to_owned();
+    let [mut live, mut waiting, mut writer] = [(); 3].map(|()| logged_in(cluster.client(3), &key));
+    assert_eq!(live.request("SUBSCRIBE|#"), "OK");
+    assert!(writer.request("PRODUCE|bank|k|before").starts_with("ACK|"));
+    assert!(live.line().is_some_and(|line| line.ends_with("|before")));
+    waiting.send("FETCH|+/later|0|*|10|20000");
+
+    let less = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
+    success_json(cluster.http(1, &fixture.head("PATCH /auth/keys/shop"), &less));
+    wait_for("broker 3 has the change", || {
+        writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
+    });
+    writer.refused("PRODUCE|bank|k|after", "forbidden");
+    let mut root = fixture.root(cluster.client(2));
+    for topic in ["bank", "bank/later", "shop/later"] {
+        assert!(root.request(&format!("PRODUCE|{topic}|k|after")).starts_with("ACK|"));
+    }
+    for reader in [&mut live, &mut waiting] {
+        assert!(reader.line().is_some_and(|line| line.starts_with("MESSAGE|shop/later|")));
+    }
+
+    success_json(cluster.http(2, &fixture.head("DELETE /auth/keys/shop"), ""));
+    for mut nc in [live, writer] {
+        assert!(nc.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
+        assert_eq!(nc.line(), None);
+    }
+}
+
+#[test]
+fn accounts_and_their_deletion_survive_a_kill() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let key = fixture.add_key(&broker, &json!({ "id": "shop", "rights": ["viewer"] }));
+    let deleted = fixture.add_key(&broker, &json!({ "id": "deleted", "rights": ["viewer"] }));
+    fixture.request(&broker, "DELETE /auth/keys/deleted", &json!({}));
+    broker.kill();
+    let broker = fixture.start();
+    assert_eq!(logged_in(broker.address, &key).listing("TOPICS|#"), ["END|0"]);
+    broker.connect().refused(&format!("AUTH|{deleted}"), "unauthorized");
+}
+
+#[test]
+fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let limits = json!({ "connections": 1, "bytes_per_second": 10 });
+    let key = fixture.add_key(&broker, &json!({ "id": "slow", "rights": [], "limits": limits }));
+    let mut slow = logged_in(broker.address, &key);
+    broker.connect().refused(&format!("AUTH|{key}"), "busy");
+    // At ten bytes a second, this line would take a quarter of an hour.
+    slow.send(&format!("PING|{}", "x".repeat(9000)));
+    assert_eq!(fixture.root(broker.address).request("PING|1"), "PONG|1");
+    slow.socket.set_nonblocking(true).expect("a socket");
+    assert!(slow.try_line().is_err(), "no reply yet");
+    slow.socket.set_nonblocking(false).expect("a socket");
+    fixture.request(&broker, "PATCH /auth/keys/slow", &json!({ "limits": {} }));
+    assert!(slow.line().is_some_and(|line| line.starts_with("PONG|")));
+}
+
+#[test]
+fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let job = format!("jobs.{}", Job::new_id(Some("report")));
+    let rows = format!("{job}.rows");
+    let mut other =
+        fixture.log_in_with(&broker, "other", &["producer", "consumer", "producer con*"]);
+    // The consumer's lease, a Kafka producer, an MQTT session, and a job's commits and output.
+    for id in ["consumer:consumer1.turns.259f391e", "shop:k.1.0.1", "root:mqtt.1", &job, &rows] {
+        other.refused(&format!("REGISTER_PRODUCER|{id}"), "forbidden");
+    }
+    other.refused("REGISTER_CONSUMER|shop:c|1", "forbidden");
+    other.refused("FORGET_CONSUMER|shop:c", "forbidden");
+    // The second id is that of a producer on a host named `jobs`.
+    for id in ["other:1", "jobs.0123456789abcdef", "web1.0123456789abcdef"] {
+        assert_eq!(other.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
+    }
+    for (id, permissions) in
+        [("named", &["producer shop:*", "producer jobs.*"][..]), ("ops", &["admin"])]
+    {
+        let mut nc = fixture.log_in_with(&broker, id, permissions);
+        for id in ["shop:k.1.0.1", &job, &rows] {
+            assert_eq!(nc.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
+        }
+    }
+}
+
+#[test]
+fn the_key_of_a_host_writes_only_about_that_host() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let mut nc = fixture.log_in_with(&broker, "key", &["machine web1"]);
+    let plain = |topic| format!("PRODUCE|{topic}||1");
+    let series = |instance: &str| {
+        let family = MetricFamily { name: "up", kind: MetricType::Gauge, unit: "" };
+        Series::new(family, vec![("job", "shop"), ("instance", instance)]).expect("a series")
+    };
+    let line = |topic: &Series, payload: &Series| {
+        let payload = String::from_utf8(payload.payload(1, Some(1.0), 1000)).expect("JSON");
+        format!("PRODUCE|{}||{payload}", topic.topic())
+    };
+    let sample = |instance| line(&series(instance), &series(instance));
+    // The topic of such an instance is truncated before the host's name.
+    let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
+    let topics = ["metrics/docker/web1/c/cpu", "info/docker/web1/c", "events/docker/web1/c"];
+    let topics = topics.into_iter().chain(["rollup/5m/metrics/docker/web1/cpu"]).map(plain);
+    for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
+        assert!(nc.request(&line).starts_with("ACK|"), "{line}");
+    }
+    let topics = ["info/docker/db1", "metrics/docker/db1/cpu", "rollup/1m/metrics/docker/db1/cpu"];
+    let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
+    let forged = line(&series(&foreign), &series(&own));
+    for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
+        nc.refused(&line, "forbidden");
+    }
+    assert_eq!(nc.request("REGISTER_PRODUCER|web1.0123456789abcdef"), "OK");
+    nc.refused("REGISTER_PRODUCER|web1.example.com.0123456789abcdef", "forbidden");
+}
+
+#[test]
+fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let mute = r##"{"action":"mute","rule":"+","match":"#","by":"ada","until":5}"##;
+    let oncall = fixture.log_in_with(&broker, "oncall", &["read #", "write #"]);
+    for (account, mut nc) in [("oncall", oncall), (ROOT, fixture.root(broker.address))] {
+        // The action is not the first record of its batch.
+        nc.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
+        assert!((0..2).all(|_| nc.line().is_some_and(|line| line.starts_with("ACK|"))));
+        let stored = nc.listing("LAST|actions/alerts").remove(0);
+        assert!(
+            stored.contains(&format!(r#""by":"{account}""#)) && !stored.contains("ada"),
+            "{stored}"
+        );
+        fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
+        // A consumer would read this array as the fields of an action.
+        nc.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
+    }
+}
+
+#[test]
+fn forgetting_a_host_or_a_consumer_is_audited() {
+    let fixture = AuthFixture::new();
+    let broker = fixture.start();
+    let mut nc = fixture.log_in_with(&broker, "ops", &["write #"]);
+    for (topic, state) in [
+        ("info/docker/db1/web", ""),
+        ("consumers/running", "active"),
+        ("consumers/gone", "forgotten"),
+        ("info/docker/db1", ""),
+    ] {
+        let response = nc.request(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
+        assert!(response.starts_with("ACK|"), "{response}");
+    }
+    fixture.wait_for_audit(&broker, "ops", "forget consumers/gone");
+    fixture.wait_for_audit(&broker, "ops", "forget info/docker/db1");
+    let audit = fixture.root(broker.address).listing("FETCH|$SYS/audit|0");
+    assert_eq!(audit.iter().filter(|entry| entry.contains("forget ")).count(), 2);
+}

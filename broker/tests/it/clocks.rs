@@ -1,0 +1,143 @@
+//! Tests a broker whose clock is wrong by days. Nothing is deleted, and recent records are found,
+//! both while the clock is wrong and after it was corrected.
+
+use aklight_client::{Client, ClientConfig, Message};
+use aklight_common::clock::{Clock, SystemClock};
+use serde_json::json;
+
+use crate::support::in_process::InProcessBroker;
+use crate::support::{Nc, get, json, wait_for};
+
+const DAY_MS: i64 = 24 * 3600 * 1000;
+
+impl InProcessBroker {
+    /// Stores a sample. Its timestamp comes from the real clock, so it is correct even if the broker's clock is set
+    /// wrong.
+    fn produce(&self, topic: &str, value: u64) {
+        let payload = json!({"ts": now_ms(), "value": value, "fill": "x".repeat(1000)});
+        let response = Nc::connect(self.address).request(&format!("PRODUCE|{topic}|k|{payload}"));
+        assert!(response.starts_with("ACK|"), "{response}");
+    }
+}
+
+fn now_ms() -> u64 {
+    SystemClock::new().wall_ms()
+}
+
+fn time_of(message: &Message) -> Option<u64> {
+    serde_json::from_slice::<serde_json::Value>(&message.payload).ok()?["ts"].as_u64()
+}
+
+#[test]
+fn a_wrong_clock_costs_no_consumer_its_position_when_the_limit_is_reached() {
+    const CONSUMERS_MAX: usize = 10_000;
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let mut nc = Nc::connect(broker.address);
+    let position = nc.request("REGISTER_CONSUMER|first|1");
+    broker.produce("unread", 1);
+    // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
+    // registrations.
+    let (address, ids) = (broker.address, Vec::from_iter(1..CONSUMERS_MAX));
+    std::thread::scope(|scope| {
+        for ids in ids.chunks(200) {
+            scope.spawn(move || {
+                let mut nc = Nc::connect(address);
+                for id in ids {
+                    assert!(nc.request(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|"));
+                }
+            });
+        }
+    });
+    broker.shutdown();
+
+    let broker = InProcessBroker::start(dir.path(), 40 * DAY_MS);
+    let mut nc = Nc::connect(broker.address);
+    nc.refused("REGISTER_CONSUMER|newcomer|1", "busy");
+    assert_eq!(nc.request("REGISTER_CONSUMER|first|1"), position);
+    broker.shutdown();
+}
+
+#[test]
+fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
+    const CPU: &str = "metrics/docker/host/web/cpu";
+    for skew_days in [1, 9, 4000, -9] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let broker = InProcessBroker::start(dir.path(), 0);
+        let mut nc = Nc::connect(broker.address);
+        for n in 0..3000 {
+            nc.send(&format!("PRODUCE|old/{}|k|{}", n % 7, "x".repeat(1000)));
+        }
+        (0..3000).for_each(|_| assert!(nc.line().expect("a reply").starts_with("ACK|")));
+        broker.shutdown();
+
+        let broker = InProcessBroker::start(dir.path(), skew_days * DAY_MS);
+        broker.produce(CPU, 1);
+        broker.produce("metrics/docker/host/gone/cpu", 1);
+        // Retention runs as soon as the broker starts. If it had deleted any records, an event would report that.
+        let events = get(broker.http, "/debug/events").1;
+        assert!(!events.contains("now starts at"), "{skew_days}: {events}");
+        broker.shutdown();
+
+        let broker = InProcessBroker::start(dir.path(), 0);
+        broker.produce(CPU, 2);
+        broker.produce("events/x", 3);
+        let first = Nc::connect(broker.address).listing("FETCH|#|0|*|1|0");
+        assert!(first[0].starts_with("MESSAGE|old/0|0|"), "{skew_days}: {first:?}");
+        let chart = json(broker.http, &format!("/api/history?match={CPU}"));
+        assert!(chart["series"][0]["points"].to_string().contains(",2"), "{skew_days}: {chart}");
+        let newest = json(broker.http, "/api/records?match=%23&limit=1");
+        assert_eq!(newest["records"][0]["topic"], "events/x", "{skew_days}: {newest}");
+        let time = newest["records"][0]["time"].as_u64().expect("a time");
+        assert!(time.abs_diff(now_ms()) < 60_000, "{skew_days}: {newest}");
+        wait_for("the container is shown", || {
+            get(broker.http, "/metrics").1.contains("container_name=\"web\"")
+        });
+        broker.shutdown();
+    }
+}
+
+#[test]
+fn the_newest_record_is_found_however_often_the_clock_was_set() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for skew_days in [0, 8, -8, 400, -3000, 1, 0] {
+        let broker = InProcessBroker::start(dir.path(), skew_days * DAY_MS);
+        let topic = format!("days/{skew_days}");
+        for value in 0..4 {
+            broker.produce(&topic, value);
+        }
+        let newest = json(broker.http, "/api/records?match=%23&limit=4");
+        let topics: Vec<_> = (0..4).map(|n| newest["records"][n]["topic"].as_str()).collect();
+        assert_eq!(topics, [Some(topic.as_str()); 4], "{skew_days}");
+        broker.shutdown();
+    }
+}
+
+#[test]
+fn samples_of_wrong_clocks_do_not_hide_where_a_time_begins() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let now = now_ms();
+    let mut nc = Nc::connect(broker.address);
+    // There is one sample a second. Every fifth one comes from a host whose clock is a day behind or ahead. These
+    // wrong timestamps must not mislead the search by time below.
+    for n in 0..4000_u64 {
+        let skew = [-DAY_MS, DAY_MS][usize::from(n % 10 == 0)];
+        let ts = now - (4000 - n) * 1000;
+        let ts = if n % 5 == 0 { ts.saturating_add_signed(skew) } else { ts };
+        nc.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
+    }
+    (0..4000).for_each(|_| assert!(nc.line().expect("a reply").starts_with("ACK|")));
+    let config = ClientConfig::new(vec![broker.address.to_string()], "c");
+    let found = broker.runtime.block_on(async {
+        let mut client = Client::connect(config).await.expect("connected");
+        let partitions = client.cluster().await.expect("a reply").partitions;
+        let partition = partitions.iter().find(|p| p.end.0 == 4000).expect("one has all");
+        let pattern = "m/#".parse().expect("a pattern");
+        client.offset_for_time(&pattern, partition, now - 1_000_000, time_of).await.expect("found")
+    });
+    // The record at offset 3000 has the requested timestamp. The search may return a slightly lower offset, because
+    // some earlier samples come from a host whose clock is a day ahead.
+    assert!((2985..=3000).contains(&found.0), "{found}");
+    broker.shutdown();
+}

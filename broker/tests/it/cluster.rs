@@ -1,0 +1,317 @@
+//! Tests three brokers as one cluster. They form the cluster, and each of them stores and returns
+//! all records. A minority reports that it cannot store records. The cluster can be inspected and
+//! changed over HTTP, and faults can be injected.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::support;
+use crate::support::cluster::{Cluster, assert_same};
+use crate::support::{BrokerProcess, wait_for, wait_until};
+
+const SMALL: &[&str] = &["--partitions", "2"];
+
+/// The time within which a broker must refuse a PRODUCE if it cannot reach a majority of brokers. It is about twice the
+/// time that PROTOCOL.md states, because the host may be busy.
+const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
+
+#[test]
+fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
+    let mut cluster = Cluster::planned(3, SMALL);
+    cluster.spawn(1);
+    let waits = cluster.process(1).wait_for_log("waiting for broker 2");
+    assert!(waits.contains("cannot be reached"), "the reason is missing: {waits}");
+    assert_eq!(cluster.get(1, "/livez").0, 200);
+    assert_eq!(cluster.get(1, "/readyz").0, 503);
+    let (status, text) = cluster.get(1, "/cluster");
+    assert_eq!(status, 503, "{text}");
+    assert!(text.contains("\"error\":\"this broker is starting"), "{text}");
+    // A client of the line protocol must also get an error while the broker is starting, instead of waiting without a
+    // reply.
+    let mut nc = cluster.nc(1);
+    let lines = nc.line().expect("a line");
+    assert!(lines.starts_with("ERR|unavailable|this broker is starting"), "{lines}");
+    assert_eq!(nc.line(), None);
+    cluster.spawn(2);
+    cluster.spawn(3);
+    for id in cluster.ids() {
+        cluster.process(id).wait_for_log("serves clients on ");
+    }
+    cluster.wait_until_ready();
+
+    let mut stored = 0;
+    for id in cluster.ids() {
+        let mut nc = cluster.nc(id);
+        for n in 0..10 {
+            let response = nc.request(&format!("PRODUCE|from/{id}|key{n}|{n}"));
+            assert!(response.starts_with("ACK|"), "{response}");
+            stored += 1;
+        }
+    }
+    let all = cluster.records(1);
+    assert_eq!(all.len(), stored);
+    assert_same(&cluster.records(2), &all);
+    assert_same(&cluster.records(3), &all);
+    for id in cluster.ids() {
+        let listing = cluster.nc(id).listing("CLUSTER");
+        let alive = listing.iter().filter(|l| l.starts_with("BROKER|") && l.ends_with("|alive"));
+        assert_eq!(alive.count(), 3, "{listing:?}");
+        let leaders = ["partition 0", "partition 1"].map(|group| cluster.agreed_leader(group));
+        let lines: Vec<_> = listing.iter().filter(|l| l.starts_with("PARTITION|")).collect();
+        for (line, leader) in lines.iter().zip(leaders) {
+            assert_eq!(line.split('|').nth(2), Some(leader.to_string().as_str()), "{listing:?}");
+        }
+    }
+}
+
+#[test]
+fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
+    let mut cluster = Cluster::start(3, SMALL);
+    let mut nc = cluster.nc(3);
+    assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
+    // loss of the majority by itself, because no new leader can inform it.
+    for group in ["metadata", "partition 0", "partition 1"] {
+        let body = json!({ "group": group, "to": 3 });
+        wait_for("broker 3 leads", || cluster.post(3, "/cluster/transfer-leader", &body).0 == 200);
+    }
+    assert_eq!(cluster.get(3, "/readyz").0, 200);
+    cluster.kill(1);
+    cluster.kill(2);
+    wait_for("it reports that it is not ready", || cluster.get(3, "/readyz").0 == 503);
+    for command in ["PRODUCE|t|k|alone", "PRODUCE|t|other|alone", "REGISTER_CONSUMER|c|1"] {
+        let started = Instant::now();
+        nc.refused(command, "unavailable");
+        assert!(started.elapsed() < UNAVAILABLE_WITHIN, "{command}: {:?}", started.elapsed());
+    }
+    // Twenty records with headers are sent together while there is no majority. The broker must refuse them all
+    // quickly, and not wait for a separate timeout for each of them.
+    let started = Instant::now();
+    nc.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
+    for _ in 0..20 {
+        assert!(nc.line().expect("a reply").starts_with("ERR|unavailable|"));
+        assert!(started.elapsed() < 2 * UNAVAILABLE_WITHIN, "{:?}", started.elapsed());
+    }
+    // A client that continues to send without waiting for the reply gets `unavailable` too.
+    let mut steady = cluster.nc(3);
+    let pace = Some(Duration::from_millis(300));
+    steady.socket.set_read_timeout(pace).expect("a timeout");
+    let started = Instant::now();
+    let response = loop {
+        steady.send("PRODUCE|t|k|and on");
+        match steady.try_line() {
+            Ok(line) => break line.expect("a reply"),
+            Err(_) => assert!(started.elapsed() < UNAVAILABLE_WITHIN, "no reply while it sends"),
+        }
+    };
+    assert!(response.starts_with("ERR|unavailable|"), "{response}");
+    drop(steady);
+    // Records that are known to be committed can still be read.
+    let stored = nc.listing("FETCH|t|0");
+    assert!(stored[0].ends_with("|k|before"), "{stored:?}");
+    let (status, text) =
+        cluster.post(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }));
+    assert_eq!(status, 503, "{text}");
+    cluster.start_one(1);
+    wait_for("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    cluster.agreed_leader("metadata");
+    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    wait_for("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
+}
+
+#[test]
+fn a_member_with_an_empty_disk_is_refused() {
+    let mut cluster = Cluster::start(3, SMALL);
+    let mut nc = cluster.nc(1);
+    assert!(nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    cluster.kill(2);
+    for log in ["metadata.log", "partition_0.log"] {
+        let (here, aside) = (cluster.data_dir(2).join(log), cluster.data_dir(2).join("aside"));
+        std::fs::rename(&here, &aside).expect("a log is set aside");
+        cluster.spawn(2);
+        let (status, output) = cluster.process(2).wait_for_exit();
+        assert_eq!(status.code(), Some(1), "{output}");
+        assert!(output.contains(&format!("{log} is missing")), "{output}");
+        std::fs::rename(&aside, &here).expect("it is put back");
+    }
+    std::fs::remove_dir_all(cluster.data_dir(2)).expect("its disk is lost");
+    cluster.spawn(2);
+    let (status, output) = cluster.process(2).wait_for_exit();
+    assert_eq!(status.code(), Some(1), "{output}");
+    assert!(output.contains("broker 2 is a member of cluster"), "{output}");
+    assert!(output.contains("aklight cluster replace 2 NEW@HOST:7090"), "{output}");
+    // The other brokers still work.
+    wait_for("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+}
+
+#[test]
+fn a_member_is_not_started_without_the_others() {
+    let mut cluster = Cluster::start(3, SMALL);
+    cluster.stop(2);
+    let mut single =
+        BrokerProcess::spawn(&cluster.data_dir(2), &["--node-id", "2", "--listen", "127.0.0.1:0"]);
+    let (status, output) = single.wait_for_exit();
+    assert_eq!(status.code(), Some(1), "{output}");
+    assert!(output.contains("shares its cluster with brokers 1, 3"), "{output}");
+    assert!(output.contains("--peers ID@HOST:PORT"), "{output}");
+}
+
+#[test]
+fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
+    let mut cluster = Cluster::start(3, SMALL);
+    for to in [3, 2] {
+        // The request is sent to broker 1, because any broker accepts it, not only the leader.
+        let body = json!({ "group": "partition 0", "to": to });
+        let text = cluster.post_ok(1, "/cluster/transfer-leader", &body);
+        assert_eq!(text, format!("broker {to} leads partition 0"));
+        assert_eq!(cluster.agreed_leader("partition 0"), to);
+    }
+    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let refused = |path: &str, body: &serde_json::Value, status: u16, expected: &str| {
+        let (got, text) = cluster.post(1, path, body);
+        assert_eq!(got, status, "{body}: {text}");
+        assert!(text.contains(expected), "{body}: {text}");
+    };
+    let transfer = "/cluster/transfer-leader";
+    refused(transfer, &json!({ "group": "partition 7", "to": 1 }), 400, "from 0 to 1");
+    refused(transfer, &json!({ "group": "0", "to": 1 }), 400, "no group '0'");
+    refused(transfer, &json!({ "group": "metadata", "to": 9 }), 409, "its brokers: 1, 2, 3");
+
+    assert!(cluster.stop(2).success());
+    wait_for("another broker leads", || {
+        cluster.leader(1, "partition 0").is_some_and(|leader| leader != 2)
+    });
+    wait_for("the end of broker 2 is noticed", || {
+        let body = json!({ "group": "partition 0", "to": 2 });
+        let (status, text) = cluster.post(1, transfer, &body);
+        status == 409 && text.contains("is unreachable and cannot lead")
+    });
+    cluster.start_one(2);
+    // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
+    // restart.
+    wait_for("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
+    assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+}
+
+#[test]
+fn a_change_request_must_be_valid_json_with_valid_values() {
+    let cluster = Cluster::start(1, SMALL);
+    let path = "POST /cluster/remove HTTP/1.1\r\n";
+    let (status, text) = cluster.http(1, path, "{\"id\":1}");
+    assert_eq!(status, 415, "without a type: {text}");
+    let form = format!("{path}Content-Type: text/plain\r\n");
+    assert_eq!(cluster.http(1, &form, "{\"id\":1}").0, 415);
+    let typed = format!("{path}Content-Type: application/json; charset=utf-8\r\n");
+    assert_eq!(cluster.http(1, &typed, "{\"id\":1").0, 400);
+    assert_eq!(cluster.http(1, &typed, &format!("{{\"id\":{}1}}", " ".repeat(5000))).0, 400);
+    let (status, text) = cluster.http(1, &typed, "{\"id\":1}");
+    assert_eq!(status, 409, "its own removal: {text}");
+    let refused = |path: &str, body: serde_json::Value, status: u16, expected: &str| {
+        let (got, text) = cluster.post(1, path, &body);
+        assert_eq!(got, status, "{body}: {text}");
+        assert!(text.contains(expected), "{body}: {text}");
+    };
+    refused("/cluster/remove", json!({ "id": 7 }), 409, "broker 7 does not belong to this cluster");
+    refused("/cluster/remove", json!({ "id": 7, "force": true }), 400, "force");
+    refused("/cluster/add", json!({ "id": 1, "peer": "a:1" }), 409, "already belongs to");
+    refused("/cluster/add", json!({ "id": 2, "peer": "nowhere" }), 400, "HOST:PORT");
+    refused("/cluster/add", json!({ "id": 0, "peer": "a:1" }), 400, "numbered from 1");
+    refused("/fault", json!({ "broker": 1, "fault": "dead" }), 403, "--allow-faults");
+    refused("/fault", json!({ "broker": 1, "fault": "slow" }), 400, "milliseconds");
+    assert_eq!(cluster.http(1, "GET /cluster/remove HTTP/1.1\r\n", "").0, 405);
+}
+
+#[test]
+fn a_fault_is_refused_unless_the_broker_allows_it() {
+    let cluster = Cluster::start(3, SMALL);
+    for fault in ["dead", "alive", "isolate"] {
+        let (status, text) = cluster.post(1, "/fault", &json!({ "broker": 2, "fault": fault }));
+        assert_eq!(status, 403, "{text}");
+        assert!(text.contains("broker 2") && text.contains("--allow-faults"), "{text}");
+    }
+    assert!(cluster.nc(2).request("PRODUCE|t|k|v").starts_with("ACK|"));
+}
+
+#[test]
+fn injected_faults_take_effect_and_can_be_cleared() {
+    let cluster = Cluster::start(3, &["--partitions", "2", "--allow-faults"]);
+    let leader = cluster.agreed_leader("partition 0");
+    let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
+    let fault = |broker: u64, fault: &str| {
+        cluster.post_ok(other, "/fault", &json!({ "broker": broker, "fault": fault }))
+    };
+
+    fault(leader, "isolate");
+    let next = wait_until("the others elect a leader", || {
+        cluster.leader(other, "partition 0").filter(|next| *next != leader)
+    });
+    assert_ne!(next, leader);
+    let mut nc = cluster.nc(other);
+    wait_for("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
+    let mut cut_off = cluster.nc(leader);
+    cut_off.refused("PRODUCE|t|k|alone", "unavailable");
+    let shown = cluster.view(leader).expect("an HTTP response");
+    let own = shown["brokers"].as_array().expect("a list").iter().find(|b| b["id"] == leader);
+    assert_eq!(own.expect("itself")["fault"], "isolate");
+    fault(leader, "alive");
+    wait_for("it takes records again", || cut_off.request("PRODUCE|t|k|again").starts_with("ACK|"));
+    assert_same(&cluster.records(leader), &cluster.records(other));
+
+    fault(leader, "dead");
+    assert_eq!(cut_off.line(), None, "clients are cut off");
+    wait_for("the others take records", || nc.request("PRODUCE|t|k|still").starts_with("ACK|"));
+    wait_for("the fault is noticed", || {
+        let view = cluster.view(other).expect("it shows");
+        let brokers = view["brokers"].as_array().expect("a list");
+        brokers.iter().any(|b| b["id"] == leader && b["state"] == "dead")
+    });
+    fault(leader, "alive");
+    wait_for("clients can connect again", || {
+        let nc = support::Nc::try_connect(cluster.client(leader));
+        nc.is_ok_and(|mut nc| {
+            nc.try_send("PING|x").is_ok() && nc.try_line().ok().flatten().is_some()
+        })
+    });
+
+    let slow = json!({ "broker": other, "fault": "slow", "ms": 50 });
+    cluster.post_ok(leader, "/fault", &slow);
+    wait_for("the fault is shown", || {
+        let view = cluster.view(leader).expect("it shows");
+        view["brokers"].as_array().expect("a list").iter().any(|b| b["fault"] == "slow 50")
+    });
+    assert!(nc.request("PRODUCE|t|k|slowly").starts_with("ACK|"));
+}
+
+#[test]
+fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
+    let mut cluster = Cluster::start(3, &["--consumer-expiry", "2s"]);
+    let register = |nc: &mut support::Nc, id: &str| {
+        wait_until("the consumer is registered", || {
+            Some(nc.request(&format!("REGISTER_CONSUMER|{id}|1")))
+                .filter(|ok| ok.starts_with("OK|"))
+        })
+    };
+    // These consumers stay connected, so they must not expire. They register before the consumer "gone", which must
+    // expire. So if they wrongly expired, they would do so first.
+    let _idle = [1, 2, 3].map(|id| {
+        let mut nc = cluster.nc(id);
+        register(&mut nc, &format!("connected{id}"));
+        nc
+    });
+    assert!(
+        cluster.nc(1).refused("FORGET_CONSUMER|connected2", "forbidden").contains("is connected")
+    );
+    let registered = Instant::now();
+    let start = register(&mut cluster.nc(1), "gone");
+    wait_for("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let has_deleted =
+        |id| cluster.get(id, "/debug/events").1.contains("consumer 'gone' are deleted");
+    wait_for("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));
+    assert!(registered.elapsed() >= Duration::from_secs(2), "it expired too early");
+    for id in cluster.ids() {
+        assert_eq!(register(&mut cluster.nc(id), &format!("connected{id}")), start);
+    }
+    cluster.kill(1);
+    assert_ne!(register(&mut cluster.nc(2), "gone"), start, "it begins at the end of the log");
+}

@@ -1,0 +1,469 @@
+//! Tests faults that occur on users' hosts. Each of them gives an error that says what to do,
+//! and the broker continues or ends cleanly.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use aklight_common::clock::{Clock as _, SystemClock};
+
+use crate::support;
+use crate::support::in_process::InProcessBroker;
+use crate::support::tmpfs::Tmpfs;
+use crate::support::{BrokerProcess, Nc, TIMEOUT, command, corrupt, get, wait_for};
+
+/// Runs a broker that must fail to start. Returns its log.
+fn fails(data_dir: &Path, flags: &[&str]) -> String {
+    let child = command(data_dir, flags).stderr(Stdio::piped()).spawn().expect("built");
+    let Output { status, stderr, .. } = child.wait_with_output().expect("ends");
+    let stderr_text = String::from_utf8_lossy(&stderr).into_owned();
+    assert_eq!(status.code(), Some(1), "{stderr_text}");
+    stderr_text
+}
+
+#[test]
+fn a_second_broker_on_the_same_directory_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let stderr_text = fails(dir.path(), &[]);
+    assert!(stderr_text.contains("in use by another broker"), "{stderr_text}");
+    assert!(stderr_text.contains(&format!("process {}", broker.pid())), "{stderr_text}");
+    assert_eq!(broker.connect().request("PING|x"), "PONG|x");
+}
+
+#[test]
+fn a_port_in_use_is_named_with_its_flag() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("bound").to_string();
+    let stderr_text = fails(dir.path(), &["--listen", &address]);
+    assert!(
+        stderr_text.contains("--listen") && stderr_text.contains("another program has this port"),
+        "{stderr_text}"
+    );
+    let stderr_text = fails(dir.path(), &["--listen-http", &address]);
+    assert!(stderr_text.contains("--listen-http"), "{stderr_text}");
+}
+
+#[test]
+fn a_directory_without_permission_is_named() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("file");
+    fs::write(&file, "not a directory").expect("written");
+    let stderr_text = fails(&file.join("data"), &[]);
+    assert!(stderr_text.contains("cannot be used as --data-dir"), "{stderr_text}");
+    if nix::unistd::geteuid().is_root() {
+        // Root may write to every directory, so the broker is run as another user.
+        let locked = dir.path().join("locked");
+        fs::create_dir(&locked).expect("made");
+        fs::set_permissions(&locked, fs::Permissions::from_mode(0o555)).expect("set");
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("set");
+        // The program is copied, because it may be in a directory that only root can open, such as one
+        // under /root.
+        let command = command(&locked.join("data"), &[]);
+        let program = dir.path().join("broker");
+        fs::copy(command.get_program(), &program).expect("copied");
+        let mut as_nobody = Command::new(program);
+        as_nobody.args(command.get_args());
+        std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
+        let output = as_nobody.stderr(Stdio::piped()).output().expect("runs");
+        let stderr_text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr_text}");
+        assert!(stderr_text.contains("this user may write to"), "{stderr_text}");
+    }
+}
+
+#[test]
+fn a_directory_of_another_broker_or_another_number_of_partitions_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    BrokerProcess::start_with(dir.path(), &["--partitions", "3"]).terminate();
+    let stderr_text = fails(dir.path(), &["--node-id", "2"]);
+    assert!(stderr_text.contains("belongs to broker 1"), "{stderr_text}");
+    let stderr_text = fails(dir.path(), &["--partitions", "2"]);
+    assert!(stderr_text.contains("created with 3 partitions"), "{stderr_text}");
+    let broker = BrokerProcess::start(dir.path());
+    assert_eq!(broker.connect().listing("CLUSTER").len(), 5);
+}
+
+#[test]
+fn one_connection_too_many_gets_a_retryable_error() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &["--max-connections", "3"]);
+    let mut accepted: Vec<_> = (0..3).map(|_| broker.connect()).collect();
+    for nc in &mut accepted {
+        assert_eq!(nc.request("PING|in"), "PONG|in");
+    }
+    let mut refused = broker.connect();
+    assert!(refused.line().expect("a line").starts_with("ERR|busy|"));
+    assert_eq!(refused.line(), None);
+    drop(accepted.pop());
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let mut nc = broker.connect();
+        nc.send("PING|now");
+        if nc.line().as_deref() == Some("PONG|now") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "a permit becomes free");
+    }
+}
+
+#[test]
+fn five_thousand_connections_leave_the_broker_serving() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (_, hard) =
+        nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).expect("known");
+    assert!(hard >= 6000, "this test needs 6,000 file handles, the system allows {hard}");
+    nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, 6000, hard)
+        .expect("raised");
+    let broker = BrokerProcess::start(dir.path());
+    let mut first = broker.connect();
+    assert_eq!(first.request("PING|1"), "PONG|1");
+    let sockets: Vec<_> = (0..5000)
+        .map(|_| std::net::TcpStream::connect(broker.address).expect("accepted or refused"))
+        .collect();
+    // The 5,000 connections deliberately exceed the default limit of 4,096. Each surplus client must get an error,
+    // whether it is refused at once or evicted for a later client.
+    sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
+    support::wait_for("clients beyond the limit get an error", || {
+        let rejected = sockets.iter().filter(|socket| {
+            let mut text = [0; 9];
+            socket.peek(&mut text).is_ok() && &text == b"ERR|busy|"
+        });
+        rejected.count() > 5000 - 4096
+    });
+    assert_eq!(first.request("PING|2"), "PONG|2");
+    drop(sockets);
+    assert!(first.request("PRODUCE|t|k|v").starts_with("ACK|t|0|"));
+}
+
+#[test]
+fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-seconds", "1"]);
+    let mut stalled = broker.connect();
+    assert_eq!(stalled.request("SUBSCRIBE|#"), "OK");
+    let (mut quick, mut producer) = (broker.connect(), broker.connect());
+    assert_eq!(quick.request("SUBSCRIBE|#"), "OK");
+    let payload = "x".repeat(100_000);
+    // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
+    // full. The test sends 30 MB of records to fill them.
+    for n in 0..300 {
+        assert!(producer.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+        assert!(quick.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
+    }
+    broker.wait_for_log("was cut off");
+    let rss = resident_bytes(broker.pid());
+    assert!(rss < 200 << 20, "a slow reader costs no memory: {rss}");
+    // The disconnected client now reads what was sent to it. The last complete line must be a record or the reason for
+    // the disconnection.
+    let mut last = String::new();
+    while let Ok(Some(line)) =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| stalled.line()))
+    {
+        last = line;
+    }
+    assert!(
+        last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"),
+        "{}",
+        &last[..40]
+    );
+    assert_eq!(quick.request("PING|x"), "PONG|x");
+}
+
+#[test]
+fn a_client_that_reads_slowly_is_not_cut_off() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-seconds", "4"]);
+    let (mut slow, mut producer) = (broker.connect(), broker.connect());
+    assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
+    let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..200).for_each(|_| assert!(producer.request(&line).starts_with("ACK|"))));
+        for n in 0..200 {
+            let line = slow.line().expect("pushed");
+            assert!(line.starts_with(&format!("MESSAGE|t|{n}|")), "{line:.100}");
+            // These pauses make the client slow. In 4 s it reads less than a third of a send buffer of 4 MiB.
+            if n < 32 {
+                std::thread::sleep(Duration::from_millis(250));
+            }
+        }
+    });
+}
+
+fn resident_bytes(pid: u32) -> u64 {
+    let statm = fs::read_to_string(format!("/proc/{pid}/statm")).expect("it runs");
+    let pages: u64 = statm.split(' ').nth(1).and_then(|p| p.parse().ok()).expect("a number");
+    pages * 4096
+}
+
+/// Returns the path of the only log segment of the partition that the key `k` selects.
+fn segment(dir: &Path) -> std::path::PathBuf {
+    let partition = b"k".iter().fold(5381_u32, |h, b| h.wrapping_mul(33) + u32::from(*b)) % 2;
+    dir.join(format!("partition_{partition}.log/00000000000000000000.log"))
+}
+
+#[test]
+fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for n in 0..100 {
+        nc.request(&format!("PRODUCE|t|k|payload number {n}"));
+    }
+    broker.kill();
+    let path = segment(dir.path());
+    let mut bytes = fs::read(&path).expect("there");
+    let at = bytes.windows(17).position(|w| w == b"payload number 50").expect("stored");
+    bytes[at] ^= 0x10;
+    fs::write(&path, &bytes).expect("written");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    let events = support::get(broker.http, "/debug/events").1;
+    assert!(events.contains("damage"), "{events}");
+    let aside = fs::read_dir(path.parent().expect("a directory"))
+        .expect("listed")
+        .any(|entry| entry.expect("read").file_name().to_string_lossy().contains(".damaged-"));
+    assert!(aside, "the corrupt bytes are set aside");
+    let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+    let listing = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
+    assert_eq!(listing.last().expect("an END"), &format!("END|50|{partition}:50"));
+    let text = nc.refused(&format!("FETCH|t|50|{partition}|1000|0"), "offset_out_of_range");
+    assert!(text.contains("51"), "{text}");
+    assert_eq!(nc.listing(&format!("FETCH|t|51|{partition}|1000|0")).len(), 50);
+    assert!(nc.request("PRODUCE|t|k|goes on").starts_with("ACK|t|100|"));
+}
+
+#[test]
+fn a_torn_tail_is_cut_and_what_was_acknowledged_stays() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for n in 0..10 {
+        nc.request(&format!("PRODUCE|t|k|{n}"));
+    }
+    broker.kill();
+    let path = segment(dir.path());
+    let mut bytes = fs::read(&path).expect("there");
+    let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
+    // Simulate an interrupted write by adding an incomplete batch to the log. The broker must discard it when it
+    // starts, and keep the ten records before it.
+    let torn: Vec<u8> = bytes[..40].to_vec();
+    bytes[written..written + 40].copy_from_slice(&torn);
+    fs::write(&path, &bytes).expect("written");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    assert_eq!(nc.listing("FETCH|t|0").len(), 11);
+    assert!(nc.request("PRODUCE|t|k|goes on").starts_with("ACK|t|10|"));
+}
+
+#[test]
+fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some(mounted) = Tmpfs::mount(dir.path(), "16m") else { return };
+    let broker = BrokerProcess::start(&dir.path().join("data"));
+    let mut nc = broker.connect();
+    let payload = "x".repeat(100_000);
+    let mut acknowledged = 0;
+    let refused = loop {
+        let response = nc.request(&format!("PRODUCE|t|k|{payload}"));
+        if response.starts_with("ACK|") {
+            acknowledged += 1;
+            assert!(acknowledged < 200, "16 MiB are full by now");
+            continue;
+        }
+        break response;
+    };
+    assert!(refused.starts_with("ERR|busy|") && refused.contains("free"), "{refused}");
+    // The broker still serves reads, registrations of consumers, and PING.
+    assert_eq!(nc.listing("TOPICS|#")[0], format!("TOPIC|t|{acknowledged}"));
+    assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+    assert_eq!(nc.request("PING|x"), "PONG|x");
+    let (status, reasons) = get(broker.http, "/readyz");
+    assert!(status == 503 && reasons.contains("disk is full"), "{status} {reasons}");
+    mounted.resize("64m");
+    assert_eq!(get(broker.http, "/readyz").0, 200);
+    assert!(
+        nc.request(&format!("PRODUCE|t|k|{payload}"))
+            .starts_with(&format!("ACK|t|{acknowledged}|"))
+    );
+    drop(nc);
+    broker.kill();
+    let broker = BrokerProcess::start(&dir.path().join("data"));
+    assert_eq!(broker.connect().listing("TOPICS|#")[0], format!("TOPIC|t|{}", acknowledged + 1));
+    broker.terminate();
+}
+
+#[test]
+fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let status_after = |name: &str, state: &str| {
+        let record = format!(r#"PRODUCE|consumers/{name}|k|{{"state":"{state}"}}"#);
+        assert!(Nc::connect(broker.address).request(&record).starts_with("ACK|"));
+        get(broker.http, "/readyz").0
+    };
+    assert_eq!(get(broker.http, "/readyz").0, 200, "there has never been a consumer");
+    assert_eq!(status_after("a", "ended"), 503);
+    let starting = r#"PRODUCE|consumers/b|k|{"state":"working","evaluating":false}"#;
+    assert!(Nc::connect(broker.address).request(starting).starts_with("ACK|"));
+    assert_eq!(get(broker.http, "/readyz").0, 503);
+    assert_eq!(status_after("b", "working"), 200);
+    broker.set_clock(SystemClock::new().wall_ms() + 60_000);
+    let (status, reasons) = get(broker.http, "/readyz");
+    assert!(status == 503 && reasons.contains("alerting is down"), "{status} {reasons}");
+    assert_eq!(get(broker.http, "/readyz?exclude=alerting").0, 200);
+    assert_eq!(get(broker.http, "/readyz?exclude=writes").0, 400);
+    assert_eq!(status_after("a", "forgotten"), 503);
+    assert_eq!(status_after("b", "forgotten"), 200);
+    broker.shutdown();
+
+    let expecting = BrokerProcess::start_with(dir.path(), &["--expect-consumer"]);
+    assert_eq!(get(expecting.http, "/readyz").0, 503);
+}
+
+#[test]
+fn sigterm_ends_it_cleanly_while_clients_are_connected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut subscriber = broker.connect();
+    subscriber.request("SUBSCRIBE|#");
+    let mut waiting = broker.connect();
+    waiting.send("FETCH|none|0|0|1|60000");
+    let mut producer = broker.connect();
+    assert!(producer.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    let started = Instant::now();
+    assert_eq!(broker.terminate().code(), Some(0));
+    assert!(started.elapsed() < Duration::from_secs(10));
+    assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|0|"));
+    assert_eq!(subscriber.line(), None);
+}
+
+#[test]
+fn sigterm_does_not_wait_for_half_a_request() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut half = std::net::TcpStream::connect(broker.http).expect("HTTP is served");
+    std::io::Write::write_all(&mut half, b"GET /livez HT").expect("sent");
+    assert!(broker.connect().request("PRODUCE|t|k|v").starts_with("ACK|"));
+    assert_eq!(broker.terminate().code(), Some(0));
+}
+
+/// Waits until a checkpoint of the metadata holds consumer `c`.
+fn wait_for_checkpoint_of_consumer(dir: &Path) {
+    let checkpoint = dir.join("metadata.log").join("checkpoint");
+    wait_for("the consumer is in a checkpoint", || {
+        fs::read(&checkpoint).is_ok_and(|bytes| bytes.windows(4).any(|text| text == b"\"c\":"))
+    });
+}
+
+#[test]
+fn corruption_covered_by_a_checkpoint_changes_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), &["--partitions", "5"]);
+    let mut nc = broker.connect();
+    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+    for n in 0..50 {
+        assert!(nc.request(&format!("PRODUCE|t||{n}")).starts_with("ACK|"));
+    }
+    wait_for_checkpoint_of_consumer(dir.path());
+    broker.kill();
+    let segment = "00000000000000000000.log";
+    corrupt(&dir.path().join("metadata.log").join(segment), b"create");
+    corrupt(&dir.path().join("metadata.log").join(segment), b"consumer");
+    // The text `configs` selects the log's first entry, which lists the members of the Raft group. The broker must work
+    // despite the corruption, because a checkpoint also holds that list.
+    corrupt(&dir.path().join("partition_0.log").join(segment), b"configs");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    assert_eq!(nc.listing("CLUSTER").len(), 7);
+    assert_eq!(nc.listing("TOPICS|t"), ["TOPIC|t|50", "END|1"]);
+    assert_eq!(nc.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+}
+
+#[test]
+fn metadata_that_no_checkpoint_holds_is_not_guessed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    nc.request("REGISTER_CONSUMER|c|1");
+    wait_for_checkpoint_of_consumer(dir.path());
+    for n in 0..3 {
+        let ack = nc.request(&format!("PRODUCE|t|k|{n}"));
+        nc.send(&ack);
+        assert_eq!(nc.request("PING|x"), "PONG|x");
+    }
+    broker.kill();
+    let metadata = dir.path().join("metadata.log");
+    corrupt(&metadata.join("00000000000000000000.log"), b"acknowledged");
+    let stderr_text = fails(dir.path(), &[]);
+    assert!(
+        stderr_text.contains("the metadata is corrupt")
+            && stderr_text.contains("move that directory away"),
+        "{stderr_text}"
+    );
+    fs::rename(&metadata, dir.path().join("aside")).expect("set aside");
+    let broker = BrokerProcess::start(dir.path());
+    assert_eq!(broker.connect().listing("TOPICS|t"), ["TOPIC|t|3", "END|1"]);
+}
+
+#[test]
+fn a_zeroed_page_costs_its_records_and_no_other() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for n in 0..400 {
+        assert!(nc.request(&format!("PRODUCE|t|k|{n}")).starts_with("ACK|"));
+    }
+    broker.kill();
+    let path = segment(dir.path());
+    let mut bytes = fs::read(&path).expect("there");
+    bytes[8192..16384].fill(0);
+    fs::write(&path, &bytes).expect("written");
+    for _ in 0..2 {
+        let broker = BrokerProcess::start(dir.path());
+        let mut nc = broker.connect();
+        let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+        let before = nc.listing(&format!("FETCH|t|0|{partition}|1000|0"));
+        let lost_from = before.len() - 1;
+        let request = format!("FETCH|t|{lost_from}|{partition}|1000|0");
+        let text = nc.refused(&request, "offset_out_of_range");
+        let resume: usize = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(&text);
+        let after = nc.listing(&format!("FETCH|t|{resume}|{partition}|1000|0"));
+        assert!(after.len() > 400 - resume, "{} behind {resume}", after.len());
+        assert_eq!(after[0].split('|').nth(5), Some(resume.to_string().as_str()));
+        assert!(nc.request("PRODUCE|t|k|more").starts_with("ACK|t|40"));
+        broker.kill();
+    }
+}
+
+#[test]
+fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for n in 0..100 {
+        assert!(nc.request(&format!("PRODUCE|t|k|{n}")).starts_with("ACK|"));
+    }
+    broker.kill();
+    let path = segment(dir.path());
+    let mut bytes = fs::read(&path).expect("there");
+    let written = bytes.iter().rposition(|b| *b != 0).expect("not empty") + 1;
+    bytes.truncate(written / 2);
+    fs::write(&path, &bytes).expect("written");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    let partition = u32::from(path.to_string_lossy().contains("partition_1"));
+    // The broker reports the lost records at once, even though no new record has been written yet.
+    let text = nc.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
+    assert!(text.contains("corrupt") && text.contains("100"), "{text}");
+    assert!(nc.request("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
+    let retained = nc.listing(&format!("FETCH|t|0|{partition}|1000|0")).len() - 1;
+    assert!((40..60).contains(&retained), "{retained}");
+    nc.refused(&format!("FETCH|t|{retained}|{partition}|1000|0"), "offset_out_of_range");
+    assert_eq!(nc.listing(&format!("FETCH|t|100|{partition}|10|0")).len(), 2);
+    assert_eq!(broker.terminate().code(), Some(0));
+}

@@ -1,0 +1,877 @@
+//! Tests the HTTP interface to the records, and the web UI. Each test checks one behaviour.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+
+use crate::support::{BrokerProcess, Nc, TIMEOUT, get, json, post, try_http};
+
+fn broker() -> (tempfile::TempDir, BrokerProcess) {
+    broker_with(&[])
+}
+
+fn broker_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
+    (dir, broker)
+}
+
+/// Returns the partition of a key: its DJB2 hash modulo 2.
+fn partition_of(key: &str) -> u32 {
+    key.bytes().fold(5381_u32, |h, b| h.wrapping_mul(33).wrapping_add(u32::from(b))) % 2
+}
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
+}
+
+fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
+    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
+    assert!(response.starts_with("ACK|"), "{response}");
+}
+
+/// Returns the whole response to a request, including its headers.
+fn raw(address: SocketAddr, head: &str) -> String {
+    let mut socket = TcpStream::connect(address).expect("it listens");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+    write!(socket, "{head}Connection: close\r\n\r\n").expect("it reads");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("it responds");
+    response
+}
+
+/// A stream of server-sent events.
+struct SseClient(BufReader<TcpStream>);
+
+impl SseClient {
+    fn open(address: SocketAddr, path: &str) -> Self {
+        let mut socket = TcpStream::connect(address).expect("it listens");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+        write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            .expect("it reads");
+        let mut reader = BufReader::new(socket);
+        let mut line = String::new();
+        reader.read_line(&mut line).expect("a status");
+        assert!(line.contains(" 200 "), "{line}");
+        Self(reader)
+    }
+
+    /// Returns the next event and its data, or `None` at the end of the stream.
+    fn next(&mut self) -> Option<(String, Value)> {
+        let mut name = String::new();
+        loop {
+            let mut line = String::new();
+            if self.0.read_line(&mut line).expect("the stream goes on") == 0 {
+                return None;
+            }
+            if let Some(event) = line.strip_prefix("event: ") {
+                event.trim().clone_into(&mut name);
+            } else if let Some(data) = line.strip_prefix("data: ") {
+                return Some((name, serde_json::from_str(data).expect("JSON")));
+            }
+        }
+    }
+}
+
+#[test]
+fn last_shows_the_newest_record_of_each_topic() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    produce(&mut nc, "a/x", &json!({"value": 1}));
+    produce(&mut nc, "a/x", &json!({"value": 2}));
+    nc.request("PRODUCE|a/y||<b>no JSON</b>");
+    produce(&mut nc, "b/z", &json!({"value": 4}));
+    let last = json(broker.http, "/api/last?match=a/%2B|b/%23");
+    let returned: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
+    let payloads: Vec<_> = returned.iter().map(|record| record["payload"].clone()).collect();
+    assert_eq!(payloads, [json!({"value": 2}), json!("<b>no JSON</b>"), json!({"value": 4})]);
+    assert_eq!(returned[0]["topic"], "a/x");
+    assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
+    assert_eq!(last["left_out"], 0);
+    // With a limit, the topics with the newest records are shown, still sorted by name.
+    produce(&mut nc, "a/x", &json!({"value": 5}));
+    let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
+    let returned = last["records"].as_array().expect("a list").iter();
+    let returned: Vec<_> = returned.map(|record| record["topic"].clone()).collect();
+    assert_eq!((returned, &last["left_out"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
+    // With a `where` condition, a topic is shown if its newest record meets the condition, however
+    // old that record is.
+    produce(&mut nc, "b/y", &json!({"state": "firing"}));
+    produce(&mut nc, "b/z", &json!({"state": "ok"}));
+    let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring");
+    assert_eq!(last["records"].as_array().expect("a list").len(), 1);
+    assert_eq!(last["records"][0]["topic"], "b/y");
+    // Topics that do not meet the condition do not count towards the limit.
+    let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring&limit=1");
+    assert_eq!((&last["records"][0]["topic"], &last["left_out"]), (&json!("b/y"), &json!(0)));
+}
+
+#[test]
+fn a_short_history_is_read_from_samples_by_the_time_they_were_measured() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let from = now_ms() - 100_000;
+    // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
+    // timestamp, not by its arrival.
+    for (second, value) in [(1, 10.0), (30, 4.0), (2, 30.0), (31, 8.0)] {
+        let ts = from + second * 1000;
+        let sample = json!({"ts": ts, "value": value, "unit": "percent", "bytes": value * 100.0});
+        produce(&mut nc, "metrics/docker/h/web/memory", &sample);
+    }
+    let path = format!(
+        "/api/history?match=metrics/docker/h/%2B/memory&from={from}&to={}&points=4&fields=value,bytes",
+        from + 100_000
+    );
+    let history = json(broker.http, &path);
+    let series = history["series"].as_array().expect("a list");
+    assert_eq!(history["step"], 25_000);
+    assert_eq!(
+        series[0]["points"],
+        json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]])
+    );
+    assert_eq!(series[0]["source"], "samples");
+    assert_eq!(series[0]["unit"], "percent");
+    assert_eq!(series[1]["field"], "bytes");
+    assert_eq!(series[1]["points"][0], json!([from, 2000.0, 1000.0, 3000.0]));
+}
+
+#[test]
+fn a_long_history_is_read_from_minutes_and_ends_with_samples() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let to = now_ms();
+    let minute = |back: u64| (to / 60_000 - back) * 60_000;
+    for back in [50, 3, 2] {
+        let record = json!({"ts": minute(back), "value": back, "min": 0, "max": 99, "count": 60, "unit": "percent"});
+        produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &record);
+    }
+    // The first sample is already part of a one-minute summary (rollup), so the history must not count it again. The
+    // second one is newer than all rollups, so it must appear as the last point.
+    for ts in [minute(2) + 5000, to - 1000] {
+        produce(&mut nc, "metrics/docker/h/cpu", &json!({"ts": ts, "value": 7, "unit": "percent"}));
+    }
+    // If a topic has no one-minute summaries (rollups), its history is computed from its samples.
+    produce(&mut nc, "metrics/docker/g/cpu", &json!({"ts": to - 2_000_000, "value": 5}));
+    let from = to - 3_600_000;
+    let path = format!("/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points=1000");
+    let history = json(broker.http, &path);
+    let series = history["series"].as_array().expect("a list");
+    let line = |topic: &str| {
+        let topic = format!("metrics/docker/{topic}/cpu");
+        series.iter().find(|line| line["topic"] == topic.as_str()).expect("there").clone()
+    };
+    let means: Vec<_> =
+        line("h")["points"].as_array().expect("a list").iter().map(|p| p[1].clone()).collect();
+    assert_eq!(means, [json!(50.0), json!(3.0), json!(2.0), json!(7.0)]);
+    assert_eq!(line("h")["source"], "rollup/1m");
+    assert_eq!(
+        (&line("g")["source"], &line("g")["points"][0][1]),
+        (&json!("samples"), &json!(5.0))
+    );
+}
+
+#[test]
+fn a_day_is_read_from_five_minutes_and_goes_on_with_minutes_and_samples() {
+    const MINUTE: u64 = 60_000;
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let to = now_ms() / (5 * MINUTE) * (5 * MINUTE);
+    let rollup = |back: u64, value: u64| json!({"ts": to - back * MINUTE, "value": value, "min": 0, "max": 99, "count": 1});
+    let sample = |back_ms: u64, value: u64| json!({"ts": to - back_ms, "value": value});
+    for (back, value) in [(1000, 200), (25, 5), (15, 3)] {
+        produce(&mut nc, "rollup/5m/metrics/docker/h/cpu", &rollup(back, value));
+    }
+    // The first of these one-minute rollups is already included in the newest five-minute rollup, so the history must
+    // not count it again. The second one must be used, because it fills a gap in the five-minute rollups. Such gaps
+    // occur when a producer restarts.
+    for (back, value) in [(11, 50), (18, 60), (10, 20), (2, 30)] {
+        produce(&mut nc, "rollup/1m/metrics/docker/h/cpu", &rollup(back, value));
+    }
+    // The first of these two samples must be ignored, because the newest one-minute rollup already covers its minute.
+    for (back_ms, value) in [(MINUTE + 1, 50), (1000, 7)] {
+        produce(&mut nc, "metrics/docker/h/cpu", &sample(back_ms, value));
+    }
+    // The oldest data of this topic has only a one-minute rollup, as if its producer had made no five-minute rollups at
+    // that time. The history must include this data too.
+    produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(1200, 80));
+    produce(&mut nc, "rollup/1m/metrics/docker/old/cpu", &rollup(5, 40));
+    produce(&mut nc, "rollup/5m/metrics/docker/old/cpu", &rollup(5, 60));
+    // The history must fall back to finer data where five-minute rollups are missing. To test this, `young` gets only a
+    // one-minute rollup and a sample, and `g` gets only a sample.
+    produce(&mut nc, "rollup/1m/metrics/docker/young/cpu", &rollup(4, 4));
+    produce(&mut nc, "metrics/docker/young/cpu", &sample(1000, 5));
+    produce(&mut nc, "metrics/docker/g/cpu", &sample(2_000_000, 6));
+    let from = to - 86_400_000;
+    let series = |points: u64| {
+        let path = format!(
+            "/api/history?match=metrics/docker/%2B/cpu&from={from}&to={to}&points={points}"
+        );
+        let history = json(broker.http, &path);
+        let line = |line: &Value| {
+            let topic = line["topic"].as_str().expect("a text").to_owned();
+            let points = line["points"].as_array().expect("a list").iter();
+            let means: Vec<_> = points.map(|point| point[1].as_f64().expect("a number")).collect();
+            (topic, line["source"].as_str().expect("a text").to_owned(), means)
+        };
+        let series: Vec<_> =
+            history["series"].as_array().expect("a list").iter().map(line).collect();
+        series
+    };
+    let line = |topic: &str, source: &str, means: &[f64]| {
+        (format!("metrics/docker/{topic}/cpu"), source.to_owned(), means.to_owned())
+    };
+    assert_eq!(
+        series(288),
+        [
+            line("h", "rollup/5m", &[200.0, 5.0, 60.0, 3.0, 20.0, 18.5]),
+            line("old", "rollup/5m", &[80.0, 60.0]),
+            line("young", "rollup/1m", &[4.5]),
+            line("g", "samples", &[6.0]),
+        ]
+    );
+    // If the points of a chart are less than five minutes apart, they are computed from one-minute rollups.
+    assert_eq!(series(360)[0], line("h", "rollup/1m", &[60.0, 35.0, 18.5]));
+}
+
+#[test]
+fn rx_and_tx_history_combines_rollups_and_recent_samples() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let to = now_ms();
+    let minute = |back: u64| (to / 60_000 - back) * 60_000;
+    // The older rollup (`before`) deliberately has only a total, without the received and the sent bytes. The history
+    // of these two fields must skip it, and begin with the newer rollup (`since`).
+    let before = json!({"ts": minute(50), "value": 9, "min": 9, "max": 9, "count": 60});
+    let since = json!({"ts": minute(3), "value": 7, "min": 1, "max": 9, "count": 60,
+        "rx_bytes_s": 5, "rx_bytes_s_min": 1, "rx_bytes_s_max": 6,
+        "tx_bytes_s": 2, "tx_bytes_s_min": 0, "tx_bytes_s_max": 3});
+    for record in [before, since] {
+        produce(&mut nc, "rollup/1m/metrics/docker/h/web/network", &record);
+    }
+    let newest = json!({"ts": to - 1000, "value": 12, "rx_bytes_s": 8, "tx_bytes_s": 4});
+    produce(&mut nc, "metrics/docker/h/web/network", &newest);
+    let from = to - 3_600_000;
+    let path = format!(
+        "/api/history?match=metrics/docker/h/web/%2B&from={from}&to={to}&points=1000&fields=value,rx_bytes_s,tx_bytes_s"
+    );
+    let history = json(broker.http, &path);
+    let series: Vec<_> =
+        history["series"].as_array().expect("a list").iter().map(numbers).collect();
+    assert_eq!(
+        series,
+        [
+            json!(["value", [[9.0, 9.0, 9.0], [7.0, 1.0, 9.0], [12.0, 12.0, 12.0]]]),
+            json!(["rx_bytes_s", [[5.0, 1.0, 6.0], [8.0, 8.0, 8.0]]]),
+            json!(["tx_bytes_s", [[2.0, 0.0, 3.0], [4.0, 4.0, 4.0]]]),
+        ]
+    );
+}
+
+/// Returns the field name of a time series from `/api/history`, and its points without their times.
+fn numbers(line: &Value) -> Value {
+    let points = line["points"].as_array().expect("a list").iter();
+    let points: Vec<_> = points.map(|point| json!([point[1], point[2], point[3]])).collect();
+    json!([line["field"], points])
+}
+
+#[test]
+fn records_come_newest_first_from_every_partition() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    for n in 0..20 {
+        // Records without a key go to the two partitions round-robin. Each round sends an odd number of records, so the
+        // `events/` records alternate between the partitions too.
+        nc.request(&format!("PRODUCE|events/docker/h/web||{{\"n\":{n}}}"));
+        nc.request("PRODUCE|other||{}");
+        nc.request("PRODUCE|other||{}");
+    }
+    let records = json(broker.http, "/api/records?match=events/%23&limit=5");
+    let numbers = records["records"].as_array().expect("a list").iter();
+    let numbers: Vec<_> = numbers.map(|record| record["payload"]["n"].as_u64()).collect();
+    assert_eq!(numbers, [Some(19), Some(18), Some(17), Some(16), Some(15)]);
+    assert_eq!(records["whole"], true);
+    let before = records["records"][4]["time"].as_u64().expect("a time");
+    let older = json(broker.http, &format!("/api/records?match=events/%23&to={before}&limit=1000"));
+    assert!(older["records"].as_array().expect("a list").len() <= 15);
+    let later = before + 3_600_000;
+    let none = json(broker.http, &format!("/api/records?match=events/%23&from={later}"));
+    assert_eq!(none["records"], json!([]));
+}
+
+#[test]
+fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    produce(&mut nc, "a", &json!({"value": "before"}));
+    let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
+    assert_eq!(events.next().expect("begins").0, "hello");
+    let sent = Instant::now();
+    produce(&mut nc, "c", &json!({"value": "not subscribed"}));
+    produce(&mut nc, "b/x", &json!({"value": 1}));
+    let (name, records) = events.next().expect("goes on");
+    assert_eq!(name, "records");
+    assert!(sent.elapsed() < Duration::from_secs(2), "{:?}", sent.elapsed());
+    assert_eq!(records[0]["topic"], "b/x");
+    assert_eq!(records[0]["payload"], json!({"value": 1}));
+    assert_eq!(records.as_array().expect("a list").len(), 1);
+    assert_eq!(events.next().expect("a keepalive").0, "alive");
+    let shutdown = std::thread::spawn(move || broker.terminate());
+    let (name, text) = events.next().expect("a last event");
+    assert_eq!(name, "cut");
+    assert!(text["error"].as_str().expect("a text").contains("stopping"), "{text}");
+    assert_eq!(events.next(), None);
+    assert!(shutdown.join().expect("it ends").success());
+}
+
+#[test]
+fn a_slow_stream_client_is_notified_and_disconnected() {
+    let (_dir, broker) = broker();
+    let mut events = SseClient::open(broker.http, "/api/live?match=t");
+    assert_eq!(events.next().expect("begins").0, "hello");
+    let mut nc = broker.connect();
+    assert_eq!(nc.request("REGISTER_PRODUCER|p|cumulative"), "OK");
+    // Send 100,000 records of 300 bytes while the client reads nothing. This overflows the socket buffers, and puts the
+    // event stream so far behind that the broker must close it.
+    let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
+    for _ in 0..100 {
+        nc.send_bytes(record.repeat(1000).as_bytes());
+    }
+    nc.send("PING|all");
+    while nc.line().expect("a response") != "PONG|all" {}
+    // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
+    // stayed open, that event would be `alive`.
+    let mut rest = std::iter::from_fn(|| events.next());
+    let last = rest.find(|(name, _)| name != "records").expect("a last event");
+    assert_eq!(last.0, "cut");
+    assert!(last.1["error"].as_str().expect("a text").contains("too slowly"), "{}", last.1);
+}
+
+#[test]
+fn a_query_over_the_read_budget_is_marked_partial() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let fill = "x".repeat(1_000_000);
+    let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
+    (0..72).for_each(|_| nc.send(&line));
+    (0..72).for_each(|n| assert_eq!(nc.line(), Some(format!("ACK|t|{n}|{}", partition_of("k")))));
+    let records = json(broker.http, "/api/records?match=t&limit=1000");
+    assert_eq!(records["whole"], false);
+    assert!(records["left_out"].as_u64() > Some(0), "{}", records["left_out"]);
+    let from = now_ms() - 3_600_000;
+    let history = json(broker.http, &format!("/api/history?match=t&points=4&from={from}"));
+    assert_eq!(history["series"][0]["source"], "sampled");
+    assert_eq!(history["series"][0]["points"].as_array().expect("a list").len(), 1);
+}
+
+#[test]
+fn streams_never_take_every_connection() {
+    let (_dir, broker) = broker();
+    let streams: Vec<_> =
+        (0..32).map(|_| SseClient::open(broker.http, "/api/live?match=a")).collect();
+    let mut one_more = TcpStream::connect(broker.http).expect("it listens");
+    write!(one_more, "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n").expect("it reads");
+    let mut status = String::new();
+    BufReader::new(one_more).read_line(&mut status).expect("a response");
+    assert!(status.contains(" 503 "), "{status}");
+    assert_eq!(get(broker.http, "/livez").0, 200);
+    drop(streams);
+}
+
+#[test]
+fn an_alert_action_becomes_a_record() {
+    let (_dir, broker) = broker();
+    let until = now_ms() + 3_600_000;
+    let action = json!({"action": "mute", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"});
+    let (status, text) = post(broker.http, "/api/alerts/actions", &action.to_string());
+    assert_eq!((status, text.contains("muted: cpu-high")), (200, true), "{text}");
+    let last = json(broker.http, "/api/last?match=actions/alerts");
+    let mut stored = last["records"][0]["payload"].clone();
+    let ts = stored.as_object_mut().expect("an object").remove("ts").expect("a time");
+    assert!(ts.as_u64() <= last["now"].as_u64());
+    let mut expected = action;
+    expected["by"] = json!("page");
+    assert_eq!(stored, expected);
+    // The action is stored as an ordinary record.
+    let line = broker.connect().listing("LAST|actions/alerts").remove(0);
+    assert!(line.starts_with("MESSAGE|actions/alerts|0|") && line.contains("|alerts|{"), "{line}");
+}
+
+#[test]
+fn invalid_requests_get_a_reason() {
+    let (_dir, broker) = broker();
+    for (path, text) in [
+        ("/api/last", "match"),
+        ("/api/last?match=a%23", "whole levels"),
+        ("/api/last?match=a&wrong=1", "wrong"),
+        ("/api/last?match=a&where=state", "a field"),
+        ("/api/history?match=a&points=0", "from 1 to 1000"),
+        ("/api/history?match=a&from=2&to=1", "before to"),
+        ("/api/history?match=a&from=yesterday", "from"),
+        ("/api/history?match=a&from=-1", "from"),
+        ("/api/history?match=a&from=0&to=18446744073709551615&points=1", "the year 9999"),
+        ("/api/last?match=a&from=18446744073709551615", "the year 9999"),
+        ("/api/last?match=a&limit=18446744073709551616", "limit"),
+        ("/api/records?match=a&to=253402300800000", "the year 9999"),
+        ("/api/records?match=a&limit=1001", "from 1 to 1000"),
+        ("/api/live?match=", "not a pattern"),
+    ] {
+        let (status, body) = get(broker.http, path);
+        assert_eq!(status, 400, "{path}: {body}");
+        let body: Value = serde_json::from_str(&body).expect("JSON");
+        assert!(body["error"].as_str().expect("a text").contains(text), "{path}: {body}");
+    }
+    let (status, text) =
+        post(broker.http, "/api/alerts/actions", r#"{"action":"mute","rule":"a","match":"a"}"#);
+    assert_eq!((status, text.contains("set until")), (400, true), "{text}");
+}
+
+#[test]
+fn every_error_has_problem_details() {
+    let (_dir, broker) = broker();
+    for (request, status, title, expected_text) in [
+        ("GET /api/last", 400, "Bad Request", "match"),
+        ("GET /auth/keys/%ff", 400, "Bad Request", "UTF-8"),
+        ("GET /nowhere", 404, "Not Found", "/docs"),
+        ("GET /page/none.js", 404, "Not Found", "no such file"),
+        ("PUT /auth/keys", 405, "Method Not Allowed", "Allow"),
+        ("POST /api/forget", 415, "Unsupported Media Type", "Content-Type"),
+    ] {
+        let response = raw(broker.http, &format!("{request} HTTP/1.1\r\nHost: x\r\n"));
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
+        let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert_eq!(header("content-type: "), Some("application/problem+json"), "{response}");
+        assert_eq!(header("content-length: "), Some(&*body.len().to_string()), "{response}");
+        assert_eq!(header("allow: "), (status == 405).then_some("POST,GET,HEAD"), "{response}");
+        let body: Value = serde_json::from_str(body).expect("JSON");
+        let text =
+            body["detail"].as_str().filter(|text| text.contains(expected_text)).expect(&response);
+        let expected = json!({
+            "type": "about:blank", "title": title, "status": status, "detail": text, "error": text,
+        });
+        assert_eq!(body, expected);
+    }
+}
+
+#[test]
+fn the_docs_load_everything_from_this_broker() {
+    let (_dir, broker) = broker();
+    let page = raw(broker.http, "GET /docs HTTP/1.1\r\nHost: x\r\n");
+    assert!(page.contains("policy: default-src 'none'; script-src 'self';"), "{page}");
+    let links = ["href=\"", "src=\""].into_iter().flat_map(|start| page.split(start).skip(1));
+    let links: Vec<_> = links.filter_map(|rest| rest.split('"').next()).collect();
+    assert!(links.contains(&"docs/swagger-ui-bundle.js"), "{page}");
+    for link in links {
+        let response = raw(broker.http, &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"));
+        assert!(response.starts_with("HTTP/1.1 200"), "{link}: {response}");
+    }
+}
+
+#[test]
+fn cross_site_requests_are_rejected() {
+    let (_dir, broker) = broker_with(&["--http-hosts", "mon.example.com"]);
+    let action = r##"{"action":"acknowledge","rule":"+","match":"#"}"##;
+    let json_type = "Content-Type: application/json\r\n";
+    let post = |headers: &str| {
+        let head = format!("POST /api/alerts/actions HTTP/1.1\r\n{headers}");
+        try_http(broker.http, &head, action).expect("HTTP is served").0
+    };
+    assert_eq!(
+        post(&format!("{json_type}Host: localhost:1\r\nOrigin: http://localhost:1\r\n")),
+        200
+    );
+    assert_eq!(
+        post(&format!("{json_type}Host: mon.example.com\r\nOrigin: https://mon.example.com\r\n")),
+        200
+    );
+    assert_eq!(post(&format!("{json_type}Host: localhost:1\r\nOrigin: http://evil.com\r\n")), 403);
+    assert_eq!(post(&format!("{json_type}Host: evil.com\r\nOrigin: http://evil.com\r\n")), 403);
+    assert_eq!(post("Content-Type: text/plain\r\nHost: localhost\r\n"), 415);
+    let get = |path: &str, headers: &str| {
+        let head = format!("GET {path} HTTP/1.1\r\n{headers}");
+        try_http(broker.http, &head, "").expect("HTTP is served").0
+    };
+    // One request uses a host name that a third party could register. The other request loads an
+    // image for a page of another site.
+    let cross_site =
+        ["Host: evil.com:7070\r\n", "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n"];
+    for path in ["/api/last?match=a", "/api/live?match=a", "/cluster", "/debug/events", "/metrics"]
+    {
+        for headers in cross_site {
+            assert_eq!(get(path, headers), 403, "{path} {headers}");
+        }
+    }
+    // Paths that return no stored data are open to every client. The web UI can therefore load, and show the user
+    // that its requests for data are rejected.
+    for path in ["/", "/page/main.js", "/openapi.json", "/livez", "/readyz"] {
+        for headers in cross_site {
+            assert_eq!(get(path, headers), 200, "{path} {headers}");
+        }
+    }
+    for host in
+        ["127.0.0.1:7070", "localhost:7070", "broker1:7070", "[::1]:7070", "mon.example.com"]
+    {
+        for path in ["/metrics", "/debug/events"] {
+            assert_eq!(get(path, &format!("Host: {host}\r\n")), 200, "{path} {host}");
+        }
+    }
+}
+
+#[test]
+fn the_web_ui_has_a_csp_and_an_etag() {
+    let (_dir, broker) = broker();
+    let page = raw(broker.http, "GET / HTTP/1.1\r\nHost: x\r\n");
+    assert!(page.starts_with("HTTP/1.1 200"), "{page}");
+    let policy = page.lines().find_map(|line| line.strip_prefix("content-security-policy: "));
+    assert!(policy.expect("a policy").starts_with("default-src 'none'; script-src 'self';"));
+    assert!(page.contains("nosniff"), "{page}");
+    let tag = page.lines().find_map(|line| line.strip_prefix("etag: ")).expect("a tag");
+    let again = raw(broker.http, &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"));
+    assert!(again.starts_with("HTTP/1.1 304"), "{again}");
+    // The broker serves every file of the web UI, and none of them refers to another site.
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
+    for file in std::fs::read_dir(dir).expect("the web UI's files") {
+        let name = file.expect("a file").file_name().into_string().expect("text");
+        let (status, body) = get(
+            broker.http,
+            &if name == "index.html" { "/".to_owned() } else { format!("/page/{name}") },
+        );
+        assert_eq!(status, 200, "{name}");
+        let external = body.replace("http://www.w3.org/2000/svg", "");
+        assert!(!external.contains("http://") && !external.contains("https://"), "{name}");
+    }
+    assert_eq!(get(broker.http, "/page/none.js").0, 404);
+}
+
+#[test]
+fn containers_have_the_names_that_dashboards_expect() {
+    for (names, expected) in [
+        (
+            "otel",
+            "container_memory_usage_bytes{container_name=\"a/b\",container_id=\"abc\",container_image_name=\"nginx\",host_name=\"h\"} 1024",
+        ),
+        (
+            "cadvisor",
+            "container_memory_working_set_bytes{id=\"/docker/abc\",name=\"a/b\",image=\"nginx\",host=\"h\"} 1024",
+        ),
+    ] {
+        let hosts = ["--http-hosts", "prometheus.example.com"];
+        let (_dir, broker) = broker_with(&[&["--metric-names", names], &hosts[..]].concat());
+        let mut nc = broker.connect();
+        let ts = now_ms();
+        for (topic, payload) in [
+            (
+                "metrics/docker/h/a%2Fb/memory",
+                json!({"ts": ts, "value": 1, "unit": "percent", "bytes": 1024}),
+            ),
+            ("metrics/docker/h/a%2Fb/cpu", json!({"ts": ts, "value": 50, "unit": "percent"})),
+            ("info/docker/h/a%2Fb", json!({"ts": ts, "value": 1, "id": "abc", "image": "nginx"})),
+            (
+                "metrics/docker/h/gone/memory",
+                json!({"ts": ts, "value": 1, "unit": "percent", "bytes": 1}),
+            ),
+            ("info/docker/h/gone", json!({"ts": ts, "value": 0, "id": "def", "image": "nginx"})),
+        ] {
+            produce(&mut nc, topic, &payload);
+        }
+        let response =
+            raw(broker.http, "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n");
+        assert!(response.contains("content-type: text/plain; version=0.0.4"), "{response}");
+        assert!(response.contains(expected), "{response}");
+        assert!(!response.contains("gone"), "{response}");
+        // The samples contain no total CPU time, and the broker must not estimate one from the percentages.
+        assert!(!response.contains("container_cpu_usage_seconds_total"), "{response}");
+        assert!(!response.contains("container_cpu_time_seconds_total"), "{response}");
+        let by_address = get(broker.http, "/metrics").1;
+        assert!(by_address.contains(expected), "{by_address}");
+    }
+}
+
+/// When a user has forgotten a host, the topics of that host are not shown, although their
+/// records are still stored.
+#[test]
+fn a_forgotten_host_has_no_containers_until_it_reports_again() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let mut sample = || {
+        let payload =
+            json!({"ts": now_ms(), "value": 50, "unit": "percent", "interval_ms": 60_000});
+        produce(&mut nc, "metrics/docker/old/web/cpu", &payload);
+    };
+    let is_exported = || get(broker.http, "/metrics").1.contains("host_name=\"old\"");
+    sample();
+    assert!(is_exported());
+    let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
+    assert_eq!((status, text.contains("forgotten: old")), (200, true), "{text}");
+    assert!(!is_exported());
+    let stored = json(broker.http, "/api/last?match=info/docker/%2B");
+    let record = &stored["records"][0];
+    assert_eq!(
+        (&record["topic"], &record["payload"]["value"]),
+        (&json!("info/docker/old"), &json!(0))
+    );
+    sample();
+    assert!(is_exported());
+    let (status, text) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
+    assert_eq!(status, 200, "{text}");
+    let (_, last) = get(broker.http, "/api/last?match=consumers/%2B");
+    assert!(last.contains("consumers/night") && last.contains("forgotten"), "{last}");
+    let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"a/b"}"#);
+    assert_eq!((status, text.contains("is not a valid name")), (400, true), "{text}");
+}
+
+#[test]
+fn idle_topics_do_not_count_towards_the_series_limit() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    for n in 0..2100 {
+        nc.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
+    }
+    (0..2100).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    let all = json(broker.http, "/api/last?match=metrics/%23");
+    let all = all["records"].as_array().expect("a list");
+    let values: Vec<_> = all.iter().map(|record| record["payload"]["value"].as_u64()).collect();
+    assert_eq!(values, (0..2100).map(Some).collect::<Vec<_>>(), "sorted by topic");
+    let newest = all.iter().filter_map(|record| record["time"].as_u64()).max().expect("some");
+    while now_ms() <= newest {
+        std::hint::spin_loop();
+    }
+    let from = now_ms();
+    produce(&mut nc, "metrics/docker/h/new/cpu", &json!({"value": 7}));
+    let last = json(broker.http, &format!("/api/last?match=metrics/%23&from={from}"));
+    assert_eq!(last["records"].as_array().expect("a list").len(), 1, "{last}");
+    assert_eq!(last["records"][0]["payload"]["value"], 7);
+    let history = json(
+        broker.http,
+        &format!("/api/history?match=metrics/%23&from={from}&to={}", from + 600_000),
+    );
+    assert_eq!(history["series"].as_array().expect("a list").len(), 1, "{history}");
+}
+
+#[test]
+fn a_history_of_many_series_has_fewer_steps() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    for n in 0..300 {
+        nc.send(&format!("PRODUCE|many/{n}|k|{{\"value\":1,\"a\":2}}"));
+    }
+    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
+    let path = format!("match=many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
+    let history = json(broker.http, &format!("/api/history?{path}"));
+    // A response is limited to 200,000 points. The request is for 300 topics with 4 fields each, so each of these 1,200
+    // time series gets at most 166 points. Only 600 series are returned, because the records have only 2 of the fields.
+    assert_eq!(history["step"], (to - from).div_ceil(166));
+    assert_eq!(history["series"].as_array().expect("a list").len(), 600);
+}
+
+/// A request may cover the whole range of possible timestamps. The number of values that are
+/// collected for it must still be limited.
+#[test]
+fn a_history_of_all_time_has_no_more_steps_than_requested() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    // The test includes the lowest and the highest possible timestamps, because a client may send any value and the
+    // broker must still respond.
+    for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
+        for topic in ["t", "rollup/1m/t", "rollup/5m/t"] {
+            produce(&mut nc, topic, &json!({"ts": ts, "value": 1, "count": 1}));
+        }
+    }
+    // The test stores more data than one request may read. The broker then reads only the first records of each time
+    // step. Even so, the response must not have more steps than requested (`points`).
+    let fill = json!({"value": 1, "fill": "x".repeat(1_000_000)});
+    let line = format!("PRODUCE|t|k|{fill}");
+    (0..72).for_each(|_| nc.send(&line));
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    for (from, to) in
+        [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
+    {
+        for points in [1, 2, 7, 1000] {
+            let path = format!("/api/history?match=t&from={from}&to={to}&points={points}");
+            let history = json(broker.http, &path);
+            let (begin, step) = (history["from"].as_u64(), history["step"].as_u64());
+            let steps = (to - begin.expect("a time")).div_ceil(step.expect("a length"));
+            assert!(steps <= points, "{path}: {steps} steps of {step:?}");
+            for line in history["series"].as_array().expect("lines") {
+                assert!(line["points"].as_array().expect("steps").len() as u64 <= points, "{path}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_oversized_history_keeps_its_newest_values_and_is_marked_sampled() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let (now, fill) = (now_ms(), "x".repeat(1_000_000));
+    let old = json!({"ts": now - 600_000, "value": 1, "fill": fill});
+    let line = format!("PRODUCE|t|k|{old}");
+    (0..72).for_each(|_| nc.send(&line));
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    produce(&mut nc, "t", &json!({"ts": now - 30_000, "value": 77}));
+    let newest = json(broker.http, "/api/last?match=t");
+    let newest = newest["records"][0]["time"].as_u64().expect("a time");
+    // The query divides its period into 900 steps of 960 ms. With this much data, the broker reads only the first
+    // records of each step. So the last step is made to begin at the newest record.
+    let (from, to) = (newest - 899 * 960, newest + 960);
+    let path = format!("/api/history?match=t&points=900&from={from}&to={to}");
+    let history = json(broker.http, &path);
+    let line = &history["series"][0];
+    assert_eq!(line["source"], "sampled");
+    let points = line["points"].as_array().expect("a list");
+    assert_eq!(points.last().expect("some")[1], 77.0, "{line}");
+}
+
+#[test]
+fn samples_behind_the_last_minute_are_shown_however_late_it_is() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    // The requested time range ends ten minutes from now, so the newest sample was stored long
+    // before the end of the range. It must be shown all the same.
+    let (now, minute) = (now_ms(), now_ms() / 60_000 * 60_000);
+    let record = json!({"ts": minute - 120_000, "value": 2, "count": 60, "unit": "percent"});
+    produce(&mut nc, "rollup/1m/t", &record);
+    produce(&mut nc, "t", &json!({"ts": now - 1000, "value": 7, "unit": "percent"}));
+    let to = now + 600_000;
+    let path = format!("/api/history?match=t&points=1000&from={}&to={to}", now - 600_000);
+    let history = json(broker.http, &path);
+    let line = &history["series"][0];
+    let points = line["points"].as_array().expect("a list");
+    let means: Vec<_> = points.iter().map(|point| point[1].clone()).collect();
+    assert_eq!(means, [json!(2.0), json!(7.0)], "{line}");
+}
+
+#[test]
+fn records_are_paged_without_losing_one() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    for n in 0..300 {
+        nc.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
+    }
+    (0..300).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    let (mut numbers, mut before) = (Vec::new(), String::new());
+    for _ in 0..100 {
+        let page = json(broker.http, &format!("/api/records?match=events/%23&limit=7{before}"));
+        let records = page["records"].as_array().expect("a list");
+        numbers.extend(records.iter().map(|r| r["payload"]["n"].as_u64().expect("a number")));
+        let Some(next) = page["next"].as_str() else { break };
+        before = format!("&before={next}");
+    }
+    assert_eq!(numbers.len(), 300);
+    numbers.sort_unstable();
+    assert_eq!(numbers, (0..300).collect::<Vec<_>>());
+    let (status, text) = get(broker.http, "/api/records?match=a&before=yesterday");
+    assert_eq!((status, text.contains("next")), (400, true), "{text}");
+}
+
+#[test]
+fn records_over_the_read_budget_come_with_the_next_request() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    let fill = "x".repeat(1_000_000);
+    for n in 0..72 {
+        nc.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
+    }
+    (0..72).for_each(|_| assert!(nc.line().expect("a response").starts_with("ACK|")));
+    let page = json(broker.http, "/api/records?match=t&limit=20");
+    let returned = page["records"].as_array().expect("a list").len();
+    // If the writes were slow, the read limit ends the search at the border of a period, before 20 records are found.
+    let omitted = page["left_out"].as_u64().expect("a count") as usize;
+    assert!(returned < 20 && returned + omitted <= 20, "{returned} and {omitted}");
+    let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
+    let oldest = number(&page["records"][returned - 1]);
+    let next = page["next"].as_str().expect("more");
+    let older = json(broker.http, &format!("/api/records?match=t&limit=1&before={next}"));
+    assert_eq!(number(&older["records"][0]), oldest - 1);
+}
+
+#[test]
+fn records_that_do_not_fit_into_a_response_are_not_buffered() {
+    let (_dir, broker) = broker();
+    let mut nc = broker.connect();
+    // JSON takes six bytes for each byte of this payload.
+    let payload = "\u{1}".repeat(500_000);
+    for n in 0..60 {
+        assert!(nc.request(&format!("PRODUCE|t/{n}|k|{payload}")).starts_with("ACK|"));
+    }
+    let before = broker.peak_kib();
+    let reply = json(broker.http, "/api/last?match=t/%23");
+    let topics = reply["records"].as_array().expect("a list").iter().map(|it| &it["topic"]);
+    assert_eq!(json!(topics.collect::<Vec<_>>()), json!(["t/55", "t/56", "t/57", "t/58", "t/59"]));
+    assert_eq!(reply["left_out"], 55);
+    let reply = json(broker.http, "/api/records?match=t/%23");
+    assert_eq!((&reply["records"][0]["topic"], &reply["left_out"]), (&json!("t/59"), &json!(55)));
+    let after = broker.peak_kib();
+    assert!(after < before + 130_000, "{before} KiB became {after}");
+}
+
+/// Sends a POST request with the content type `kind`, for a body that is not JSON.
+fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, String) {
+    let head = format!("POST {path} HTTP/1.1\r\nContent-Type: {kind}\r\n");
+    try_http(address, &head, body).expect("HTTP is served")
+}
+
+#[test]
+fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
+    let (_dir, broker) = broker();
+    let (status, text) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
+    assert_eq!((status, text.contains("metrics/shop/orders is 42")), (200, true), "{text}");
+    // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
+    // over the line protocol.
+    let form = "application/x-www-form-urlencoded";
+    assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
+    broker.connect().request("PRODUCE|metrics/shop/carts|k|7");
+    let custom = json(broker.http, "/api/last?match=metrics/%23&except=metrics/docker/%23");
+    assert_eq!(custom["records"][1]["payload"]["value"], 43);
+    let history = json(broker.http, "/api/history?match=metrics/shop/%2B");
+    let newest = |n: usize| history["series"][n]["points"][0][1].as_f64().expect("a value");
+    assert!(newest(0) == 7.0 && newest(1) >= 42.0, "{history}");
+    let (status, text) = post_as(broker.http, "/metrics/shop/orders", form, "orders=1");
+    assert_eq!((status, text.contains("send a number")), (400, true), "{text}");
+    let (status, _) = post_as(broker.http, "/metrics/shop//orders", form, "1");
+    assert_eq!(status, 400);
+}
+
+#[test]
+fn metrics_show_jobs_and_the_workers_of_a_live_server() {
+    let (_dir, broker) = broker();
+    let mut nc = Nc::connect(broker.address);
+    let scrape = || get(broker.http, "/metrics").1;
+    assert!(!scrape().contains("aklight_job"));
+    let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
+                      "format": "csv", "ends": [], "dir": "/" });
+    let status = json!({ "ts": 0, "job": job, "order": 0, "is_retrying": false, "state": "running", "runs": 7,
+                         "rows": 1200, "answer_ts": 1500, "output": [], "dead": 2, "retries": 3,
+                         "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }] });
+    let worker =
+        json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
+    let conn = |ts: u64| {
+        json!({ "ts": ts, "valid_ms": 600_000, "server": "s1", "instance": "", "queries": 1,
+                "workers": [worker, worker] })
+    };
+    produce(&mut nc, "jobs/status/words", &status);
+    produce(&mut nc, "jobs/status/odd", &json!(1));
+    produce(&mut nc, "jobs/server", &conn(now_ms()));
+    let text = scrape();
+    for expect in [
+        r#"aklight_job_state{job_name="words",state="running"} 1"#,
+        r#"aklight_job_state{job_name="words",state="failed"} 0"#,
+        r#"aklight_job_tasks{job_name="words"} 6"#,
+        r#"aklight_job_finished_tasks{job_name="words"} 5"#,
+        r#"aklight_job_dead_letters{job_name="words"} 2"#,
+        r#"aklight_job_answer_timestamp_seconds{job_name="words"} 1.5"#,
+        r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
+        "aklight_jobs_server_present{} 1",
+    ] {
+        assert_eq!(text.lines().filter(|line| *line == expect).count(), 1, "{expect}\n{text}");
+    }
+    assert!(!text.contains(r#""odd""#), "{text}");
+    produce(&mut nc, "jobs/server", &conn(now_ms() - 700_000));
+    let text = scrape();
+    assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
+    assert!(!text.contains("aklight_jobs_worker"), "{text}");
+}

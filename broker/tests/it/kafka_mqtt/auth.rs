@@ -1,0 +1,232 @@
+//! Kafka and MQTT with authentication required: logins, the audit log, and what a revoked key leaves behind.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_auth::{ROOT, SECRET_FILE, Secrets};
+use aklight_kafka::request::SUPPORTED_APIS;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use serde_json::Value;
+
+use crate::kafka_mqtt::KafkaMqttBroker;
+use crate::kafka_mqtt::kafka::{KafkaTestClient, request};
+use crate::kafka_mqtt::mqtt::{ConnectOptions, MqttTestClient, PERSISTENT};
+use crate::support::tokens::{invalid_tokens, token_of};
+use crate::support::{TIMEOUT, try_http, wait_for, wait_until};
+
+/// The keys of the requests that Kafka clients send before they log in: SaslHandshake, ApiVersions, SaslAuthenticate.
+const BEFORE_LOGIN: [i16; 3] = [17, 18, 36];
+
+/// Kafka's error code SASL_AUTHENTICATION_FAILED, and MQTT's reason code Bad User Name or Password.
+const REFUSED: (i16, u8) = (58, 0x86);
+
+const AUDIT: &str = "/api/records?match=$SYS/audit&limit=1000";
+
+/// More connections than the pre-auth limit of a port allows.
+const MANY_CONNECTIONS: usize = 300;
+
+impl KafkaMqttBroker {
+    fn secrets(&self) -> Secrets {
+        Secrets::read(&self.dir.path().join(SECRET_FILE)).expect("read").expect("there")
+    }
+
+    pub fn root(&self) -> String {
+        self.secrets().key(ROOT, 0)
+    }
+
+    pub fn http(&self, method: &str, path: &str, body: &str) -> String {
+        let root = self.root();
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nAuthorization: Bearer {root}\r\nContent-Type: application/json\r\n"
+        );
+        let (status, response) = try_http(self.broker.http, &head, body).expect("served");
+        assert!(status < 300, "{response}");
+        response
+    }
+
+    pub fn key(&self, account: &str) -> String {
+        let created = self.http("POST", "/auth/keys", account);
+        let json: Value = serde_json::from_str(&created).expect(&created);
+        json["key"].as_str().expect(&created).to_owned()
+    }
+
+    /// Returns how often the audit log has this action with this outcome.
+    fn audited(&self, action: &str, allowed: bool) -> usize {
+        let all = self.http("GET", AUDIT, "");
+        let all: Value = serde_json::from_str(&all).expect(&all);
+        let entries = all["records"].as_array().expect("records").iter().map(|it| &it["payload"]);
+        entries.filter(|it| it["action"] == action && it["allowed"] == allowed).count()
+    }
+}
+
+/// Logs in with SASL/PLAIN. Also returns the error code.
+fn log_in(address: SocketAddr, password: &str) -> (KafkaTestClient, i16) {
+    let mut kafka = KafkaTestClient::connect(address);
+    assert_eq!(kafka.call(&request(17, 1, |out| out.string("PLAIN")), |r| r.i16()), 0);
+    let token = format!("\0user\0{password}");
+    let code = kafka.call(&request(36, 0, |out| out.bytes(token.as_bytes())), |r| r.i16());
+    (kafka, code)
+}
+
+fn connect(address: SocketAddr) -> TcpStream {
+    let socket = TcpStream::connect(address).expect("it listens");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+    socket
+}
+
+#[test]
+fn no_kafka_request_is_served_without_a_login() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let requests = SUPPORTED_APIS.iter().filter(|(key, ..)| !BEFORE_LOGIN.contains(key));
+    for (key, version, _) in requests.clone() {
+        // A body of zeros is valid for every request: all of its strings and lists are empty.
+        let (mut socket, mut response) = (connect(server.kafka), Vec::new());
+        let empty = request(*key, *version, |out| (0..8).fold(out, |out, _| out.i64(0)));
+        socket.write_all(&empty).expect("sent");
+        socket.read_to_end(&mut response).expect("closed");
+        assert!(response.is_empty(), "request {key}");
+    }
+    let count = requests.count();
+    wait_for("each is recorded", || {
+        server.audited("send a Kafka request without SASL", false) == count
+    });
+}
+
+#[test]
+fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let deleted = server.key(r#"{"id": "gone", "rights": ["admin"]}"#);
+    server.http("DELETE", "/auth/keys/gone", "");
+    let tokens = invalid_tokens(&server.secrets()).map(|(_, token)| token);
+    let invalid: Vec<_> =
+        tokens.into_iter().chain([deleted, Secrets::random().key(ROOT, 0)]).collect();
+    let valid = [server.root(), token_of(&server.secrets(), 0)];
+    let login_codes = |credential: &str| {
+        let hello = ConnectOptions { key: Some(credential), ..ConnectOptions::default() };
+        (log_in(server.kafka, credential).1, MqttTestClient::try_connect(server.mqtt, hello).1[1])
+    };
+    valid.iter().for_each(|credential| assert_eq!(login_codes(credential), (0, 0)));
+    invalid
+        .iter()
+        .for_each(|credential| assert_eq!(login_codes(credential), REFUSED, "{credential}"));
+    for action in ["log in with SASL/PLAIN", "connect with MQTT"] {
+        wait_for(action, || server.audited(action, false) == invalid.len());
+    }
+    let logs = [AUDIT, "/debug/events"].map(|path| server.http("GET", path, "")).concat();
+    for credential in invalid.iter().chain(&valid) {
+        assert!(!logs.contains(&credential[credential.len() - 30..]), "{credential}");
+    }
+}
+
+#[test]
+fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
+    assert!(hard >= 2000, "this test needs 2,000 file handles, the system allows {hard}");
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let root = server.root();
+    let hello = ConnectOptions { key: Some(&root), ..ConnectOptions::default() };
+    let mut authenticated: Vec<_> =
+        (0..MANY_CONNECTIONS).map(|_| log_in(server.kafka, &root).0).collect();
+    let mut devices: Vec<_> =
+        (0..MANY_CONNECTIONS).map(|_| MqttTestClient::connect(server.mqtt, hello)).collect();
+    for address in [server.kafka, server.mqtt] {
+        let mut unauthenticated: Vec<_> = (0..MANY_CONNECTIONS).map(|_| connect(address)).collect();
+        unauthenticated.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
+        let open = wait_until("an unauthenticated client is disconnected", || {
+            unauthenticated.retain_mut(|socket| socket.read(&mut [0]).is_err());
+            (unauthenticated.len() < MANY_CONNECTIONS).then_some(unauthenticated.len())
+        });
+        assert!(open >= 256, "the clients were disconnected only by the time limit for a login");
+    }
+    assert_eq!(authenticated[0].produce("a", None, 1).0, 0);
+    devices[0].publish(0, "a", "1");
+}
+
+#[test]
+fn the_deletion_of_a_kafka_group_is_recorded() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let (mut kafka, _) = log_in(server.kafka, &server.root());
+    let commit =
+        request(8, 0, |out| out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(""));
+    kafka.call(&commit, |r| r.i32());
+    kafka.call(&request(42, 0, |out| out.count(1).string("g")), |r| r.i32());
+    wait_for("it is recorded", || server.audited("delete the Kafka group g", true) == 1);
+}
+
+#[test]
+fn a_delayed_will_needs_its_permission_when_it_is_due() {
+    const AFTER_A_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let root = server.root();
+    let mut admin = MqttTestClient::connect(
+        server.mqtt,
+        ConnectOptions { key: Some(&root), ..ConnectOptions::default() },
+    );
+    admin.subscribe("wills/#", 0);
+    let ids = ["deleted", "limited", "valid"];
+    let clients = ids.map(|id| {
+        let key = server.key(&format!(r#"{{"id": "{id}", "rights": ["write wills/#"]}}"#));
+        let will = Some(&*format!("wills/{id}"));
+        MqttTestClient::connect(
+            server.mqtt,
+            ConnectOptions {
+                id,
+                properties: PERSISTENT,
+                will,
+                will_properties: AFTER_A_SECOND,
+                key: Some(&key),
+            },
+        )
+    });
+    server.http("PATCH", "/auth/keys/limited", r#"{"rights": ["write other"]}"#);
+    server.http("DELETE", "/auth/keys/deleted", "");
+    drop(clients);
+    let is_done = |id| {
+        server.http("GET", "/debug/events", "").contains(&format!("{id} no longer has permission"))
+    };
+    wait_for("two wills are dropped", || ids[..2].iter().all(is_done));
+    assert_eq!(admin.receive(), "wills/valid=gone");
+    admin.publish(0, "wills/end", "");
+    assert_eq!(admin.receive(), "wills/end=");
+}
+
+#[test]
+fn no_port_executes_the_body_of_an_http_request() {
+    for flags in [&["--max-line=4096"][..], &["--closed"]] {
+        let server = KafkaMqttBroker::start(flags);
+        let key = if flags == ["--closed"] { server.root() } else { "a.b".to_owned() };
+        // A web page chooses the path, and can make the first line longer than the limit of a line.
+        for path in [String::new(), "a".repeat(5000)] {
+            let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
+            let request = format!("POST /{path} HTTP/1.1\r\nHost: localhost\r\n\r\n{body}");
+            for port in [server.broker.address, server.kafka, server.mqtt] {
+                let (mut socket, mut response) = (connect(port), Vec::new());
+                socket.write_all(request.as_bytes()).expect("sent");
+                // A port that closes the connection with unread input resets it.
+                let end = socket.read_to_end(&mut response).map_err(|error| error.kind());
+                assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{port}: {end:?}");
+                let response = String::from_utf8_lossy(&response);
+                assert!(response.lines().count() <= 1, "{response}");
+            }
+        }
+        let mut nc = server.broker.connect();
+        assert_eq!(nc.request(&format!("AUTH|{key}")), "OK");
+        assert_eq!(nc.listing("TOPICS|attack"), ["END|0"]);
+    }
+}
+
+#[test]
+fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
+    const NOT_AUTHORIZED: u8 = 0x87;
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let key = server.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
+    let hello = || ConnectOptions { key: Some(&key), ..ConnectOptions::default() };
+    let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;
+    MqttTestClient::connect(server.mqtt, hello()).publish(0, "actions/alerts", action);
+    let stored = server.http("GET", "/api/last?match=actions/alerts", "");
+    assert!(stored.contains(r#""by":"oncall""#), "{stored}");
+    wait_for("it is recorded", || server.audited("act on alerts: test + for #", true) == 1);
+    let with_will = ConnectOptions { will: Some("actions/alerts"), ..hello() };
+    assert_eq!(MqttTestClient::try_connect(server.mqtt, with_will).1[1], NOT_AUTHORIZED);
+}

@@ -1,0 +1,476 @@
+//! MQTT's sessions, retained messages, wills and permissions.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_common::record::put_varint;
+use aklight_mqtt::packet;
+use aklight_mqtt::packet::{
+    CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL,
+    Packet, SUBACK, SUBSCRIBE,
+};
+
+use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
+use crate::support::cluster::Cluster;
+use crate::support::{TIMEOUT, TWO_SEGMENTS};
+
+/// The properties of CONNECT for a session that lasts an hour, and for one message in flight.
+pub const PERSISTENT: &[u8] = &[0x11, 0, 0, 14, 16];
+const ONE_IN_FLIGHT: &[u8] = &[0x21, 0, 1];
+
+/// The bits of a PUBLISH packet.
+const RETAIN: u8 = 1;
+const QOS_1: u8 = 2;
+const QOS_2: u8 = 4;
+const DUP: u8 = 8;
+
+/// A client of MQTT 5.
+pub struct MqttTestClient(TcpStream);
+
+#[derive(Default, Clone, Copy)]
+pub struct ConnectOptions<'a> {
+    pub id: &'a str,
+    pub properties: &'a [u8],
+    pub will: Option<&'a str>,
+    pub will_properties: &'a [u8],
+    pub key: Option<&'a str>,
+}
+
+fn text(text: &str) -> Vec<u8> {
+    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+}
+
+pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let (mut frame, body) = (vec![first], parts.concat());
+    put_varint(&mut frame, body.len() as u64);
+    [frame, body].concat()
+}
+
+pub fn connect(
+    ConnectOptions { id, properties, will, will_properties, key }: ConnectOptions<'_>,
+) -> Vec<u8> {
+    let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
+    let will = will
+        .map(|topic| {
+            [vec![will_properties.len() as u8], will_properties.to_vec(), text(topic), text("gone")]
+                .concat()
+        })
+        .unwrap_or_default();
+    let head = [5, flags, 0, 0, properties.len() as u8];
+    frame(
+        CONNECT,
+        &[&text("MQTT"), &head, properties, &text(id), &will, &key.map(text).unwrap_or_default()],
+    )
+}
+
+pub fn publish(flags: u8, topic: &str, payload: &str) -> Vec<u8> {
+    let id: &[u8] = if flags & (QOS_1 | QOS_2) == 0 { &[] } else { &[0, 1] };
+    frame(PUBLISH | flags, &[&text(topic), id, &[0], payload.as_bytes()])
+}
+
+pub fn subscribe(filter: &str, qos: u8) -> Vec<u8> {
+    frame(SUBSCRIBE, &[&[0, 1, 0], &text(filter), &[qos]])
+}
+
+fn ack(kind: u8, id: u16) -> Vec<u8> {
+    frame(kind, &[&id.to_be_bytes()])
+}
+
+impl MqttTestClient {
+    fn open(address: SocketAddr) -> Self {
+        let socket = TcpStream::connect(address).expect("the broker listens");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+        Self(socket)
+    }
+
+    /// Disconnects, and waits until the broker has saved the session.
+    fn disconnect(mut self) {
+        self.send(&[DISCONNECT, 0]);
+        self.0.read_to_end(&mut Vec::new()).expect("closed");
+    }
+
+    /// Connects. Also returns the flag Session Present and the reason code.
+    pub fn try_connect(address: SocketAddr, hello: ConnectOptions<'_>) -> (Self, [u8; 2]) {
+        let mut this = Self::open(address);
+        let response = this.call(&connect(hello));
+        assert_eq!(response[0], CONNACK);
+        let at = 2 + usize::from(response[1] >> 7);
+        (this, [response[at], response[at + 1]])
+    }
+
+    pub fn connect(address: SocketAddr, hello: ConnectOptions<'_>) -> Self {
+        let (this, [_, reason]) = Self::try_connect(address, hello);
+        assert_eq!(reason, 0);
+        this
+    }
+
+    fn send(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).expect("sent");
+    }
+
+    fn next(&mut self) -> Vec<u8> {
+        let mut frame = Vec::new();
+        while packet::frame_length(&frame).expect("valid") != Some(frame.len()) {
+            let mut byte = [0];
+            self.0.read_exact(&mut byte).expect("a packet");
+            frame.push(byte[0]);
+        }
+        frame
+    }
+
+    fn call(&mut self, bytes: &[u8]) -> Vec<u8> {
+        self.send(bytes);
+        self.next()
+    }
+
+    pub fn publish(&mut self, flags: u8, topic: &str, payload: &str) {
+        assert_eq!(self.call(&publish(QOS_1 | flags, topic, payload)), ack(PUBACK, 1));
+    }
+
+    /// Returns the reason code.
+    pub fn subscribe(&mut self, filter: &str, qos: u8) -> u8 {
+        let response = self.call(&subscribe(filter, qos));
+        assert_eq!(response[0], SUBACK);
+        response[response.len() - 1]
+    }
+
+    /// Returns the next message as `topic=payload`, and its packet identifier.
+    fn message(&mut self) -> (String, u16) {
+        let frame = self.next();
+        let Ok(Packet::Publish { id, message }) = packet::decode(&frame, true) else {
+            panic!("{frame:?}")
+        };
+        (format!("{}={}", message.topic, message.payload.escape_ascii()), id)
+    }
+
+    pub fn receive(&mut self) -> String {
+        let (message, id) = self.message();
+        if id != 0 {
+            self.send(&ack(PUBACK, id));
+        }
+        message
+    }
+}
+
+#[test]
+fn retained_messages_outlive_retention_and_a_kill() {
+    let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
+    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    for (flags, topic, payload) in [
+        (RETAIN, "r/a", "old"),
+        (RETAIN, "r/a", "1"),
+        (0, "r/a", "passing"),
+        (RETAIN, "r/cleared", "x"),
+        (RETAIN, "r/cleared", ""),
+    ] {
+        writer.publish(flags, topic, payload);
+    }
+    // These messages are too large for one read, so retention moves them before the slow client has got them all.
+    let large = "x".repeat(150_000);
+    (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
+    let mut slow = MqttTestClient::connect(
+        server.mqtt,
+        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
+    );
+    slow.subscribe("large/#", 1);
+    outlive_retention(&mut server.broker.connect());
+    let mut taken = [(); 4].map(|()| slow.receive().replace(&large, "large"));
+    taken.sort();
+    assert_eq!(taken, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
+    server.broker.connect().refused("PRODUCE|$retained||x", "forbidden");
+    let server = server.kill_and_start(&TWO_SEGMENTS);
+    let mut reader = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    reader.subscribe("r/#", 1);
+    assert_eq!(reader.receive(), "r/a=1");
+    assert_eq!(reader.call(&[PINGREQ, 0]), [PINGRESP, 0]);
+}
+
+#[test]
+fn both_directions_of_qos_2_continue_after_a_kill() {
+    let server = KafkaMqttBroker::start(&[]);
+    let [writer, reader] = ["w", "r"].map(|id| ConnectOptions {
+        id,
+        properties: PERSISTENT,
+        ..ConnectOptions::default()
+    });
+    let (mut writing, mut reading) = (
+        MqttTestClient::connect(server.mqtt, writer),
+        MqttTestClient::connect(server.mqtt, reader),
+    );
+    reading.subscribe("t", 2);
+    assert_eq!(writing.call(&publish(QOS_2, "t", "1")), ack(PUBREC, 1));
+    let (_, id) = reading.message();
+    let server = server.kill_and_start(&[]);
+    let (mut writing, mut reading) = (
+        MqttTestClient::connect(server.mqtt, writer),
+        MqttTestClient::connect(server.mqtt, reader),
+    );
+    assert_eq!(reading.message(), ("t=1".to_owned(), id));
+    assert_eq!(reading.call(&ack(PUBREC, id)), ack(PUBREL, id));
+    assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "1")), ack(PUBREC, 1));
+    assert_eq!(writing.call(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
+    let server = server.kill_and_start(&[]);
+    let (mut writing, mut reading) = (
+        MqttTestClient::connect(server.mqtt, writer),
+        MqttTestClient::connect(server.mqtt, reader),
+    );
+    assert_eq!(reading.next(), ack(PUBREL, id));
+    // The same packet identifier now names a new message, whose first attempt was lost.
+    assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "2")), ack(PUBREC, 1));
+    assert_eq!(reading.message().0, "t=2");
+    assert_eq!(server.broker.connect().listing("TOPICS|t")[0], "TOPIC|t|2");
+}
+
+#[test]
+fn a_packet_identifier_of_zero_ends_only_its_connection() {
+    let server = KafkaMqttBroker::start(&[]);
+    for flags in [QOS_1, QOS_2] {
+        let response = MqttTestClient::connect(server.mqtt, ConnectOptions::default())
+            .call(&frame(PUBLISH | flags, &[&text("t"), &[0, 0, 0]]));
+        assert_eq!([response[0], response[2]], [DISCONNECT, 0x81]);
+    }
+}
+
+#[test]
+fn a_shared_backlog_does_not_starve_other_subscriptions() {
+    let server = KafkaMqttBroker::start(&[]);
+    let mut worker = MqttTestClient::connect(
+        server.mqtt,
+        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
+    );
+    worker.subscribe("stop", 1);
+    worker.send(&[subscribe("$share/g/job", 1), publish(0, "job", "first")].concat());
+    assert_eq!(worker.next()[0], SUBACK);
+    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    (0..20).for_each(|_| writer.publish(0, "job", "later"));
+    writer.publish(0, "stop", "now");
+    // The broker wakes subscribers after it has acknowledged to the writer. A second record gives it time for that.
+    writer.publish(0, "job", "later");
+    let taken = [(); 10].map(|()| worker.receive());
+    assert!(taken[0] == "job=first" && taken.contains(&"stop=now".to_owned()), "{taken:?}");
+}
+
+#[test]
+fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
+    let mut cluster = Cluster::planned(3, &["--mqtt-listen=127.0.0.1:0"]);
+    (1..=3).for_each(|id| cluster.spawn(id));
+    let addresses = [1, 2, 3].map(|id| {
+        let line = cluster.process(id).wait_for_log("MQTT clients connect to ");
+        line.split(' ').find_map(|word| word.parse::<SocketAddr>().ok()).expect(&line)
+    });
+    cluster.wait_until_ready();
+    let names: Vec<_> = (0..8).map(|n| format!("status/{n}")).collect();
+    let hellos =
+        names.iter().map(|id| ConnectOptions { id, will: Some(id), ..ConnectOptions::default() });
+    let admitted = |address, hello| {
+        crate::support::wait_until("a broker admits the client", || {
+            Some(MqttTestClient::try_connect(address, hello))
+                .filter(|(_, connack)| connack[1] == 0)
+                .map(|it| it.0)
+        })
+    };
+    let first: Vec<_> = hellos.clone().map(|hello| admitted(addresses[0], hello)).collect();
+    cluster.process(1).signal("-STOP");
+    drop(first);
+    let _back: Vec<_> = hellos.map(|hello| admitted(addresses[1], hello)).collect();
+    let wills = |cluster: &Cluster| cluster.nc(2).listing("TOPICS|status/#");
+    let before = wills(&cluster);
+    assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
+    cluster.process(1).signal("-CONT");
+    crate::support::wait_for("the old connections have ended", || {
+        cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
+    });
+    assert_eq!(wills(&cluster), before);
+}
+
+#[test]
+fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let root = server.root();
+    let key = server.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
+    let lamp = ConnectOptions { id: "same", key: Some(&key), ..ConnectOptions::default() };
+    for (hello, reason) in [
+        (ConnectOptions::default(), 0x87),
+        (ConnectOptions { key: Some("lamp.wrong"), ..lamp }, 0x86),
+        (ConnectOptions { will: Some("other"), ..lamp }, 0x87),
+    ] {
+        assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1, [0, reason]);
+    }
+    let mut admin =
+        MqttTestClient::connect(server.mqtt, ConnectOptions { key: Some(&root), ..lamp });
+    admin.publish(RETAIN, "hidden", "1");
+    admin.subscribe("own/#", 1);
+    let mut limited =
+        MqttTestClient::connect(server.mqtt, ConnectOptions { will: Some("own/will"), ..lamp });
+    assert_eq!(limited.call(&publish(QOS_1, "other", ""))[4], 0x87);
+    assert_eq!((limited.subscribe("hidden", 1), limited.subscribe("#", 1)), (0x87, 1));
+    admin.publish(0, "hidden", "2");
+    admin.publish(0, "shown/a", "3");
+    assert_eq!(limited.receive(), "shown/a=3");
+    server.http("DELETE", "/auth/keys/lamp", "");
+    assert_eq!(limited.next()[0], DISCONNECT);
+    assert_eq!(admin.message().0, "own/will=gone");
+}
+
+#[test]
+fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
+    let server = KafkaMqttBroker::start(&[]);
+    let hello = ConnectOptions { will: Some("$queue/mine"), ..ConnectOptions::default() };
+    let forged = [vec![0x26], text("$from"), text("payroll")].concat();
+    assert_eq!(MqttTestClient::try_connect(server.mqtt, hello).1[1], 0);
+    assert_ne!(
+        MqttTestClient::try_connect(
+            server.mqtt,
+            ConnectOptions { will_properties: &forged, ..hello }
+        )
+        .1[1],
+        0
+    );
+}
+
+#[test]
+fn a_session_continues_without_permission_for_its_shared_subscription() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let key = server.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
+    let hello = ConnectOptions {
+        id: "c",
+        properties: PERSISTENT,
+        key: Some(&key),
+        ..ConnectOptions::default()
+    };
+    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
+    client.disconnect();
+    server.http("PATCH", "/auth/keys/lamp", r#"{"rights": ["read b", "write b"]}"#);
+    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    client.publish(0, "b", "1");
+    assert_eq!(client.receive(), "b=1");
+}
+
+#[test]
+fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let key = server
+        .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
+    let hello = ConnectOptions { id: "c", key: Some(&key), ..ConnectOptions::default() };
+    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    // The long message makes the broker read thousands of the short ones at once.
+    client.send(
+        &[publish(QOS_1, "a", &"x".repeat(30_000)), publish(QOS_1, "a", "").repeat(3000)].concat(),
+    );
+    (0..10).for_each(|_| assert_eq!(client.next(), ack(PUBACK, 1)));
+}
+
+#[test]
+fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_again() {
+    let server = KafkaMqttBroker::start(&["--closed"]);
+    let key = server
+        .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
+    let mut reader = MqttTestClient::connect(
+        server.mqtt,
+        ConnectOptions { key: Some(&server.root()), ..ConnectOptions::default() },
+    );
+    reader.subscribe("a", 0);
+    let hello =
+        ConnectOptions { id: "c", key: Some(&key), will: Some("a"), ..ConnectOptions::default() };
+    let mut client = MqttTestClient::connect(server.mqtt, hello);
+    client.send(&[publish(0, "a", "x").repeat(150), vec![DISCONNECT, 0]].concat());
+    MqttTestClient::connect(server.mqtt, hello).publish(0, "a", "back");
+    (0..150).for_each(|_| assert_eq!(reader.receive(), "a=x"));
+    assert_eq!(reader.receive(), "a=back");
+}
+
+#[test]
+fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
+    let server = KafkaMqttBroker::start(&[]);
+    let mut bridge = MqttTestClient::open(server.mqtt);
+    assert_eq!(
+        bridge.call(&frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")])),
+        [CONNACK, 2, 0, 0]
+    );
+    bridge.call(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
+    assert_eq!(
+        bridge.call(&frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"])),
+        ack(PUBACK, 1)
+    );
+    MqttTestClient::connect(server.mqtt, ConnectOptions::default()).publish(RETAIN, "t", "other");
+    assert_eq!(bridge.next(), frame(PUBLISH | RETAIN, &[&text("t"), b"other"]));
+}
+
+#[test]
+fn a_retained_message_does_not_overtake_a_backlog() {
+    let server = KafkaMqttBroker::start(&[]);
+    let mut reader = MqttTestClient::connect(
+        server.mqtt,
+        ConnectOptions { properties: ONE_IN_FLIGHT, ..ConnectOptions::default() },
+    );
+    reader.subscribe("t", 1);
+    let mut writer = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    ["1", "2", "3"].iter().for_each(|payload| writer.publish(RETAIN, "t", payload));
+    let (_, id) = reader.message();
+    reader.subscribe("t", 1);
+    reader.send(&ack(PUBACK, id));
+    assert_eq!([reader.receive(), reader.receive()], ["t=2", "t=3"]);
+}
+
+#[test]
+fn a_session_continues_between_the_two_copies_of_a_record() {
+    let server = KafkaMqttBroker::start(&[]);
+    let hello = ConnectOptions {
+        id: "c",
+        properties: &[PERSISTENT, ONE_IN_FLIGHT].concat(),
+        ..ConnectOptions::default()
+    };
+    let mut reader = MqttTestClient::connect(server.mqtt, hello);
+    assert_eq!([reader.subscribe("t", 1), reader.subscribe("$last/t", 1)], [1, 1]);
+    MqttTestClient::connect(server.mqtt, ConnectOptions::default()).publish(0, "t", "1");
+    assert_eq!(reader.message().0, "t=1");
+    reader.disconnect();
+    let mut reader = MqttTestClient::connect(server.mqtt, hello);
+    assert_eq!([reader.receive(), reader.receive()], ["t=1", "$last/t=1"]);
+}
+
+#[test]
+fn searches_for_wildcards_do_not_delay_other_clients() {
+    let server = KafkaMqttBroker::start(&[]);
+    let mut other = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    other.send(&(0..9000).flat_map(|n| publish(0, &format!("{n}/x"), "x")).collect::<Vec<_>>());
+    other.publish(0, "z/last", "found");
+    // The filters are searched in the order of their names, and only the last one matches.
+    let filters = (0..30).map(|n| format!("$last/+/{n}")).chain(["$last/z/+".to_owned()]);
+    let requests: Vec<_> = filters.flat_map(|filter| subscribe(&filter, 0)).collect();
+    let mut flooding =
+        [(); 8].map(|()| MqttTestClient::connect(server.mqtt, ConnectOptions::default()));
+    flooding.iter_mut().for_each(|client| client.send(&requests));
+    assert_eq!(flooding[0].next()[0], SUBACK);
+    (0..60).for_each(|_| assert_eq!(other.call(&[PINGREQ, 0]), [PINGRESP, 0]));
+    flooding[0].0.set_nonblocking(true).expect("set");
+    let mut received = [0; 4096];
+    let length = flooding[0].0.read(&mut received).unwrap_or_default();
+    assert!(
+        !received[..length].ends_with(b"found"),
+        "the other client has waited for all searches"
+    );
+}
+
+#[test]
+fn more_retained_messages_than_one_list_holds_arrive_once() {
+    let server = KafkaMqttBroker::start(&["--partitions=1"]);
+    let mut client = MqttTestClient::connect(server.mqtt, ConnectOptions::default());
+    client.send(&(0..9000).flat_map(|n| publish(RETAIN, &n.to_string(), "x")).collect::<Vec<_>>());
+    client.subscribe("#", 0);
+    (0..9000).for_each(|n| assert_eq!(client.receive(), format!("{n}=x")));
+    assert_eq!(client.call(&[PINGREQ, 0]), [PINGRESP, 0]);
+}
+
+#[test]
+fn a_response_does_not_wait_behind_megabytes_of_a_backlog() {
+    let server = KafkaMqttBroker::start(&[]);
+    let [mut reader, mut writer] =
+        [(); 2].map(|()| MqttTestClient::connect(server.mqtt, ConnectOptions::default()));
+    socket2::SockRef::from(&reader.0).set_recv_buffer_size(64 << 10).expect("set");
+    reader.subscribe("t", 0);
+    (0..200).for_each(|_| writer.publish(0, "t", &"x".repeat(20_000)));
+    reader.send(&[PINGREQ, 0]);
+    assert!((0..50).any(|_| reader.next() == [PINGRESP, 0]));
+}

@@ -1,0 +1,138 @@
+//! Tests that a client that is not a member of the cluster cannot change anything through the port
+//! for brokers, whatever it sends.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use aklight_store::transport::{PeerError, RpcKind};
+use serde_json::json;
+
+use crate::support;
+use crate::support::cluster::Cluster;
+use crate::support::peer_client::{
+    TestPeerClient, assert_unharmed, cluster_id, heartbeat, kinds, peers, vote, vote_request,
+};
+
+const SMALL: &[&str] = &["--partitions", "2"];
+
+/// The number of Raft groups: one for the metadata, and one for each of the two partitions.
+const GROUPS: u32 = 3;
+
+/// The id of a broker that does not exist.
+const UNKNOWN_BROKER: u64 = 99;
+
+#[test]
+fn a_non_member_learns_nothing_and_changes_nothing() {
+    let mut cluster = Cluster::start(3, SMALL);
+    let id = cluster_id(&cluster);
+    let hello = json!({ "incarnation": "x", "founders": [], "join": true }).to_string();
+    let bootstrap = json!({ "cluster": "mine", "founders": [] }).to_string();
+    let anonymous = TestPeerClient::new(String::new());
+    for at in peers(&cluster) {
+        for from in [UNKNOWN_BROKER, 2, at.id.0] {
+            let message =
+                |kind, body: &str| anonymous.envelope(from, at.id.0, 0, kind, body.as_bytes());
+            let response =
+                anonymous.call(&at, message(RpcKind::Handshake, &hello)).expect("a reply");
+            let response = String::from_utf8(response.to_vec()).expect("text");
+            assert!(!response.contains(&id), "{response}");
+            assert!(!response.contains(&cluster.peer(1).to_string()), "names a member: {response}");
+            anonymous.call(&at, message(RpcKind::Bootstrap, &bootstrap)).expect_err("it is formed");
+            let refused = anonymous.call(&at, message(RpcKind::Status, "")).expect_err("refused");
+            assert!(!refused.to_string().contains(&id), "{refused}");
+        }
+        assert!(!cluster.get(at.id.0, "/cluster").1.contains(&id));
+        assert!(!cluster.get(at.id.0, "/debug/events").1.contains(&id));
+    }
+    // Even a client that knows the cluster's id is refused if it claims a wrong broker id. The test tries an unknown id
+    // (`UNKNOWN_BROKER`), and the id of the receiving broker itself.
+    let outsider = TestPeerClient::new(id);
+    let body = vote_request(u64::MAX, UNKNOWN_BROKER);
+    for at in peers(&cluster) {
+        for (from, group) in
+            [(UNKNOWN_BROKER, 0), (UNKNOWN_BROKER, 1), (UNKNOWN_BROKER, 2), (at.id.0, 1)]
+        {
+            for kind in kinds() {
+                if matches!(kind, RpcKind::Handshake | RpcKind::Bootstrap) {
+                    continue;
+                }
+                let message = || outsider.envelope(from, at.id.0, group, kind, &body);
+                let refused = [
+                    outsider.call(&at, message()).expect_err("refused"),
+                    outsider.stream(&at, kind, message()).expect_err("refused"),
+                ];
+                for refused in refused {
+                    assert!(refused.to_string().contains("is not a member"), "{kind:?}: {refused}");
+                }
+            }
+        }
+    }
+    assert_unharmed(&cluster);
+    cluster.kill_all();
+    cluster.ids().iter().for_each(|id| cluster.spawn(*id));
+    for id in cluster.ids() {
+        cluster.process(id).wait_for_log("serves clients on ");
+    }
+    cluster.wait_until_ready();
+    assert_unharmed(&cluster);
+}
+
+#[test]
+fn no_message_leads_a_member_to_a_term_that_cannot_be() {
+    let cluster = Cluster::start(3, SMALL);
+    let peer_client = TestPeerClient::new(cluster_id(&cluster));
+    for at in peers(&cluster) {
+        let from = at.id.0 % 3 + 1;
+        for group in 0..GROUPS {
+            for term in [u64::MAX, u64::MAX - 1, 1 << 62, 1 << 40] {
+                let heartbeat = heartbeat(term, from);
+                for (kind, body) in [
+                    (RpcKind::Vote, vote_request(term, from)),
+                    (RpcKind::PreVote, vote_request(term, from)),
+                    (RpcKind::Heartbeat, heartbeat.clone()),
+                    (RpcKind::Append, heartbeat),
+                    (RpcKind::TransferLeader, [vote(term, from, true), vec![0; 9]].concat()),
+                ] {
+                    let message = peer_client.envelope(from, at.id.0, group, kind, &body);
+                    let refused = peer_client.call(&at, message.clone()).expect_err("refused");
+                    assert!(matches!(refused, PeerError::Refused(_)), "{kind:?} {term}: {refused}");
+                    if kind == RpcKind::Append {
+                        peer_client.stream(&at, kind, message).expect_err("refused");
+                    }
+                }
+            }
+        }
+    }
+    assert_unharmed(&cluster);
+}
+
+#[test]
+fn garbage_on_the_port_for_brokers_harms_nobody() {
+    let cluster = Cluster::start(3, SMALL);
+    let peer_client = TestPeerClient::new(cluster_id(&cluster));
+    let mut connections = Vec::new();
+    for at in peers(&cluster) {
+        for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"PRI * HTTP/2.0\r\n\r\nSM"]
+        {
+            let mut socket = TcpStream::connect(&at.address).expect("it listens");
+            // The broker may close the connection before it has read everything.
+            let _ = socket.write_all(garbage);
+            connections.push(socket);
+        }
+        let from = at.id.0 % 3 + 1;
+        for kind in kinds() {
+            for body in [&b""[..], &[0; 64], &[0xff; 64], &[0xff; 1 << 20], b"{\"from\":-1}"] {
+                let message = || peer_client.envelope(from, at.id.0, 1, kind, body);
+                // The results are ignored, because not every message is refused: some kinds need no body, so garbage in
+                // the body does not matter.
+                let _ = peer_client.call(&at, message());
+                let _ = peer_client.stream(&at, kind, message());
+            }
+        }
+    }
+    for mut socket in connections {
+        socket.set_read_timeout(Some(support::TIMEOUT)).expect("a timeout");
+        let _ = socket.read_to_end(&mut Vec::new());
+    }
+    assert_unharmed(&cluster);
+}

@@ -1,0 +1,448 @@
+//! Tests metrics with labels: OTLP in, and PromQL out. `.ci/metrics` adds real senders, and compares with Prometheus.
+
+mod limits;
+mod repeats;
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use aklight_auth::{SECRET_FILE, Secrets};
+use aklight_common::clock::{Clock, SystemClock};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use crate::support::in_process::InProcessBroker;
+use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_for};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+/// Returns the beginning of the current hour.
+fn this_hour() -> u64 {
+    SystemClock::new().wall_ms() / HOUR_MS * HOUR_MS
+}
+
+fn point(ms: u64, value: i64, town: &str) -> Value {
+    let attributes = json!([{"key": "town", "value": {"stringValue": town}}]);
+    json!({"timeUnixNano": format!("{ms}000000"), "asInt": value.to_string(), "attributes": attributes})
+}
+
+/// Returns a request with the counter `orders`. `temporality` is 1 for deltas and 2 for totals.
+fn orders(service: &str, temporality: u8, points: &[Value]) -> String {
+    let resource =
+        json!({"attributes": [{"key": "service.name", "value": {"stringValue": service}}]});
+    let sum =
+        json!({"aggregationTemporality": temporality, "isMonotonic": true, "dataPoints": points});
+    let scope = json!({"metrics": [{"name": "orders", "sum": sum}]});
+    json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": [scope]}]}).to_string()
+}
+
+fn export(http: SocketAddr, body: &str) -> Value {
+    let (status, response) = post(http, "/v1/metrics", body);
+    assert_eq!(status, 200, "{response}");
+    serde_json::from_str(&response).expect("JSON")
+}
+
+fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
+    let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
+    json(http, &format!("/api/v1/{path}&query={query}"))
+}
+
+/// Returns the values of an instant query, in the order of their labels.
+fn at(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
+    let response = promql(http, &format!("query?time={}", ms as f64 / 1000.0), query);
+    let number =
+        |it: &Value| it["value"][1].as_str().and_then(|text| text.parse().ok()).expect("a number");
+    response["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
+}
+
+fn produce(nc: &mut Nc, topic: &str, payload: &Value) {
+    let response = nc.request(&format!("PRODUCE|{topic}|k|{payload}"));
+    assert!(response.starts_with("ACK|"), "{response}");
+}
+
+#[test]
+fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let first = orders("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
+    let broker = BrokerProcess::start(dir.path());
+    assert_eq!(export(broker.http, &first), json!({}));
+    broker.kill();
+    let broker = BrokerProcess::start(dir.path());
+    export(broker.http, &first);
+    export(broker.http, &orders("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
+    assert!(
+        broker.connect().listing("TOPICS|metrics/series/shop/-/orders_total/+")[0].ends_with("|4")
+    );
+    let values = [ms - 1, ms, ms + 1000, ms + 2000]
+        .map(|ms| at(broker.http, "orders_total{town='Ipoh'}", ms));
+    assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
+    // The first request is repeated, this time after a later request. Then twenty deltas are sent at once.
+    export(broker.http, &first);
+    let http = broker.http;
+    std::thread::scope(|scope| {
+        for nth in 0..20 {
+            scope.spawn(move || {
+                export(http, &orders("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]))
+            });
+        }
+    });
+    assert_eq!(at(http, "orders_total", ms + 4000), [32.0]);
+    // An older sample that is not a repeat is kept.
+    export(broker.http, &orders("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
+    assert_eq!(at(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [5.0]);
+}
+
+#[test]
+fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker =
+        BrokerProcess::start_with(dir.path(), &["--max-series=3", "--max-source-series=2"]);
+    let rejected = |service, ms| {
+        let response = export(
+            broker.http,
+            &orders(service, 2, &["a", "b", "c"].map(|town| point(ms, 1, town))),
+        );
+        response["partialSuccess"].to_string()
+    };
+    for (service, ms, count, expected) in [
+        ("shop", ms, 1, "2 series (--max-source-series): orders_total of shop."),
+        ("bank", ms, 2, "3 series (--max-series): orders_total of bank."),
+        ("shop", ms + 1, 1, "--max-series"),
+        ("shop", ms * 5, 3, "over a day ahead"),
+    ] {
+        let response = rejected(service, ms);
+        assert!(
+            response.contains(expected)
+                && response.contains(&format!("\"rejectedDataPoints\":{count}")),
+            "{response}"
+        );
+    }
+    assert_eq!(at(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
+}
+
+#[test]
+fn an_invalid_or_oversized_body_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let gzip = |bytes: &[u8]| {
+        let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+        compressed.write_all(bytes).and_then(|()| compressed.finish()).expect("in memory")
+    };
+    let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).expect("in memory");
+    let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
+    let with_metrics = |list: &str| {
+        format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{list}]}}]}}]}}"#)
+            .into_bytes()
+    };
+    let compressed = &format!("{protobuf}\r\nContent-Encoding: gzip");
+    for (path, kind, body, status) in [
+        ("/v1/metrics", protobuf, vec![0xff], 400),
+        ("/v1/metrics", "text/plain", Vec::new(), 415),
+        ("/v1/metrics", "application/json", b"{".to_vec(), 400),
+        ("/v1/metrics", "application/json", with_metrics("0"), 400),
+        ("/v1/metrics", "application/json", with_metrics(r#"{"name":1}"#), 400),
+        ("/v1/metrics", "application/json", with_metrics("{}"), 200),
+        ("/v1/metrics", protobuf, vec![0x0a, 5, 0x12, 3, 0x12, 1, 0xff], 400),
+        ("/api/v1/write", protobuf, snappy(&[0x0a, 1, 0xff]), 400),
+        ("/v1/metrics", compressed, gzip(&[0x0a, 0]), 200),
+        ("/v1/metrics", compressed, gzip(&vec![0; 17 << 20]), 413),
+        ("/v1/metrics", protobuf, empty_messages.clone(), 413),
+        ("/api/v1/write", protobuf, snappy(&[]), 204),
+        ("/api/v1/write", protobuf, snappy(&empty_messages), 413),
+        ("/api/v1/write", protobuf, vec![0xff, 0xff, 0xff, 0xff, 0x07], 413),
+        (
+            "/api/v1/write",
+            "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+            snappy(&[]),
+            415,
+        ),
+    ] {
+        let (mut socket, length) =
+            (TcpStream::connect(broker.http).expect("it listens"), body.len());
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\r\n"
+        );
+        let mut response = [0; 12];
+        socket
+            .write_all(&[head.as_bytes(), &body].concat())
+            .and_then(|()| socket.read_exact(&mut response))
+            .expect("a response");
+        assert_eq!(
+            String::from_utf8_lossy(&response),
+            format!("HTTP/1.1 {status}"),
+            "{path} {kind} {length}"
+        );
+    }
+}
+
+#[test]
+fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    let send = |key: &str, path: &str, body: &str| {
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {key}\r\n"
+        );
+        let (status, response) = try_http(broker.http, &head, body).expect("a response");
+        (status, serde_json::from_str::<Value>(&response).expect("JSON"))
+    };
+    let root = Secrets::read(&dir.path().join(SECRET_FILE))
+        .expect("readable")
+        .expect("a secret")
+        .key("root", 0);
+    let new_key = json!({"id": "shop", "rights": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
+    let key = send(&root, "/auth/keys", &new_key.to_string()).1["key"]
+        .as_str()
+        .expect("a key")
+        .to_owned();
+    let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
+        send(key, "/v1/metrics", &orders(service, 2, &[point(ms, 1, "a")])).0
+    });
+    assert_eq!(statuses, [200, 403, 200]);
+    assert_eq!(send(&root, "/api/v1/label/job/values", "").1["data"], json!(["bank", "shop"]));
+    assert_eq!(send(&key, "/api/v1/label/job/values", "").1["data"], json!(["shop"]));
+    let response =
+        send(&key, "/api/v1/query", &format!("query=count(%7Bjob!%3D''%7D)&time={}", ms / 1000)).1;
+    assert_eq!(response["data"]["result"][0]["value"][1], "1");
+}
+
+#[test]
+fn containers_have_the_names_of_both_schemes_and_a_long_range_reads_only_some_samples() {
+    let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let start_ms = end_ms - 3 * HOUR_MS;
+    let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
+    let mut nc = Nc::connect(broker.address);
+    // The samples claim an interval of a second. Those that a query of three hours does not need are left out.
+    for ms in (start_ms..=end_ms).step_by(MINUTE_MS as usize) {
+        broker.set_clock(ms - 1400);
+        let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
+        produce(&mut nc, "metrics/docker/nas/web/cpu", &cpu);
+    }
+    produce(
+        &mut nc,
+        "info/docker/nas/web",
+        &json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2}),
+    );
+    for query in [
+        "container_cpu_usage{container_name='web', host_name='nas'}",
+        "rate(container_cpu_usage_seconds_total{name='web', image='nginx', instance='nas'}[2m])",
+        "1 / (container_spec_cpu_quota / container_spec_cpu_period)",
+    ] {
+        assert_eq!(at(broker.http, query, end_ms), [0.5], "{query}");
+    }
+    assert_eq!(
+        at(broker.http, "container_cpu_usage", end_ms + 20_000),
+        [0.0; 0],
+        "its samples have stopped"
+    );
+    let range = format!(
+        "query_range?start={}&end={}&step=30",
+        (start_ms + 10 * MINUTE_MS) / 1000,
+        end_ms / 1000
+    );
+    let response = promql(broker.http, &range, "rate(container_cpu_time_seconds_total[15s])");
+    let values = response["data"]["result"][0]["values"].as_array().expect("values");
+    assert!(values.len() > 300 && values.iter().all(|it| it[1] == "0.5"), "{response}");
+    assert!(response["infos"][0].is_string());
+    // These samples arrive late and all at once, so the query finds none at the times at which it samples the log.
+    let late = (0..7200).map(|nth| point(start_ms + nth * 1000, nth.cast_signed(), "a"));
+    export(broker.http, &orders("late", 2, &late.collect::<Vec<_>>()));
+    broker.set_clock(end_ms + 1000);
+    export(broker.http, &orders("late", 2, &[point(start_ms + 7_200_000, 7200, "a")]));
+    let response = promql(broker.http, &range, "rate(orders_total[15s]) == 1");
+    assert!(
+        response["data"]["result"][0]["values"].as_array().is_some_and(|it| it.len() > 200),
+        "{response}"
+    );
+    assert_eq!(at(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms), [181.0]);
+    broker.shutdown();
+}
+
+#[test]
+fn samples_are_found_that_waited_for_hours_or_come_from_a_clock_that_is_ahead() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
+    broker.set_clock(ms);
+    let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
+    export(
+        broker.http,
+        &orders("late", 2, &times.map(|ms| point(ms, 1, &"x".repeat(900))).collect::<Vec<_>>()),
+    );
+    export(
+        broker.http,
+        &orders("ahead", 2, &[point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")]),
+    );
+    assert_eq!(
+        at(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000),
+        [500.0]
+    );
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1), [5.0]);
+    broker.shutdown();
+}
+
+#[test]
+fn hourly_rollups_replace_samples_that_retention_has_deleted() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
+    let mut nc = broker.connect();
+    (0..900).for_each(|_| produce(&mut nc, "else", &json!("x".repeat(4000))));
+    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
+    let topic = json(broker.http, "/api/last?match=metrics/%23")["records"][0]["topic"].clone();
+    let hours = json!({"value": [1, 2], "min": [0, 0], "max": [3600, 10800], "count": [9, 9]});
+    let month = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
+    produce(&mut nc, &format!("rollup/30d/{}", topic.as_str().expect("a topic")), &month);
+    wait_for("the hours are used", || {
+        at(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
+    });
+}
+
+#[test]
+fn alerts_are_rules_and_series() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for (back, state) in [(9, "firing"), (6, "ok"), (3, "firing")] {
+        let ts = ms - back * HOUR_MS;
+        let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99});
+        produce(&mut nc, "alerts/hot/metrics/a", &alert);
+    }
+    produce(&mut nc, "consumers/c", &json!({"state": "working", "rule_names": ["cold", "hot"]}));
+    let counts = [10, 7, 4, 0]
+        .map(|back| at(broker.http, "ALERTS{alertname='hot'}", ms - back * HOUR_MS).len());
+    assert_eq!(counts, [0, 1, 0, 1]);
+    let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
+    let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
+    assert_eq!(actual, json!(["inactive", "firing", {"alertname": "hot", "topic": "metrics/a"}]));
+}
+
+#[test]
+fn payloads_that_are_forged_or_would_fill_the_memory_are_ignored() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    for (value, job, unit) in [(1, "shop", 0), (2, "bank", 0), (3, "shop", 100_000)] {
+        let labels = json!({"job": job, "n": value.to_string()});
+        let payload = json!({"ts": ms, "value": value, "metric": "m", "unit": "s".repeat(unit), "labels": labels});
+        produce(&mut nc, &format!("metrics/series/shop/-/m/{value}"), &payload);
+    }
+    assert_eq!(at(broker.http, "m", ms), [1.0]);
+    for (name, objects) in [("small", 1), ("large", 10_000)] {
+        let info = json!({"ts": ms, "image": "nginx", "more": vec![json!({"": 0}); objects]});
+        produce(&mut nc, &format!("info/docker/nas/{name}"), &info);
+        produce(
+            &mut nc,
+            &format!("metrics/docker/nas/{name}/cpu"),
+            &json!({"ts": ms, "value": 50}),
+        );
+    }
+    assert_eq!(at(broker.http, "container_cpu_usage{image='nginx'}", ms), [0.5]);
+}
+
+#[test]
+fn a_young_series_has_an_increase_over_a_long_range() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
+    export(broker.http, &orders("shop", 2, &points.collect::<Vec<_>>()));
+    assert_eq!(at(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
+}
+
+#[test]
+fn another_value_for_the_newest_time_is_refused_and_does_not_count_as_a_repeat() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    export(broker.http, &orders("shop", 2, &[point(ms, 1, "a")]));
+    let response =
+        export(broker.http, &orders("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]));
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1);
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
+}
+
+#[test]
+fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let mut labelled = point(ms, 7, "");
+    labelled["attributes"] = json!([
+        {"key": "a_b", "value": {"stringValue": "second"}},
+        {"key": "a.b", "value": {"stringValue": "first"}},
+        {"key": "id", "value": {"bytesValue": "AQI="}},
+        {"key": "map", "value": {"kvlistValue": {"values": [{"key": "k", "value": {"intValue": 1}}]}}},
+    ]);
+    let empty = json!({"timeUnixNano": format!("{ms}000000")});
+    let response = export(broker.http, &orders("shop", 2, &[labelled, empty]));
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    let query = r#"orders_total{a_b='first;second',id='AQI=',map='{"k":1}'}"#;
+    assert_eq!(at(broker.http, query, ms), [7.0]);
+
+    let point = json!({"timeUnixNano": format!("{ms}000000"), "explicitBounds": [1], "bucketCounts": [1, 2, 3]});
+    let scope = json!({"metrics": [{"name": "size", "histogram": {"dataPoints": [point]}}]});
+    let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
+    assert_eq!(
+        export(broker.http, &request.to_string())["partialSuccess"]["rejectedDataPoints"],
+        1
+    );
+}
+
+#[test]
+fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    for (name, body, value) in [
+        ("nested", r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(), 42.0),
+        ("seconds", format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000), 21.5),
+        ("digits", "7.3739881123282665".to_owned(), 7.373_988_112_328_266_5),
+    ] {
+        assert_eq!(post(broker.http, &format!("/metrics/shop/{name}"), &body).0, 200);
+        let query = format!("aklight_value{{topic='metrics/shop/{name}'}}");
+        assert_eq!(at(broker.http, &query, SystemClock::new().wall_ms() + 1), [value], "{name}");
+    }
+}
+
+#[test]
+fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    for (start, value, rejected) in [(1, 1, json!(null)), (2, 1, json!(null)), (3, -1, json!(1))] {
+        let mut delta = point(ms, value, "a");
+        delta["startTimeUnixNano"] = json!(start);
+        let response = export(broker.http, &orders("shop", 1, &[delta]));
+        assert_eq!(response["partialSuccess"]["rejectedDataPoints"], rejected);
+    }
+    assert_eq!(at(broker.http, "orders_total", ms + 1000), [2.0]);
+    assert_eq!(post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0, 400);
+}
+
+#[test]
+fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    export(broker.http, &orders("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
+    export(broker.http, &orders("shop", 2, &[point(ms, 6, "a")]));
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000), [5.0]);
+}
+
+#[test]
+fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let mut nc = broker.connect();
+    produce(&mut nc, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
+    produce(&mut nc, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
+    let response = promql(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
+    assert!(response.contains("aaa…aaa") && response.len() < 5_000, "{}", response.len());
+}
+
+#[test]
+fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let mut without_value = point(ms, 0, "a");
+    without_value["flags"] = 1.into();
+    for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {
+        export(broker.http, &orders("shop", 1, &[point]));
+    }
+    assert_eq!(at(broker.http, "orders_total", ms + 2 * MINUTE_MS), [101.0]);
+}

@@ -1,0 +1,104 @@
+//! A sample is skipped only if it is stored already.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use aklight_common::clock::{Clock, SystemClock};
+use prost::encoding::{bytes, double, uint64};
+use serde_json::json;
+
+use crate::series::{HOUR_MS, MINUTE_MS, at, export, orders, point, this_hour};
+use crate::support::BrokerProcess;
+use crate::support::in_process::InProcessBroker;
+
+/// Sends samples of the series `m` by remote write. Returns the status.
+fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
+    let (mut label, mut series, mut request) = (Vec::new(), Vec::new(), Vec::new());
+    bytes::encode(1, &b"__name__".to_vec(), &mut label);
+    bytes::encode(2, &b"m".to_vec(), &mut label);
+    bytes::encode(1, &label, &mut series);
+    for (ms, value) in samples {
+        let mut sample = Vec::new();
+        double::encode(1, value, &mut sample);
+        uint64::encode(2, ms, &mut sample);
+        bytes::encode(2, &sample, &mut series);
+    }
+    bytes::encode(1, &series, &mut request);
+    let body = snap::raw::Encoder::new().compress_vec(&request).expect("in memory");
+    let head = format!(
+        "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-protobuf\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    let (mut socket, mut line) = (TcpStream::connect(broker.http).expect("it listens"), [0; 12]);
+    socket.write_all(&[head.as_bytes(), &body].concat()).expect("sent");
+    socket.read_exact(&mut line).expect("a response");
+    String::from_utf8_lossy(&line[9..]).parse().expect("a status")
+}
+
+fn records(broker: &BrokerProcess) -> u64 {
+    let topics = broker.connect().listing("TOPICS|metrics/series/#");
+    topics[0].rsplit('|').next().and_then(|count| count.parse().ok()).expect("a count")
+}
+
+#[test]
+fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (broker, ms) = (BrokerProcess::start(dir.path()), SystemClock::new().wall_ms());
+    let samples: Vec<_> = (1..=101).map(|n| (ms - 100_000 + n * 1000, n as f64)).collect();
+    assert_eq!(remote_write(&broker, &samples[99..100]), 204);
+    for _ in 0..2 {
+        assert_eq!(remote_write(&broker, &samples[..100]), 204);
+        assert_eq!(records(&broker), 100);
+        assert_eq!(at(broker.http, "count_over_time(m[5m])", ms), [100.0]);
+        assert_eq!(at(broker.http, "m", ms), [100.0]);
+    }
+    broker.kill();
+    let broker = BrokerProcess::start(dir.path());
+    for retry in [&samples[50..], &samples[..100], &samples[..]] {
+        assert_eq!((remote_write(&broker, retry), records(&broker)), (204, 101));
+    }
+    assert_eq!(remote_write(&broker, &[(samples[7].0, -1.0)]), 400, "another value for its time");
+}
+
+#[test]
+fn deltas_before_a_repeated_one_are_added_once() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let points: Vec<_> = (0..100).map(|n| point(ms - 100_000 + n * 1000, 1, "a")).collect();
+    export(broker.http, &orders("shop", 1, &points[99..]));
+    for _ in 0..2 {
+        assert_eq!(export(broker.http, &orders("shop", 1, &points)), json!({}));
+        assert_eq!(at(broker.http, "orders_total", ms), [100.0]);
+    }
+}
+
+#[test]
+fn a_delta_that_is_not_finite_is_refused() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let nan = json!({"timeUnixNano": format!("{ms}000000"), "asDouble": "NaN"});
+    let response = export(broker.http, &orders("shop", 1, &[nan]));
+    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+}
+
+#[test]
+fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
+    let send = |received_ms, measured_ms, value| {
+        broker.set_clock(received_ms);
+        export(broker.http, &orders("shop", 2, &[point(measured_ms, value, "a")]));
+    };
+    send(ms, ms, 2);
+    // A search for late samples stops within these, because they are after the query's time.
+    for minute in 1..=3 {
+        let ms = ms + minute * MINUTE_MS;
+        broker.set_clock(ms);
+        let points: Vec<_> = (0..1000).map(|n| point(ms + n, 3, "a")).collect();
+        export(broker.http, &orders("shop", 2, &points));
+    }
+    send(ms + 6 * MINUTE_MS, ms - MINUTE_MS, 1);
+    send(ms + 7 * MINUTE_MS, ms + 7 * MINUTE_MS, 4);
+    assert_eq!(at(broker.http, "sum_over_time(orders_total[5m])", ms), [3.0]);
+    broker.shutdown();
+}

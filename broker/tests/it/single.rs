@@ -1,0 +1,79 @@
+//! Tests a single broker, which commits records without openraft. The tests shut the broker down
+//! under load, and grow it into a cluster under load.
+
+use serde_json::json;
+
+use crate::support::cluster::{Cluster, assert_same};
+use crate::support::load::Load;
+use crate::support::{corrupt, wait_for};
+
+#[test]
+fn a_shutdown_under_load_loses_and_repeats_no_record() {
+    let mut cluster = Cluster::start(1, &[]);
+    let load = Load::start(&cluster.clients());
+    for _ in 0..3 {
+        load.wait_for_more(50);
+        assert!(cluster.stop(1).success());
+        cluster.start_one(1);
+    }
+    load.wait_for_more(50);
+    let clients = load.stop();
+    let stored = cluster.records(1);
+    clients.iter().for_each(|client| client.check(&stored));
+}
+
+#[test]
+fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
+    // The retention limit is high enough to keep all records that the test's clients produce.
+    let flags = [
+        "--partitions=1",
+        "--segment-bytes=1048576",
+        "--retention-bytes=33554432",
+        "--compression=none",
+    ];
+    let mut cluster = Cluster::start(1, &flags);
+    let mut nc = cluster.nc(1);
+    let old = format!("PRODUCE|old|k|{}", "x".repeat(500_000));
+    (0..72).for_each(|_| assert!(nc.request(&old).starts_with("ACK|")));
+    wait_for("old records are deleted", || {
+        nc.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
+    });
+    let load = Load::start(&cluster.clients());
+    for id in [2, 3] {
+        load.wait_for_more(50);
+        let peer = cluster.plan([id]).to_string();
+        cluster.post_ok(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
+        cluster.start_one(id);
+        wait_for("the new broker votes", || {
+            let is_voter = |group| {
+                cluster.group(1, group).is_some_and(|group| {
+                    group["voters"].as_array().expect("a list").contains(&json!(id))
+                })
+            };
+            ["metadata", "partition 0"].into_iter().all(is_voter)
+        });
+    }
+    load.wait_for_more(50);
+    let clients = load.stop();
+    cluster.kill(1);
+    let [second, third] = [2, 3].map(|id| cluster.records_from(id, 72));
+    assert_same(&second, &third);
+    clients.iter().for_each(|client| client.check(&second));
+}
+
+#[test]
+fn a_broker_whose_only_replica_is_corrupt_gets_no_other_broker() {
+    let mut cluster = Cluster::start(1, &["--partitions=1"]);
+    let mut nc = cluster.nc(1);
+    for payload in ["first", "damaged payload", "last"] {
+        assert!(nc.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|"));
+    }
+    cluster.kill(1);
+    let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");
+    corrupt(&segment, b"damaged payload");
+    cluster.start_one(1);
+    let peer = cluster.plan([2]).to_string();
+    let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
+    assert!(status == 409 && text.contains(&segment.display().to_string()), "{status} {text}");
+    assert!(cluster.nc(1).request("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
+}

@@ -1,0 +1,275 @@
+//! Starts brokers as separate processes. Each gets the addresses of the others in `--peers`, so they form a cluster.
+//!
+//! The system chooses the ports. They are reserved first, because every broker must know the ports
+//! of all others when it starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+
+use aklight_app::ports;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::{BrokerProcess, Nc, get, post, try_http, wait_for, wait_until};
+
+/// The text that a broker logs when it serves clients.
+const SERVES: &str = "serves clients on ";
+
+/// Brokers that know each other. They are killed when this value is dropped.
+pub struct Cluster {
+    dir: TempDir,
+    flags: Vec<String>,
+    nodes: BTreeMap<u64, ClusterNode>,
+}
+
+/// The addresses of a broker, and its process if it runs.
+struct ClusterNode {
+    client: SocketAddr,
+    http: SocketAddr,
+    peer: SocketAddr,
+    process: Option<BrokerProcess>,
+}
+
+impl Cluster {
+    /// Starts the given number of brokers. Waits until they have formed a cluster, and all of them
+    /// know the leader of each Raft group.
+    pub fn start(brokers: u64, flags: &[&str]) -> Self {
+        let mut cluster = Self::planned(brokers, flags);
+        cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
+        for id in cluster.ids() {
+            cluster.process(id).wait_for_log(SERVES);
+        }
+        cluster.wait_until_ready();
+        cluster
+    }
+
+    /// Chooses ports and directories for brokers that are not started yet.
+    pub fn planned(brokers: u64, flags: &[&str]) -> Self {
+        let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut cluster = Self { dir, flags, nodes: BTreeMap::new() };
+        cluster.plan(1..=brokers);
+        cluster
+    }
+
+    /// Chooses ports for more brokers. Returns the address at which other brokers will reach the
+    /// last one.
+    pub fn plan(&mut self, ids: impl IntoIterator<Item = u64>) -> SocketAddr {
+        let free = || ports::reserve(0).expect("a port");
+        for id in ids {
+            let node = ClusterNode { client: free(), http: free(), peer: free(), process: None };
+            self.nodes.insert(id, node);
+        }
+        self.nodes.last_key_value().expect("a broker").1.peer
+    }
+
+    /// Sets the flags of the brokers that are started from now on.
+    pub fn set_flags(&mut self, flags: &[&str]) {
+        self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Returns the brokers that run.
+    pub fn running(&self) -> Vec<u64> {
+        let running = self.nodes.iter().filter(|(_, node)| node.process.is_some());
+        running.map(|(id, _)| *id).collect()
+    }
+
+    pub fn data_dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("broker{id}"))
+    }
+
+    /// Starts a broker, and does not wait until it serves clients.
+    pub fn spawn(&mut self, id: u64) {
+        let mut peers = String::new();
+        for (id, node) in &self.nodes {
+            write!(peers, "{id}@{},", node.peer).expect("written");
+        }
+        let node = &self.nodes[&id];
+        let number = id.to_string();
+        let addresses = [node.client, node.http, node.peer].map(|address| address.to_string());
+        let mut flags = vec!["--node-id", &number, "--peers", &peers];
+        let names = ["--listen", "--listen-http", "--listen-peer"];
+        flags.extend(names.into_iter().zip(&addresses).flat_map(|(name, at)| [name, at.as_str()]));
+        flags.extend(self.flags.iter().map(String::as_str));
+        let process = BrokerProcess::spawn(&self.data_dir(id), &flags);
+        self.nodes.get_mut(&id).expect("planned").process = Some(process);
+    }
+
+    /// Starts a broker and waits until it serves clients.
+    pub fn start_one(&mut self, id: u64) {
+        self.spawn(id);
+        self.process(id).wait_for_log(SERVES);
+    }
+
+    pub fn process(&mut self, id: u64) -> &mut BrokerProcess {
+        self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it runs")
+    }
+
+    fn take(&mut self, id: u64) -> BrokerProcess {
+        self.nodes.get_mut(&id).and_then(|node| node.process.take()).expect("it runs")
+    }
+
+    /// Kills a broker with `kill -9`.
+    pub fn kill(&mut self, id: u64) {
+        self.take(id).kill();
+    }
+
+    /// Kills all brokers with `kill -9`, without waiting for one to end before the next is killed.
+    pub fn kill_all(&mut self) {
+        let running = self.running();
+        running.iter().for_each(|id| self.process(*id).signal("-KILL"));
+        running.iter().for_each(|id| self.kill(*id));
+    }
+
+    /// Stops a broker with SIGTERM, and waits until it has ended.
+    pub fn stop(&mut self, id: u64) -> ExitStatus {
+        self.take(id).terminate()
+    }
+
+    pub fn client(&self, id: u64) -> SocketAddr {
+        self.nodes[&id].client
+    }
+
+    /// Returns the address at which other brokers reach a broker.
+    pub fn peer(&self, id: u64) -> SocketAddr {
+        self.nodes[&id].peer
+    }
+
+    pub fn http_address(&self, id: u64) -> SocketAddr {
+        self.nodes[&id].http
+    }
+
+    pub fn clients(&self) -> Vec<SocketAddr> {
+        self.nodes.values().map(|node| node.client).collect()
+    }
+
+    pub fn nc(&self, id: u64) -> Nc {
+        Nc::connect(self.client(id))
+    }
+
+    pub fn get(&self, id: u64, path: &str) -> (u16, String) {
+        get(self.nodes[&id].http, path)
+    }
+
+    /// Sends a broker a change request. Returns the status and the text of its response.
+    pub fn post(&self, id: u64, path: &str, body: &Value) -> (u16, String) {
+        let (status, response) = post(self.nodes[&id].http, path, &body.to_string());
+        let response: Value = serde_json::from_str(&response).expect(&response);
+        let field = if status == 200 { "done" } else { "error" };
+        (status, response[field].as_str().expect("a text").to_owned())
+    }
+
+    /// Sends a broker a change request, and checks that it succeeds.
+    pub fn post_ok(&self, id: u64, path: &str, body: &Value) -> String {
+        let (status, text) = self.post(id, path, body);
+        assert_eq!(status, 200, "{path} {body}: {text}");
+        text
+    }
+
+    /// Sends an arbitrary HTTP request to a broker.
+    pub fn http(&self, id: u64, head: &str, body: &str) -> (u16, String) {
+        try_http(self.nodes[&id].http, head, body).expect("HTTP is served")
+    }
+
+    /// Returns a broker's reply to `GET /cluster`, or `None` if the request does not succeed.
+    pub fn view(&self, id: u64) -> Option<Value> {
+        let response = try_http(self.nodes[&id].http, "GET /cluster HTTP/1.1\r\n", "").ok();
+        let (_, body) = response.filter(|(status, _)| *status == 200)?;
+        Some(serde_json::from_str(&body).expect("JSON"))
+    }
+
+    /// Returns a Raft group (a partition or the metadata) as a broker shows it.
+    pub fn group(&self, id: u64, group: &str) -> Option<Value> {
+        let view = self.view(id)?;
+        view["groups"].as_array()?.iter().find(|g| g["group"] == group).cloned()
+    }
+
+    /// Returns the leader of a Raft group as broker `id` sees it. Returns `None` until the leader
+    /// itself has reported that it leads.
+    pub fn leader(&self, id: u64, group: &str) -> Option<u64> {
+        let group = self.group(id, group)?;
+        let has_leader = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
+        group["leader"].as_u64().filter(|_| has_leader)
+    }
+
+    /// Waits until all running brokers name the same running broker as the leader of a Raft group.
+    /// Returns the leader's id.
+    pub fn agreed_leader(&self, group: &str) -> u64 {
+        let running = self.running();
+        wait_until(&format!("all agree who leads {group}"), || {
+            let leaders: BTreeSet<_> = running.iter().map(|id| self.leader(*id, group)).collect();
+            let leader = (leaders.len() == 1).then(|| leaders.first().copied().flatten()).flatten();
+            leader.filter(|leader| running.contains(leader))
+        })
+    }
+
+    /// Waits until every running broker is ready and every group has a leader.
+    pub fn wait_until_ready(&self) {
+        let running = self.running();
+        wait_for("all are ready", || running.iter().all(|id| self.get(*id, "/readyz").0 == 200));
+        let view = self.view(running[0]).expect("it shows the cluster");
+        for group in view["groups"].as_array().expect("a list") {
+            self.agreed_leader(group["group"].as_str().expect("its name"));
+        }
+    }
+
+    /// Returns every record of a broker as (partition, offset, the rest of the line), and checks
+    /// that the offsets have no gaps. First queries the broker for the end offset of each partition.
+    /// The broker must then return all records up to those offsets.
+    pub fn records(&self, id: u64) -> Vec<(u32, u64, String)> {
+        self.records_from(id, 0)
+    }
+
+    /// Like `records`, but leaves out the records before an offset.
+    pub fn records_from(&self, id: u64, offset: u64) -> Vec<(u32, u64, String)> {
+        let mut nc = self.nc(id);
+        let cluster = wait_until("the end of every partition is known", || {
+            let cluster = nc.listing("CLUSTER");
+            let mut partitions = cluster.iter().filter(|line| line.starts_with("PARTITION|"));
+            let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
+            partitions.all(has_leader).then_some(cluster)
+        });
+        let mut all = Vec::new();
+        for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
+            let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
+            let (partition, start, end) = (fields[0] as u32, fields[2], fields[3]);
+            all.extend(partition_records(&mut nc, partition, start.max(offset), end));
+        }
+        all
+    }
+}
+
+/// Checks that two brokers showed the same records. If not, the message names the first difference.
+pub fn assert_same(one: &[(u32, u64, String)], other: &[(u32, u64, String)]) {
+    let difference = one.iter().zip(other).find(|(one, other)| one != other);
+    assert_eq!(difference, None);
+    assert_eq!(one.len(), other.len(), "one of them shows more");
+}
+
+fn partition_records(nc: &mut Nc, partition: u32, start: u64, end: u64) -> Vec<(u32, u64, String)> {
+    let mut records = Vec::new();
+    let mut next = start;
+    loop {
+        let mut listing = nc.listing(&format!("FETCH|#|{next}|{partition}|1000|0"));
+        let last = listing.pop().expect("an END");
+        assert!(last.starts_with("END|"), "{last}");
+        if listing.is_empty() {
+            break;
+        }
+        for message in listing {
+            let fields: Vec<_> = message.splitn(6, '|').collect();
+            assert_eq!(fields[2], next.to_string(), "offsets have no gap: {message}");
+            records.push((partition, next, format!("{}|{}|{}", fields[1], fields[4], fields[5])));
+            next += 1;
+        }
+    }
+    assert!(next >= end, "partition {partition} ends at {end}, but is shown up to {next}");
+    records
+}

@@ -1,0 +1,220 @@
+//! An untrusted client that can connect to a broker's ports may send nothing, or send expensive
+//! requests. Other clients must not be affected.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+
+use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_for};
+
+fn started_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with(dir.path(), flags);
+    (dir, broker)
+}
+
+/// Connects, and sends this text.
+fn begin(address: SocketAddr, text: &str) -> TcpStream {
+    let mut socket = TcpStream::connect(address).expect("it listens");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set");
+    socket.write_all(text.as_bytes()).expect("sent");
+    socket
+}
+
+/// Connects from the loopback address `127.0.0.{last}`, so that the broker sees a client with another address.
+fn connect_from(last: u8, to: SocketAddr) -> Nc {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    let here = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
+    socket.bind(&here.into()).expect("all of 127.0.0.0/8 is this host");
+    socket.connect(&to.into()).expect("it listens");
+    Nc::from_socket(socket.into()).expect("a connection")
+}
+
+/// Connects again and again until the broker accepts the client.
+fn connect_until_accepted(connect: impl Fn() -> Nc) -> Nc {
+    let mut accepted = None;
+    wait_for("a permit becomes free", || {
+        let mut nc = connect();
+        let is_in = nc.try_send("PING|in").is_ok() && {
+            nc.try_line().is_ok_and(|line| line.as_deref() == Some("PONG|in"))
+        };
+        accepted = is_in.then_some(nc);
+        is_in
+    });
+    accepted.expect("let in")
+}
+
+#[test]
+fn http_is_served_however_many_connections_wait_for_their_clients() {
+    let (_dir, broker) = started_with(&[]);
+    let mut nc = broker.connect();
+    let payload = "x".repeat(900_000);
+    for n in 0..16 {
+        assert!(nc.request(&format!("PRODUCE|large/{n}|k|{payload}")).starts_with("ACK|"));
+    }
+    // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its
+    // response. The broker must still serve other clients.
+    let request = "GET /api/last?match=large/%23 HTTP/1.1\r\nHost: x\r\n\r\n";
+    let not_reading: Vec<_> = (0..4).map(|_| begin(broker.http, request)).collect();
+    let post_head = "Host: x\r\nContent-Type: application/json\r\nContent-Length: 99\r\n\r\n{";
+    let kinds = [
+        String::new(),
+        "GET /livez HTTP/1.1\r\nHost: x\r\nSlow".to_owned(),
+        format!("POST /api/alerts/actions HTTP/1.1\r\n{post_head}"),
+        format!("POST /cluster/add HTTP/1.1\r\n{post_head}"),
+        "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n".to_owned(),
+    ];
+    let idle: Vec<_> =
+        kinds.iter().cycle().take(200).map(|text| begin(broker.http, text)).collect();
+    for path in ["/livez", "/readyz", "/metrics", "/", "/cluster", "/api/last?match=t"] {
+        assert_eq!(get(broker.http, path).0, 200, "{path}");
+    }
+    drop((idle, not_reading));
+}
+
+/// Many clients each send many requests at once, so most requests are queued. While a request waits, the
+/// broker reads nothing more from its connection. Even with so many stalled connections, the broker must respond to a
+/// new client's health check soon.
+#[test]
+fn http_is_served_however_many_requests_are_queued() {
+    /// The time limit for the health check. It is deliberately shorter than the broker's timeout for queued requests.
+    /// Otherwise the test would pass even if the broker responded only after the queued requests had timed out.
+    const SOON: Duration = Duration::from_secs(8);
+    let (_dir, broker) = started_with(&[]);
+    let mut nc = broker.connect();
+    for n in 0..500 {
+        nc.send(&format!("PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"));
+    }
+    (0..500).for_each(|_| assert!(nc.line().is_some_and(|line| line.starts_with("ACK|"))));
+    let scrapes = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(30);
+    let _waiting: Vec<_> = (0..200).map(|_| begin(broker.http, &scrapes)).collect();
+    let request = "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+    let mut probe = begin(broker.http, request);
+    probe.set_read_timeout(Some(SOON)).expect("set");
+    let mut response = String::new();
+    probe.read_to_string(&mut response).expect("a prompt response");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+#[test]
+fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
+    let (_dir, broker) = started_with(&["--max-connections", "4"]);
+    let mut subscriber = broker.connect();
+    assert_eq!(subscriber.request("SUBSCRIBE|t"), "OK");
+    let mut waiting = broker.connect();
+    waiting.send("FETCH|t|0|*|1|60000");
+    let mut producer = broker.connect();
+    assert!(producer.request("PRODUCE|other|k|v").starts_with("ACK|"));
+    let mut silent = begin(broker.address, "");
+    // For a new client, the broker first evicts the connection that never sent anything.
+    let second = connect_until_accepted(|| broker.connect());
+    let mut reply = String::new();
+    silent.read_to_string(&mut reply).expect("it ends");
+    assert!(reply.starts_with("ERR|busy|") && reply.contains("connect again"), "{reply}");
+    assert!(producer.request("PRODUCE|other|k|v").starts_with("ACK|"));
+    // For another client, the broker evicts `second`, which has sent only a PING.
+    let mut third = connect_until_accepted(|| broker.connect());
+    drop(second);
+    assert!(third.request("PRODUCE|t|k|v").starts_with("ACK|t|"));
+    // Connections whose clients wait for records stay open.
+    assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|"));
+    assert!(waiting.line().expect("found").starts_with("MESSAGE|t|"));
+}
+
+#[test]
+fn one_address_does_not_keep_the_others_out() {
+    let (_dir, broker) = started_with(&["--max-connections", "8"]);
+    let subscribed = |mut nc: Nc| {
+        assert_eq!(nc.request("SUBSCRIBE|#"), "OK");
+        nc
+    };
+    let _greedy: Vec<_> = (0..8).map(|_| subscribed(connect_from(2, broker.address))).collect();
+    let mut refused = connect_from(2, broker.address);
+    assert!(refused.line().expect("a reply").starts_with("ERR|busy|"));
+    for _ in 0..4 {
+        subscribed(connect_from(3, broker.address));
+    }
+}
+
+#[test]
+fn unfinished_long_lines_are_evicted_for_others() {
+    // These limits are chosen so that the broker can receive only two long lines at a time. Three clients then each
+    // begin a long line, so the broker must disconnect one of them.
+    let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
+    let (_dir, broker) = started_with(&flags);
+    let half = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
+    let mut halves: Vec<_> = (0..3).map(|_| begin(broker.address, &half)).collect();
+    // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
+    // them is idle. The broker must still disconnect one, in favour of other long lines.
+    wait_for("one of them is cut off", || {
+        halves.iter_mut().any(|half| half.write_all(b"x").is_err())
+    });
+    assert!(broker.connect().request(&half).starts_with("ACK|t|"));
+    drop(halves);
+    // These limits allow a line whose record does not fit into a batch.
+    let mut nc = broker.connect();
+    let response = nc.request(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
+    assert!(response.contains("a record has at most"), "{response}");
+    assert!(nc.request(&half).starts_with("ACK|t|"));
+}
+
+/// Expensive subscriptions must not delay other clients. In this test, each topic must be compared
+/// with thousands of patterns to find that none matches.
+#[test]
+fn patterns_that_cost_much_cost_only_who_subscribed_to_them() {
+    const LEVELS: u32 = 13;
+    let (_dir, broker) = started_with(&[]);
+    let mut subscribes = String::new();
+    for n in 0..1 << LEVELS {
+        let level = |at: u32| if n >> at & 1 == 0 { "+".to_owned() } else { at.to_string() };
+        let levels: Vec<_> = (0..LEVELS - 1).map(level).collect();
+        let last = if n >> (LEVELS - 1) == 0 { "end" } else { "other" };
+        subscribes += &format!("SUBSCRIBE|{}/{last}\n", levels.join("/"));
+    }
+    let mut subscribers: Vec<_> = (0..4).map(|_| broker.connect()).collect();
+    for nc in &mut subscribers {
+        nc.send_bytes(subscribes.as_bytes());
+        (0..1 << LEVELS).for_each(|_| assert_eq!(nc.line().as_deref(), Some("OK")));
+    }
+    let parents: Vec<_> = (0..LEVELS - 1).map(|at| at.to_string()).collect();
+    let parents = parents.join("/");
+    let mut outsider = broker.connect();
+    let mut lines: String = (0..3000).map(|n| format!("PRODUCE|{parents}/{n}|k|v\n")).collect();
+    lines += &format!("PRODUCE|{parents}/end|k|v\n");
+    outsider.send_bytes(lines.as_bytes());
+    let mut producer = broker.connect();
+    for _ in 0..5 {
+        assert!(producer.request("PRODUCE|t|k|v").starts_with("ACK|t|"));
+        assert_eq!(producer.listing("LAST|t").len(), 2);
+    }
+    // The subscribers must not have received a record yet. This proves that the producer got its replies while the
+    // broker was still busy with their patterns.
+    for nc in &mut subscribers {
+        nc.socket.set_nonblocking(true).expect("set");
+        assert!(nc.try_line().is_err(), "nothing was pushed yet");
+    }
+}
+
+#[test]
+fn a_broker_that_advertises_an_unreachable_address_warns() {
+    let (_dir, broker) = started_with(&["--advertise", "mon.example.com"]);
+    let events = get(broker.http, "/debug/events").1;
+    assert!(events.contains("add --listen 0.0.0.0:"), "{events}");
+}
+
+/// Ports must be published on 127.0.0.1 only, because a container engine bypasses the host's
+/// firewall when it publishes a port.
+#[test]
+fn compose_publishes_ports_on_loopback_only() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let text = std::fs::read_to_string(root.join("docker-compose.yml")).expect("there");
+    let published: Vec<_> = text
+        .lines()
+        .filter(|line| line.trim().starts_with("- \"") && line.contains("_PORT:-"))
+        .collect();
+    assert_eq!(published.len(), 12, "{published:#?}");
+    assert!(published.iter().all(|line| line.contains("\"127.0.0.1:")), "{published:#?}");
+}

@@ -1,0 +1,62 @@
+//! Tests of the task that stores records about alerts at the broker. The task sends many records at
+//! once, but keeps the records of each alert in order.
+
+use std::time::Duration;
+
+use aklight_client::ClientConfig;
+use aklight_common::clock::SystemClock;
+use aklight_consumer::alerts::AlertEvent;
+use aklight_consumer::notify::alert_events::publish_alert_events;
+use tokio::sync::mpsc;
+
+use crate::support::{FakeBroker, LONG};
+
+/// Stores records at a broker, with sequence numbers that begin at `first`. Returns the sequence
+/// numbers in the order in which `publish_alert_events` reported their records as done.
+async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> Vec<u64> {
+    let config = ClientConfig::new(vec![broker.address.to_string()], "c1.alerts");
+    let (alert_events, queue) = mpsc::channel(records.len());
+    let (done_in, mut done) = mpsc::channel(records.len());
+    for (sequence, (topic, payload)) in (first..).zip(records) {
+        let (topic, payload) = ((*topic).to_owned(), (*payload).to_owned());
+        alert_events.try_send(AlertEvent { sequence, topic, payload }).expect("capacity");
+    }
+    drop(alert_events);
+    let all = async {
+        publish_alert_events(config, first, SystemClock::shared(), queue, done_in).await;
+        std::iter::from_fn(|| done.try_recv().ok()).collect()
+    };
+    tokio::time::timeout(LONG, all).await.expect("the publisher ends after all responses")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
+    let broker = FakeBroker::start();
+    broker.log().busy = 1;
+    let records = [
+        ("alerts/hot/a", "firing"),
+        ("alerts/hot/b", "firing"),
+        ("alerts/hot/a", "ok"),
+        ("alerts/hot/a", "firing"),
+    ];
+    assert_eq!(publish(&broker, 1, &records).await, [1, 2, 3, 4]);
+    let log = broker.log();
+    let payloads_of = |topic: &str| {
+        let payloads_of = log.records.iter().filter(|(payloads_of, _)| payloads_of == topic);
+        payloads_of.map(|(_, payload)| payload.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(payloads_of("alerts/hot/a"), ["firing", "ok", "firing"]);
+    assert_eq!(payloads_of("alerts/hot/b"), ["firing"]);
+}
+
+/// The broker stored a record long ago, but the consumer was killed before it removed the record
+/// from its state file. When the consumer sends the record again, the broker refuses its sequence
+/// number as too old. The consumer then treats the record as stored and stops retrying.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_with_an_expired_sequence_number_counts_as_stored() {
+    let broker = FakeBroker::start();
+    assert_eq!(publish(&broker, 9_000, &[("alerts/hot/b", "firing")]).await, [9_000]);
+    let again = publish(&broker, 1, &[("alerts/hot/a", "firing")]);
+    assert_eq!(tokio::time::timeout(Duration::from_secs(10), again).await, Ok(vec![1]));
+    assert_eq!(broker.log().records.len(), 1);
+}

@@ -1,0 +1,476 @@
+//! Tests of messages by webhook and e-mail, with fake servers that work, fail or hang.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use aklight_common::clock::SystemClock;
+use aklight_consumer::alerts::dead_letter::{DeadLetter, DeadLetterFile};
+use aklight_consumer::alerts::{Alert, Destination, PendingNotification};
+use aklight_consumer::notify::email::EmailArgs;
+use aklight_consumer::notify::notifier::Notifier;
+use aklight_consumer::notify::sender::{
+    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
+};
+use aklight_consumer::notify::webhook::WebhookArgs;
+use aklight_consumer::retry::resend;
+use aklight_consumer::rules::ChangeKind;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use wiremock::matchers::method;
+use wiremock::{Mock, MockServer, Request, ResponseTemplate};
+
+use crate::support::mail::{MailServer, MailServerConfig};
+
+/// A timeout that no test reaches unless something hangs, even on a busy host.
+const LONG: Duration = Duration::from_secs(20);
+
+fn test_policy() -> RetryPolicy {
+    RetryPolicy {
+        connect_timeout: Duration::from_secs(2),
+        request_timeout: Duration::from_millis(500),
+        backoff_initial: Duration::from_millis(10),
+        backoff_max: Duration::from_millis(40),
+
+        breaker_failures: 100,
+        breaker_open: Duration::from_millis(400),
+        breaker_open_max: Duration::from_secs(2),
+        status_polls: vec![Duration::from_millis(20); 2],
+        fallback_after: Duration::from_secs(60),
+        age_max: Duration::from_secs(60),
+    }
+}
+
+/// Returns short timeouts, for tests in which the server cannot be reached.
+fn short_policy() -> RetryPolicy {
+    RetryPolicy { age_max: Duration::from_millis(200), ..test_policy() }
+}
+
+fn webhook(url: &str, template: Option<&str>) -> Notifier {
+    webhooks(url, template).remove(0)
+}
+
+fn webhooks(urls: &str, template: Option<&str>) -> Vec<Notifier> {
+    let args = WebhookArgs {
+        webhook_url: urls.parse().ok(),
+        webhook_url_file: None,
+        webhook_template: template.map(str::to_owned),
+    };
+    let webhooks = args.resolve(&test_policy(), &SystemClock::shared()).expect("valid");
+    webhooks.into_iter().map(Notifier::Webhook).collect()
+}
+
+fn email(address: SocketAddr) -> Notifier {
+    let args = EmailArgs {
+        smtp_url: format!("smtp://{address}").parse().ok(),
+        smtp_from: Some("AKLight <alerts@example.org>".to_owned()),
+        smtp_to: Some("anna@example.org, ben@example.org".to_owned()),
+        ..EmailArgs::default()
+    };
+    Notifier::Email(args.resolve(&test_policy()).expect("valid").expect("set"))
+}
+
+fn new_notification(id: u64, destination: Destination) -> PendingNotification {
+    let alert = Alert { at_ms: 1_795_229_532_900, ..Alert::example() };
+    let more = vec![Alert { rule: "other".to_owned(), ..alert.clone() }];
+    PendingNotification { more, ..PendingNotification::new(id, destination, alert) }
+}
+
+fn webhook_destination() -> Destination {
+    Destination::Webhook { to: String::new() }
+}
+
+fn anna() -> Destination {
+    Destination::Email { to: "anna@example.org".to_owned() }
+}
+
+/// Passes a message to the task that sends messages. Returns the events that the task reports.
+async fn send(
+    notifier: Notifier,
+    notification: PendingNotification,
+    maybe_sent: bool,
+) -> Vec<DeliveryEvent> {
+    send_all(notifier, test_policy(), vec![notification], maybe_sent).await
+}
+
+async fn send_all(
+    notifier: Notifier,
+    policy: RetryPolicy,
+    notifications: Vec<PendingNotification>,
+    maybe_sent: bool,
+) -> Vec<DeliveryEvent> {
+    let (requests_tx, queue) = mpsc::channel(16);
+    let (events_in, mut events) = mpsc::channel(16);
+    tokio::spawn(
+        NotificationSender::new("c1", notifier, policy, SystemClock::shared())
+            .run(queue, events_in),
+    );
+    for notification in notifications {
+        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
+    }
+    drop(requests_tx);
+    let mut seen = Vec::new();
+    let all = async {
+        while let Some(event) = events.recv().await {
+            seen.push(event);
+        }
+    };
+    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
+    seen
+}
+
+/// Starts a fake webhook server. It sends `responses` to the first requests, one each, and accepts all later requests.
+async fn webhook_server(responses: Vec<ResponseTemplate>) -> MockServer {
+    let server = MockServer::start().await;
+    for (n, response) in responses.into_iter().enumerate() {
+        let priority = u8::try_from(n + 1).expect("few");
+        let post = Mock::given(method("POST")).respond_with(response);
+        post.up_to_n_times(1).with_priority(priority).mount(&server).await;
+    }
+    let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
+    accept.with_priority(100).mount(&server).await;
+    server
+}
+
+async fn received_requests(server: &MockServer) -> Vec<Request> {
+    server.received_requests().await.expect("recorded")
+}
+
+#[tokio::test]
+async fn each_webhook_gets_the_format_of_its_service() {
+    let server = MockServer::start().await;
+    Mock::given(method("PUT")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
+    Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
+    let at = server.uri();
+    let room = "_matrix/client/v3/rooms/!r:h/send/m.room.message";
+    let urls =
+        format!("telegram+{at}/bot7/sendMessage?chat_id=9\n {at}/{room}?access_token=T  {at}/x");
+    let notifiers = webhooks(&urls, None);
+    let names: Vec<_> =
+        notifiers.iter().flat_map(Notifier::destinations).map(|it| it.display_name()).collect();
+    assert_eq!(names, ["127.0.0.1", "127.0.0.1 2", "127.0.0.1 3"]);
+    for notifier in notifiers {
+        let to = notifier.destinations().remove(0);
+        let events = send(notifier, new_notification(7, to), false).await;
+        assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    }
+    let requests = received_requests(&server).await;
+    let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
+    assert_eq!((requests[0].url.path(), &body(0)["chat_id"]), ("/bot7/sendMessage", &"9".into()));
+    // The URL of the request ends with the reference of the message. A repeated request has the same name, so the chat
+    // service Matrix accepts the message only once.
+    let name = "c1-7%202026-11-21T02:52:12Z";
+    assert_eq!(requests[1].url.path(), format!("/{room}/{name}"));
+    assert_eq!(requests[1].headers["authorization"], "Bearer T");
+    assert_eq!((requests[1].url.query(), &body(1)["msgtype"]), (None, &"m.text".into()));
+    assert_eq!(body(2)["state"], "firing");
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_sent_again_to_its_own_webhook() {
+    let (server, dir) = (webhook_server(vec![]).await, tempfile::tempdir().expect("a directory"));
+    let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
+    // The last webhook is no longer set up, so the first one is used instead.
+    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "gone.example"].map(|to| DeadLetter {
+        at: "2026-11-21T02:52:07Z".to_owned(),
+        consumer: "c1".to_owned(),
+        reason: "503".to_owned(),
+        notification: new_notification(7, Destination::Webhook { to: to.to_owned() }),
+    });
+    let dead_letter_file = DeadLetterFile::new(dir.path());
+    let failed =
+        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, SystemClock::shared())
+            .await;
+    assert_eq!(failed.expect("sent"), 0);
+    let requests = received_requests(&server).await;
+    let paths: Vec<_> = requests.iter().map(|request| request.url.path()).collect();
+    assert_eq!(paths, ["/second", "/first", "/first"]);
+}
+
+#[tokio::test]
+async fn a_message_is_one_post_with_all_its_alerts_and_a_key() {
+    let server = webhook_server(vec![]).await;
+    let events =
+        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    let requests = received_requests(&server).await;
+    assert_eq!(requests.len(), 1);
+    assert_eq!(requests[0].headers["idempotency-key"], "c1-7 2026-11-21T02:52:12Z");
+    assert_eq!(requests[0].headers["content-type"], "application/json");
+    let body: Value = serde_json::from_slice(&requests[0].body).expect("JSON");
+    assert_eq!(body["alerts"].as_array().map(Vec::len), Some(2));
+    assert_eq!((&body["state"], &body["consumer"]), (&"firing".into(), &"c1".into()));
+}
+
+#[tokio::test]
+async fn ntfy_is_text_with_a_title() {
+    let server = webhook_server(vec![]).await;
+    let notifier = webhook(&server.uri(), Some("ntfy"));
+    send(notifier, new_notification(7, webhook_destination()), false).await;
+    let request = received_requests(&server).await.remove(0);
+    assert_eq!(request.headers["priority"], "urgent");
+    assert_eq!(request.headers["content-type"], "text/plain; charset=utf-8");
+    assert!(String::from_utf8(request.body).expect("text").starts_with("FIRING [critical]"));
+}
+
+#[tokio::test]
+async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_not() {
+    for status in [500, 503, 504, 429, 408] {
+        let server = webhook_server(vec![ResponseTemplate::new(status)]).await;
+        let notifier = webhook(&server.uri(), None);
+        let events = send(notifier, new_notification(7, webhook_destination()), false).await;
+        assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }], "{status}");
+        let requests = received_requests(&server).await;
+        assert_eq!(requests.len(), 2, "{status}");
+        assert_eq!(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
+    }
+    let server = webhook_server(vec![ResponseTemplate::new(404)]).await;
+    let events =
+        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
+    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("404"), "{reason}");
+}
+
+#[tokio::test]
+async fn a_timeout_or_a_crash_resends_with_the_same_key() {
+    let slow = ResponseTemplate::new(200).set_delay(Duration::from_secs(3));
+    let server = webhook_server(vec![slow]).await;
+    let events =
+        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), true).await;
+    let requests = received_requests(&server).await;
+    let keys: Vec<_> = requests.iter().map(|request| &request.headers["idempotency-key"]).collect();
+    assert_eq!(keys.len(), 3);
+    assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
+}
+
+#[tokio::test]
+async fn retries_continue_until_the_outage_ends() {
+    let server = webhook_server(vec![ResponseTemplate::new(503); 9]).await;
+    let events =
+        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: true }]);
+    assert_eq!(received_requests(&server).await.len(), 10);
+}
+
+#[tokio::test]
+async fn a_delay_is_reported_once_and_retries_continue() {
+    let server = webhook_server(vec![ResponseTemplate::new(503); 8]).await;
+    let policy = RetryPolicy { fallback_after: Duration::from_millis(50), ..test_policy() };
+    let notifications = vec![new_notification(7, webhook_destination())];
+    let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
+    let reason = "the webhook returned 503".to_owned();
+    assert_eq!(
+        events,
+        [
+            DeliveryEvent::Delayed { id: 7, reason },
+            DeliveryEvent::Delivered { id: 7, confirmed: true }
+        ]
+    );
+}
+
+/// The webhook has just failed, so the circuit breaker is open and no requests are sent for a
+/// while. During this pause, the sender still reports waiting messages as delayed. It also gives up
+/// a message as soon as the message is too old, without waiting for the pause to end.
+#[tokio::test]
+async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire() {
+    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
+    let policy = RetryPolicy {
+        breaker_failures: 1,
+        breaker_open: LONG * 2,
+        breaker_open_max: LONG * 2,
+        fallback_after: Duration::from_millis(50),
+        age_max: Duration::from_millis(400),
+        ..test_policy()
+    };
+    let other = PendingNotification { more: vec![], ..new_notification(8, webhook_destination()) };
+    let other = PendingNotification {
+        alert: Alert { rule: "third".to_owned(), ..other.alert.clone() },
+        ..other
+    };
+    let notifications = vec![new_notification(7, webhook_destination()), other];
+    let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
+    let delayed = |id| DeliveryEvent::Delayed { id, reason: "the webhook returned 503".to_owned() };
+    let reason = "given up after 400ms: the webhook returned 503";
+    let failed = |id| DeliveryEvent::Failed { id, reason: reason.to_owned() };
+    assert_eq!(events.len(), 4, "{events:?}");
+    for event in [delayed(7), delayed(8), failed(7), failed(8)] {
+        assert!(events.contains(&event), "{event:?}: {events:?}");
+    }
+    assert_eq!(received_requests(&server).await.len(), 1);
+}
+
+/// A "firing" message may have arrived even though the webhook did not confirm it. So the "resolved" message must still
+/// be sent, and only after the "firing" message.
+#[tokio::test]
+async fn resolved_is_not_sent_before_firing() {
+    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
+    let policy = RetryPolicy { backoff_initial: Duration::from_millis(300), ..test_policy() };
+    let fired = new_notification(7, webhook_destination());
+    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.more[0].clone() };
+    let third = Alert { rule: "third".to_owned(), ..fired.alert.clone() };
+    let notifications = vec![
+        fired,
+        PendingNotification::new(8, webhook_destination(), resolved),
+        PendingNotification::new(9, webhook_destination(), third),
+    ];
+    send_all(webhook(&server.uri(), None), policy, notifications, true).await;
+    assert_eq!(ids(&server).await, ["c1-7", "c1-9", "c1-7", "c1-8"], "the third one does not wait");
+}
+
+async fn ids(server: &MockServer) -> Vec<String> {
+    let requests = received_requests(server).await;
+    let keys = requests.iter().map(|request| request.headers["idempotency-key"].to_str());
+    keys.map(|key| key.expect("text")[..4].to_owned()).collect()
+}
+
+/// While the webhook is down, the alerts change: one of two firing alerts ends, a third alert fires
+/// and ends, and a fourth alert fires. The messages that are sent afterwards contain only what is
+/// still true.
+#[tokio::test]
+async fn a_delayed_notification_has_the_current_state() {
+    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
+    let policy = RetryPolicy { backoff_initial: Duration::from_millis(200), ..test_policy() };
+    let first = new_notification(7, webhook_destination());
+    let (fired, remaining_rule) = (first.more[0].clone(), first.alert.rule.clone());
+    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.clone() };
+    let third = Alert { rule: "third".to_owned(), ..fired.clone() };
+    let third_resolved = Alert { kind: ChangeKind::Resolved, ..third.clone() };
+    let fourth = Alert { rule: "fourth".to_owned(), ..fired };
+    let new = |id, alert| PendingNotification::new(id, webhook_destination(), alert);
+    let notifications = vec![
+        first,
+        new(8, third),
+        PendingNotification { more: vec![fourth.clone()], ..new(9, resolved) },
+        new(10, third_resolved),
+    ];
+    let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
+    let sent = received_requests(&server).await.into_iter().map(|request| {
+        let body: Value = serde_json::from_slice(&request.body).expect("JSON");
+        let alerts = body["alerts"].as_array().expect("a list").iter();
+        alerts.map(|alert| alert["rule"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
+    });
+    let sent: Vec<_> = sent.collect();
+    assert!(
+        sent[1..].iter().all(|rules| *rules == [remaining_rule.clone()] || *rules == ["fourth"]),
+        "{sent:?}"
+    );
+    let changed: Vec<_> = events
+        .iter()
+        .filter_map(|event| match event {
+            DeliveryEvent::Changed { id, alerts } => Some((*id, alerts.len())),
+            _ => None,
+        })
+        .collect();
+    assert_eq!(changed, [(7, 1), (9, 1), (8, 0), (10, 0)]);
+    let done = |id| events.contains(&DeliveryEvent::Delivered { id, confirmed: true });
+    assert!(done(7) && done(9) && !done(8) && !done(10), "{events:?}");
+}
+
+#[tokio::test]
+async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
+    let elsewhere = webhook_server(vec![]).await;
+    let redirect = ResponseTemplate::new(308).insert_header("location", elsewhere.uri());
+    let server = webhook_server(vec![redirect]).await;
+    let events =
+        send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await;
+    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("308") && reason.contains("AKLIGHT_WEBHOOK_URL"), "{reason}");
+    assert!(received_requests(&elsewhere).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_url_with_a_token_is_never_shown() {
+    // No server listens on this address, so the delivery fails. The error text must not reveal the secret part of the
+    // URL (`geheim`).
+    let unreachable = aklight_app::ports::reserve(0).expect("a port");
+    let notifier = webhook(&format!("http://{unreachable}/geheim"), None);
+    let notifications = vec![new_notification(7, webhook_destination())];
+    let events = send_all(notifier, short_policy(), notifications, false).await;
+    let [DeliveryEvent::Failed { reason, .. }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("given up after") && !reason.contains("geheim"), "{reason}");
+}
+
+fn header<'a>(mail: &'a str, name: &str) -> &'a str {
+    let line = mail.lines().find(|line| line.starts_with(&format!("{name}: ")));
+    line.unwrap_or_else(|| panic!("no {name} in {mail}"))
+}
+
+#[tokio::test]
+async fn a_mail_has_one_recipient_a_subject_and_an_id_of_its_own() {
+    let server = MailServer::start(MailServerConfig::default());
+    let events = send(email(server.address), new_notification(7, anna()), false).await;
+    assert_eq!(
+        events,
+        [DeliveryEvent::Delivered { id: 7, confirmed: false }],
+        "sent, not delivered"
+    );
+    let mails = server.mails();
+    assert_eq!(mails.len(), 1);
+    for part in ["RCPT TO:<anna@example.org>", "To: anna@example.org", "From: AKLight", "other:"] {
+        assert!(mails[0].contains(part), "{part}: {}", mails[0]);
+    }
+    assert!(!mails[0].contains("ben"), "{}", mails[0]);
+    assert_eq!(header(&mails[0], "Message-ID"), "Message-ID: <c1-7-2026-11-21T02-52-12Z@aklight>");
+    let subject = header(&mails[0], "Subject");
+    assert_eq!(subject, "Subject: FIRING (critical): 2 alerts: web on producer1");
+}
+
+#[tokio::test]
+async fn a_rejected_recipient_does_not_affect_the_others() {
+    let server =
+        MailServer::start(MailServerConfig { refused: "ben@", ..MailServerConfig::default() });
+    let notifier = email(server.address);
+    let notifications =
+        (7..).zip(notifier.destinations()).map(|(id, to)| new_notification(id, to)).collect();
+    let events = send_all(notifier, test_policy(), notifications, false).await;
+    let [
+        DeliveryEvent::Delivered { id: 7, confirmed: false },
+        DeliveryEvent::Failed { id: 8, reason },
+    ] = &events[..]
+    else {
+        panic!("{events:?}")
+    };
+    assert!(reason.contains("550 5.1.1 no such user"), "{reason}");
+    let mails = server.mails();
+    assert!(mails.len() == 1 && mails[0].contains("RCPT TO:<anna@example.org>"), "{mails:?}");
+}
+
+#[tokio::test]
+async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
+    let server = MailServer::start(MailServerConfig {
+        responses: vec!["451 later"],
+        ..MailServerConfig::default()
+    });
+    let events = send(email(server.address), new_notification(7, anna()), false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: false }]);
+    let mails = server.mails();
+    assert_eq!(mails.len(), 2);
+    assert_eq!(header(&mails[0], "Message-ID"), header(&mails[1], "Message-ID"));
+    let server = MailServer::start(MailServerConfig {
+        responses: vec!["550 like spam"],
+        ..MailServerConfig::default()
+    });
+    let events = send(email(server.address), new_notification(7, anna()), false).await;
+    let [DeliveryEvent::Failed { id: 7, reason }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("like spam"), "{reason}");
+    assert_eq!(server.mails().len(), 1);
+}
+
+#[tokio::test]
+async fn an_unresponsive_smtp_connection_times_out_and_is_retried() {
+    let server = MailServer::start(MailServerConfig { silent: 1, ..MailServerConfig::default() });
+    let events = send(email(server.address), new_notification(7, anna()), false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 7, confirmed: false }]);
+    assert_eq!(server.mails().len(), 1);
+}
+
+#[tokio::test]
+async fn delivery_to_an_unreachable_mail_server_expires() {
+    let unreachable = aklight_app::ports::reserve(0).expect("a port");
+    let events =
+        send_all(email(unreachable), short_policy(), vec![new_notification(7, anna())], false)
+            .await;
+    let [DeliveryEvent::Failed { reason, .. }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
+}

@@ -1,0 +1,141 @@
+//! Tests of the lease: the records at a broker that decide which of several consumers with the same
+//! id is active.
+
+mod watchdog;
+
+use aklight_client::{ClientConfig, Producer};
+use aklight_common::clock::SystemClock;
+use aklight_consumer::lease::{Lease, LeaseOutcome};
+use aklight_consumer::status::ConsumerStatus;
+
+use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+
+/// Returns the lease of one of several consumers with the id `c1`. `instance` distinguishes them.
+fn lease(broker: &FakeBroker, instance: &str) -> Lease {
+    let config = ClientConfig::new(vec![broker.address.to_string()], "c1");
+    let (_, status) = tokio::sync::watch::channel(ConsumerStatus::default());
+    Lease::new(&config, "c1", instance, SystemClock::shared(), status).expect("an id")
+}
+
+/// Lease records say which consumer is active. The sequence number of the first lease record is derived from the start
+/// offset of the partition that holds these records. The much higher start offset of another partition must have no
+/// effect.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lease_ignores_the_start_offset_of_other_partitions() {
+    let broker = FakeBroker::start();
+    broker.log().start = 52_500;
+    let mut first = lease(&broker, "first");
+    for _ in 0..3 {
+        assert_eq!(
+            first.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: false }
+        );
+    }
+    first.release().await.expect("ended");
+    let mut second = lease(&broker, "second");
+    for took_over in [true, false] {
+        assert_eq!(
+            second.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over }
+        );
+    }
+    assert_eq!(first.acquire_or_renew().await.expect("a response"), LeaseOutcome::HeldByOther);
+}
+
+/// A consumer sends all its lease renewals over one connection, because each new connection adds a
+/// line to the broker's log.
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_share_a_connection() {
+    let broker = FakeBroker::start();
+    let mut lease = lease(&broker, "first");
+    for _ in 0..3 {
+        assert_eq!(
+            lease.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: false }
+        );
+    }
+    lease.release().await.expect("ended");
+    assert_eq!(broker.log().leases.len(), 4);
+    assert_eq!(broker.log().lease_producers, 1);
+}
+
+/// The record that renews a consumer's lease also says what the consumer watches and what is muted. The web UI shows
+/// this information.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().registrations == 1).await;
+    broker.sample("nas", now_ms(), 5.0);
+    broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#);
+    let until_ms = now_ms() + 3_600_000;
+    let mute =
+        format!(r#"{{"action":"mute","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#);
+    broker.append("actions/alerts", &mute);
+    let newest = || {
+        let record = broker.log().leases.last().map(|(_, payload)| payload.clone());
+        record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
+    };
+    until("it is muted", || newest().is_some_and(|record| record["mutes"][0]["by"] == "anna"))
+        .await;
+    let record = newest().expect("a lease");
+    assert_eq!((&record["machines"], &record["containers"]), (&1.into(), &1.into()), "{record}");
+    assert!(record["rules"].as_u64() > Some(5) && record["channels"][0] == "console", "{record}");
+    consumer.signal(nix::sys::signal::Signal::SIGTERM);
+    consumer.wait();
+    let record = newest().expect("a lease");
+    assert_eq!((&record["state"], &record["value"]), (&"ended".into(), &0.into()));
+}
+
+/// If the broker refuses the records that renew a consumer's lease, the consumer evaluates no samples and reports this
+/// in its log.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().registrations == 1).await;
+    broker.log().refuses_leases = true;
+    until("the error is logged", || consumer.log().contains("ERROR")).await;
+    assert!(
+        consumer.log().contains("alerting paused: cannot renew the lease"),
+        "{}",
+        consumer.log()
+    );
+    broker.sample("web", now_ms(), 5.0);
+    broker.log().refuses_leases = false;
+    until("it resumes", || consumer.log().contains("alerting resumed")).await;
+    consumer.until_line("metrics/docker/web/cpu 5.0 %").await;
+}
+
+/// Another client has used the lease's producer id: for a record of another topic, or with a
+/// sequence number so high that the broker refuses all that the lease could use.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
+    for taken in [2, 1_000_000_000_000_000] {
+        let broker = FakeBroker::start();
+        let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
+        first.acquire_or_renew().await.expect("a lease");
+        let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));
+        let config = ClientConfig::new(vec![broker.address.to_string()], &id);
+        let other = Producer::open(config, taken, SystemClock::shared());
+        other.send("metrics/x", b"consumers/c1", b"1").await.expect("stored");
+        first.acquire_or_renew().await.expect_err("the sequence number is taken");
+        for _ in 0..3 {
+            assert_eq!(
+                first.acquire_or_renew().await.expect("renewed"),
+                LeaseOutcome::Acquired { took_over: false }
+            );
+            assert_eq!(
+                second.acquire_or_renew().await.expect("a response"),
+                LeaseOutcome::HeldByOther
+            );
+        }
+        first.release().await.expect("ended");
+        assert_eq!(
+            second.acquire_or_renew().await.expect("a lease"),
+            LeaseOutcome::Acquired { took_over: true }
+        );
+    }
+}

@@ -1,0 +1,383 @@
+//! Tests of the consumer as users run it: a process that connects to a broker, and that is ended or killed at any time.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use wiremock::matchers::method;
+use wiremock::{Mock, MockServer, ResponseTemplate};
+
+use crate::support::twilio::twilio;
+use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+
+const FIRED: &str = "*** THRESHOLD EXCEEDED ***";
+const RESOLVED: &str = "--- RESOLVED ---";
+const RULES: &str = r#"
+[[rule]]
+name = "hot"
+match = "metrics/docker/+/cpu"
+fire = "> 80"
+clear = "< 70"
+for = "1s"
+"#;
+
+/// Returns, for each offset, how many times the consumer printed the sample with that offset.
+fn offsets(lines: &[String]) -> BTreeMap<u64, usize> {
+    let mut seen = BTreeMap::new();
+    for line in lines {
+        if let Some((_, offset)) = line.split_once("(p0@") {
+            *seen.entry(offset.trim_end_matches(')').parse().expect(line)).or_default() += 1;
+        }
+    }
+    seen
+}
+
+fn state_file(dir: &Path) -> String {
+    std::fs::read_to_string(dir.join("c1.offsets")).unwrap_or_default()
+}
+
+fn processed(dir: &Path, next: u64) -> bool {
+    state_file(dir).contains(&format!("\npartition|0|{next}\n"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut lines = Vec::new();
+    let mut next = 0;
+    for round in 0..4 {
+        let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+        until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+        for _ in 0..25 {
+            next = broker.sample("producer1", now_ms(), 5.0) + 1;
+        }
+        consumer.until_line(&format!("(p0@{})", next - 1)).await;
+        // The samples above may have arrived while the consumer was still subscribing. It acknowledges such samples
+        // only when a later one arrives, so one more is sent.
+        next = broker.sample("producer1", now_ms(), 5.0) + 1;
+        consumer.until_line(&format!("(p0@{})", next - 1)).await;
+        consumer.signal(Signal::SIGTERM);
+        let (status, printed, log) = consumer.wait();
+        assert_eq!(status.code(), Some(0), "round {round}: {log}");
+        lines.extend(printed);
+        assert_eq!(broker.log().acknowledged["c1"], next, "acknowledged at the end: {log}");
+        // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
+        next = broker.sample("producer2", now_ms(), 6.0) + 1;
+    }
+    let seen = offsets(&lines);
+    // Every sample must have been printed except the last one, which was stored after the last consumer had ended.
+    assert_eq!(seen.len() as u64, next - 1, "{seen:?}");
+    assert!(seen.values().all(|times| *times == 1), "{seen:?}");
+    assert!(lines.iter().any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@")));
+    let file = state_file(dir.path());
+    assert!(file.contains("\ntopic|metrics/docker/producer1/cpu|0|"), "{file}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redelivered_records_are_skipped() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    for _ in 0..10 {
+        broker.sample("producer1", now_ms(), 5.0);
+    }
+    until("the state is written", || processed(dir.path(), 10)).await;
+    let mut lines = first.kill();
+    // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
+    // samples again, and the consumer must skip them.
+    broker.log().acknowledged.insert("c1".to_owned(), 0);
+    let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("acknowledged again", || broker.log().acknowledged["c1"] == 10).await;
+    broker.sample("producer1", now_ms(), 5.0);
+    second.until_line("(p0@10)").await;
+    lines.extend(second.kill());
+    let seen = offsets(&lines);
+    assert_eq!(seen.len(), 11);
+    assert!(seen.values().all(|times| *times == 1), "{seen:?}");
+}
+
+/// The times at which the consumer is killed.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum KillPoint {
+    /// The value is beyond the limit of the rule, but not yet for long enough to fire.
+    Pending,
+    /// Twilio has the message about the alert, but its response has not arrived yet.
+    AwaitingResponse,
+    /// The message about the alert is sent, and Twilio's response is in the state file.
+    Sent,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
+    for point in [KillPoint::Pending, KillPoint::AwaitingResponse, KillPoint::Sent] {
+        let slow = if point == KillPoint::AwaitingResponse {
+            Duration::from_secs(8)
+        } else {
+            Duration::ZERO
+        };
+        let (server, bodies) = twilio(slow, Duration::ZERO).await;
+        let uri = server.uri();
+        let env = [
+            ("TWILIO_ACCOUNT_SID", "AC1"),
+            ("TWILIO_AUTH_TOKEN", "geheim"),
+            ("TWILIO_FROM_NUMBER", "+14155238886"),
+            ("TWILIO_TO_NUMBER", "+34600000089"),
+            ("TWILIO_BASE_URL", &uri),
+        ];
+        let broker = FakeBroker::start();
+        let dir = tempfile::tempdir().expect("a directory");
+        let rules = dir.path().join("rules.toml");
+        std::fs::write(&rules, RULES).expect("written");
+        let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
+        let start = || ConsumerProcess::start(&broker, dir.path(), &args, &env);
+
+        let first = start();
+        until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+        let t0 = now_ms() - 5000;
+        broker.sample("web", t0, 90.0);
+        until("the pending state is written", || processed(dir.path(), 1)).await;
+        if point != KillPoint::Pending {
+            broker.sample("web", t0 + 1000, 91.0);
+            until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
+            until("the console notification is removed", || {
+                !state_file(dir.path()).contains("\"console\"")
+            })
+            .await;
+        }
+        if point == KillPoint::Sent {
+            until("Twilio's response is stored", || {
+                state_file(dir.path()).contains("\"sid\":\"SM1\"")
+            })
+            .await;
+        }
+        let mut lines = first.kill();
+
+        let second = start();
+        broker.sample("web", t0 + 1500, 92.0);
+        // The test waits until the message is sent before it ends the alert. If the alert ended
+        // earlier, the consumer would drop the message.
+        until("the alert is sent", || bodies.count_containing(FIRED) == 1).await;
+        broker.sample("web", t0 + 2000, 50.0);
+        until("the end is sent", || bodies.count_containing(RESOLVED) == 1).await;
+        second.until_line(RESOLVED).await;
+        until("recorded", || broker.alert_states("hot").len() >= 3).await;
+        second.signal(Signal::SIGTERM);
+        let (status, printed, log) = second.wait();
+        assert_eq!(status.code(), Some(0), "{log}");
+        lines.extend(printed);
+
+        let count = |banner: &str| lines.iter().filter(|line| line.contains(banner)).count();
+        assert_eq!((count(FIRED), count(RESOLVED)), (1, 1), "{point:?}: {lines:#?}\n{log}");
+        assert_eq!(
+            (bodies.count_containing(FIRED), bodies.count_containing(RESOLVED)),
+            (1, 1),
+            "{point:?}\n{log}"
+        );
+        assert_eq!(broker.alert_states("hot"), ["pending", "firing", "ok"], "{point:?}");
+        assert!(!log.contains("600000089") && !log.contains("geheim"), "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let rules = dir.path().join("rules.toml");
+    std::fs::write(&rules, RULES).expect("written");
+    let consumer = ConsumerProcess::start(
+        &broker,
+        dir.path(),
+        &["--rules", rules.to_str().expect("text")],
+        &[],
+    );
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    std::fs::write(&rules, RULES.replace("fire", "fier")).expect("written");
+    consumer.signal(Signal::SIGHUP);
+    until("the error is logged", || consumer.log().contains("did you mean 'fire'?")).await;
+    let t0 = now_ms() - 5000;
+    broker.sample("web", t0, 90.0);
+    broker.sample("web", t0 + 1000, 90.0);
+    consumer.until_line(FIRED).await;
+    // The rule gets new limits but keeps its name, so it is still firing. The new limits apply from
+    // the next sample on.
+    std::fs::write(&rules, RULES.replace("> 80", "> 99").replace("< 70", "< 95")).expect("written");
+    consumer.signal(Signal::SIGHUP);
+    until("read again", || consumer.log().contains("rules read again")).await;
+    broker.sample("web", t0 + 2000, 90.0);
+    consumer.until_line(RESOLVED).await;
+    assert_eq!(consumer.lines().len(), 2, "one alert and its end: {:?}", consumer.lines());
+}
+
+/// A consumer subscribes to every topic that its rules name. Users need not name the topic again
+/// with `--patterns`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let rules = dir.path().join("rules.toml");
+    let rules_for =
+        |topic: &str| RULES.replace("metrics/docker/+/cpu", topic).replace("for = ", "#");
+    std::fs::write(&rules, rules_for("metrics/shop/orders")).expect("written");
+    let args = ["--rules", rules.to_str().expect("text")];
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &[]);
+    until("registered", || broker.log().registrations == 1).await;
+    broker.append("metrics/shop/orders", r#"{"value":90}"#);
+    consumer.until_line("metrics/shop/orders is 90").await;
+    std::fs::write(&rules, rules_for("rooms/+/heat")).expect("written");
+    consumer.signal(Signal::SIGHUP);
+    until("registered again", || broker.log().registrations == 2).await;
+    broker.append("rooms/kitchen/heat", r#"{"value":90}"#);
+    consumer.until_line("rooms/kitchen/heat is 90").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secret_that_everybody_can_read_is_warned_of_once() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let args = ["--webhook-url", "http://127.0.0.1:9/geheim"];
+    let from_file = dir.path().join("smtp");
+    std::fs::write(&from_file, "").expect("written");
+    let file = ["--smtp-url-file", from_file.to_str().expect("text")];
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &[args, file].concat(), &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    let log = consumer.log();
+    assert_eq!(log.matches("can read --webhook-url in the list of processes").count(), 1, "{log}");
+    assert!(!log.contains("--smtp-url in") && !log.contains("geheim"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    for payload in ["", "no JSON", "{\"ts\":1}", "{\"value\":\"high\"}", "[]"] {
+        broker.append("metrics/docker/web/cpu", payload);
+        broker.append("metrics/docker/web/memory", payload);
+    }
+    broker.sample("web", now_ms(), 7.0);
+    consumer.until_line("metrics/docker/web/cpu 7.0 % (p0@10)").await;
+    consumer.signal(Signal::SIGINT);
+    let (status, lines, log) = consumer.wait();
+    assert_eq!(status.code(), Some(130));
+    assert_eq!(offsets(&lines).len(), 11);
+    assert_eq!(log.matches("cannot be evaluated").count(), 2, "{log}");
+    assert!(log.contains("broken_payloads=10"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupt_file_is_quarantined_and_the_next_start_succeeds() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("c1.offsets"), "\0\0\0").expect("written");
+    let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]).wait();
+    assert_eq!(status.code(), Some(1));
+    assert!(log.contains("was moved to") && log.contains("Start again"), "{log}");
+    let next = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    broker.sample("web", now_ms(), 7.0);
+    next.until_line("(p0@0)").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_log_is_detected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = FakeBroker::start();
+    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    for _ in 0..5 {
+        broker.sample("web", now_ms(), 7.0);
+    }
+    until("the state is written", || processed(dir.path(), 5)).await;
+    first.kill();
+    // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
+    // must notice this.
+    let broker = FakeBroker::start();
+    let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("the new log is detected", || second.log().contains("was its data removed")).await;
+    broker.sample("web", now_ms(), 8.0);
+    second.until_line("web/cpu 8.0 % (p0@0)").await;
+    until("the state is written", || processed(dir.path(), 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = FakeBroker::start();
+    let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
+    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    for n in 0..5 {
+        broker.sample("web", now_ms(), f64::from(n));
+    }
+    until("the state is written", || processed(dir.path(), 5)).await;
+    first.kill();
+    // The next consumer connects to another broker. That broker's replica lags, and there is no leader that knows the
+    // real end of the log. The consumer must not conclude from the short log that the data was deleted.
+    let lagging = FakeBroker::start();
+    lagging.log().leaderless = true;
+    let second = ConsumerProcess::start(&lagging, dir.path(), &["--samples"], &[]);
+    // The consumer requests the end offsets of the partitions twice: once to acquire its lease, and
+    // once to find out which records were stored before its start.
+    until("registered", || lagging.log().registrations > 0).await;
+    until("the end offsets are requested", || lagging.log().cluster_requests > 1).await;
+    for n in 0..6 {
+        lagging.sample("web", now_ms(), f64::from(n));
+    }
+    second.until_line("web/cpu 5.0 % (p0@5)").await;
+    assert_eq!(second.count("web/cpu"), 1, "the first five were processed: {:?}", second.lines());
+    assert!(!second.log().contains("was its data removed"), "{}", second.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_configuration_errors_are_reported_at_once() {
+    let broker = FakeBroker::start();
+    let dir = tempfile::tempdir().expect("a directory");
+    let args = ["--rules", "/nowhere/rules.toml"];
+    let env = [("TWILIO_ACCOUNT_SID", "AC1"), ("TWILIO_FROM_NUMBER", "")];
+    let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
+    let (status, _, log) = consumer.wait();
+    assert_eq!(status.code(), Some(1));
+    assert!(log.contains("/nowhere/rules.toml"), "{log}");
+    assert!(log.contains("TWILIO_AUTH_TOKEN and TWILIO_FROM_NUMBER and TWILIO_TO_NUMBER"), "{log}");
+    let (status, _, log) =
+        ConsumerProcess::start(&broker, dir.path(), &["--patterns", "a/#/b"], &[]).wait();
+    assert_eq!(status.code(), Some(2));
+    assert!(log.contains("'#' must be the last level"), "{log}");
+}
+
+/// As MONITORING.md says, a proxy that is set for the host is also used for webhooks.
+#[tokio::test]
+async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
+    for (no_proxy, uses_proxy) in [("", true), ("127.0.0.1", false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let rules = dir.path().join("rules.toml");
+        std::fs::write(&rules, RULES.replace("for = \"1s\"", "")).expect("written");
+        let (proxy, hook) = (MockServer::start().await, MockServer::start().await);
+        for server in [&proxy, &hook] {
+            let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
+            accept.mount(server).await;
+        }
+        let (proxy_url, hook_url) = (proxy.uri(), hook.uri());
+        let env = [
+            ("HTTP_PROXY", proxy_url.as_str()),
+            ("NO_PROXY", no_proxy),
+            ("AKLIGHT_WEBHOOK_URL", &hook_url),
+        ];
+        let broker = FakeBroker::start();
+        let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
+        let _consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
+        until("registered", || broker.log().registrations > 0).await;
+        broker.sample("web", now_ms(), 90.0);
+        until("sent", || {
+            broker.log().records.iter().any(|(_, payload)| payload.contains("delivered"))
+        })
+        .await;
+        let (by_proxy, direct) = (proxy.received_requests().await, hook.received_requests().await);
+        let counts = (by_proxy.map(|posts| posts.len()), direct.map(|posts| posts.len()));
+        assert_eq!(counts, if uses_proxy { (Some(1), Some(0)) } else { (Some(0), Some(1)) });
+    }
+}

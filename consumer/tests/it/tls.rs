@@ -1,0 +1,215 @@
+//! Tests of a mail server and a webhook with TLS. The consumer runs as a process, and its
+//! environment names the certificate authorities that it trusts.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+use crate::support::certificate::{Certificate, certificate};
+use crate::support::mail::{MailServer, MailServerConfig, TlsMode};
+use crate::support::{ConsumerProcess, FakeBroker, now_ms, until};
+
+const RULES: &str = r#"
+[[rule]]
+name = "hot"
+match = "metrics/docker/+/cpu"
+fire = "> 80"
+notify = ["email", "webhook"]
+"#;
+
+/// A function that turns the socket address of a mail server into the URL that a user would write.
+/// The form of the URL selects how the connection is protected, for example by STARTTLS.
+type UrlBuilder = fn(SocketAddr) -> String;
+
+const TLS: UrlBuilder = |at| format!("smtps://localhost:{}", at.port());
+const STARTTLS: UrlBuilder = |at| format!("smtp://localhost:{}?tls=required", at.port());
+
+/// Starts a consumer that trusts the certificate authority in `pem`, and causes an alert.
+async fn start_with_alert(dir: &Path, pem: &str, channel: &[(&str, &str)]) -> ConsumerProcess {
+    let (rules, roots) = (dir.join("rules.toml"), dir.join("roots.pem"));
+    std::fs::write(&rules, RULES).expect("written");
+    std::fs::write(&roots, pem).expect("written");
+    let broker = FakeBroker::start();
+    let mut env = vec![("SSL_CERT_FILE", roots.to_str().expect("text"))];
+    env.extend(channel);
+    let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
+    let consumer = ConsumerProcess::start(&broker, &dir.join("offsets"), &args, &env);
+    until("registered", || broker.log().registrations > 0).await;
+    broker.sample("web", now_ms(), 90.0);
+    consumer
+}
+
+fn smtp_env(url: &str) -> [(&str, &str); 3] {
+    [
+        ("AKLIGHT_SMTP_URL", url),
+        ("AKLIGHT_SMTP_FROM", "alerts@example.org"),
+        ("AKLIGHT_SMTP_TO", "anna@example.org"),
+    ]
+}
+
+fn tls_modes(certificate: &Certificate) -> [(UrlBuilder, TlsMode); 2] {
+    let config = || Arc::clone(&certificate.config);
+    [(TLS, TlsMode::Tls(config())), (STARTTLS, TlsMode::StartTls(config()))]
+}
+
+#[tokio::test]
+async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
+    let certificate = certificate();
+    for (address, tls_mode) in tls_modes(&certificate) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server =
+            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let url = address(server.address);
+        let consumer = start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        until(&format!("a mail by {url}: {}", consumer.log()), || !server.mails().is_empty()).await;
+        assert!(server.mails()[0].contains("FIRING"), "{:?}", server.mails());
+    }
+}
+
+#[tokio::test]
+async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
+    let (trusted, other) = (certificate(), certificate());
+    for (address, tls_mode) in tls_modes(&other) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server =
+            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let url = address(server.address);
+        let consumer = start_with_alert(dir.path(), &trusted.pem, &smtp_env(&url)).await;
+        consumer.until_line("the mail server shows a certificate that is not trusted").await;
+        assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
+        // An alert that no channel can deliver is printed on the console.
+        consumer.until_line("*** THRESHOLD EXCEEDED ***").await;
+        assert!(server.mails().is_empty());
+    }
+}
+
+/// An attacker who removes STARTTLS from the connection must not be able to read the e-mail.
+#[tokio::test]
+async fn a_mail_that_needs_starttls_does_not_go_without_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let server = MailServer::start(MailServerConfig::default());
+    let url = STARTTLS(server.address);
+    let consumer = start_with_alert(dir.path(), &certificate().pem, &smtp_env(&url)).await;
+    consumer.until_line("STARTTLS is not supported").await;
+    assert!(server.mails().is_empty());
+}
+
+#[tokio::test]
+async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise() {
+    let certificate = certificate();
+    let starttls = || TlsMode::StartTls(Arc::clone(&certificate.config));
+    for (scheme, query, tls_mode, error) in [
+        ("smtp", "", starttls(), None),
+        ("smtp", "", TlsMode::Plain, Some("?tls=opportunistic")),
+        ("smtp", "?tls=opportunistic", TlsMode::Plain, None),
+        ("smtps", "", starttls(), Some("write smtp://")),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server =
+            MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
+        let url = format!("{scheme}://ann:geheim@localhost:{}{query}", server.address.port());
+        let consumer = start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
+        match error {
+            None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
+            Some(advice) => {
+                assert!(server.mails().is_empty(), "{url}");
+                assert_eq!(consumer.count(advice), 1, "{:?}", consumer.lines());
+            }
+        }
+        assert!(consumer.count("geheim") == 0 && !consumer.log().contains("geheim"));
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_address_is_reported_without_its_credentials() {
+    let twilio = [
+        ("TWILIO_ACCOUNT_SID", "AC1"),
+        ("TWILIO_AUTH_TOKEN", "geheim"),
+        ("TWILIO_FROM_NUMBER", "+14155238886"),
+        ("TWILIO_TO_NUMBER", "+34600000089"),
+        ("TWILIO_BASE_URL", "htps://AC1:geheim@h"),
+    ];
+    let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/geheim?to=a+https://b")];
+    let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/geheim")];
+    // The slash ends the host, so the rest of the password would be sent in the greeting.
+    let mail = smtp_env("smtp://localhost:25/geheim@h");
+    for env in [&twilio[..], &webhook, &heartbeat, &mail] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let consumer = ConsumerProcess::start(&FakeBroker::unreachable(), dir.path(), &[], env);
+        until(&format!("{env:?} is refused"), || consumer.log().contains("Error")).await;
+        let (_, _, log) = consumer.wait();
+        assert!(!log.contains("geheim"), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn a_webhook_is_trusted_only_with_the_configured_ca() {
+    let (trusted, other) = (certificate(), certificate());
+    for (pem, is_trusted) in [(&trusted.pem, true), (&other.pem, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (address, posts) = tls_webhook(Arc::clone(&trusted.config));
+        let url = format!("https://localhost:{}/geheim", address.port());
+        let channel = [("AKLIGHT_WEBHOOK_URL", url.as_str())];
+        let consumer = start_with_alert(dir.path(), pem, &channel).await;
+        if is_trusted {
+            until("a post", || posts.load(Ordering::SeqCst) > 0).await;
+        } else {
+            consumer.until_line("the webhook shows a certificate that is not trusted").await;
+            assert_eq!(posts.load(Ordering::SeqCst), 0);
+        }
+    }
+}
+
+/// Root certificates that cannot be read are reported at startup, and not only when the first alert fires.
+#[tokio::test]
+async fn unreadable_root_certificates_are_reported_at_startup() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let env = [("SSL_CERT_FILE", "/nowhere/roots.pem"), ("AKLIGHT_WEBHOOK_URL", "https://h/")];
+    let env = [&env[..], &smtp_env("smtps://h")].concat();
+    let broker = FakeBroker::start();
+    let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &[], &env).wait();
+    assert!(!status.success());
+    for part in ["cannot set up TLS for the mail server", "cannot set up HTTPS", "SSL_CERT_FILE"] {
+        assert!(log.contains(part), "{part}: {log}");
+    }
+}
+
+/// Starts a webhook with TLS. Returns its address and a counter of the POSTs that it accepts.
+fn tls_webhook(config: Arc<ServerConfig>) -> (SocketAddr, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let posts = Arc::new(AtomicUsize::new(0));
+    let accepted = Arc::clone(&posts);
+    std::thread::spawn(move || {
+        for tcp in listener.incoming().flatten() {
+            let connection = ServerConnection::new(Arc::clone(&config)).expect("a connection");
+            if handle_post(BufReader::new(StreamOwned::new(connection, tcp))).is_some() {
+                accepted.fetch_add(1, Ordering::SeqCst);
+            }
+        }
+    });
+    (address, posts)
+}
+
+/// Reads a POST and responds it.
+fn handle_post(mut stream: BufReader<impl Read + Write>) -> Option<()> {
+    let mut length = 0;
+    loop {
+        let mut line = String::new();
+        stream.read_line(&mut line).ok().filter(|read| *read > 0)?;
+        if let Some(text) = line.to_lowercase().strip_prefix("content-length:") {
+            length = text.trim().parse().ok()?;
+        }
+        if line.trim().is_empty() {
+            break;
+        }
+    }
+    stream.read_exact(&mut vec![0; length]).ok()?;
+    let ok = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+    stream.get_mut().write_all(ok).and_then(|()| stream.get_mut().flush()).ok()
+}

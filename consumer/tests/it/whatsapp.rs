@@ -1,0 +1,428 @@
+//! Tests of messages by WhatsApp, with a fake Twilio server that works, fails or hangs.
+
+use std::time::{Duration, Instant};
+
+use aklight_common::clock::SystemClock;
+use aklight_consumer::alerts::dead_letter::{DeadLetter, DeadLetterFile};
+use aklight_consumer::alerts::{Alert, Destination, PendingNotification};
+use aklight_consumer::notify::notifier::Notifier;
+use aklight_consumer::notify::sender::{
+    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
+};
+use aklight_consumer::notify::whatsapp::{Twilio, TwilioArgs, TwilioSettings};
+use aklight_consumer::retry::resend;
+use serde_json::json;
+use tokio::sync::mpsc;
+use wiremock::matchers::{method, path, path_regex, query_param};
+use wiremock::{Mock, MockServer, Request, ResponseTemplate};
+
+const MESSAGES: &str = "/2010-04-01/Accounts/AC1/Messages.json";
+const ANNA: &str = "whatsapp:+34600000089";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// A timeout that no test reaches unless something hangs, even on a busy host.
+const LONG: Duration = Duration::from_secs(20);
+
+fn test_policy() -> RetryPolicy {
+    RetryPolicy {
+        connect_timeout: Duration::from_secs(2),
+        request_timeout: REQUEST_TIMEOUT,
+        backoff_initial: Duration::from_millis(10),
+        backoff_max: Duration::from_millis(40),
+
+        breaker_failures: 3,
+        breaker_open: Duration::from_millis(400),
+        breaker_open_max: Duration::from_secs(2),
+        status_polls: vec![Duration::from_millis(20); 2],
+        fallback_after: Duration::from_secs(60),
+        age_max: Duration::from_secs(60),
+    }
+}
+
+fn settings(base_url: &str, content_sid: Option<&str>) -> TwilioSettings {
+    TwilioArgs {
+        twilio_account_sid: Some("AC1".to_owned()),
+        twilio_auth_token: "geheim".parse().ok(),
+        twilio_from_number: Some("+14155238886".to_owned()),
+        twilio_to_number: Some("+34600000089".to_owned()),
+        twilio_content_sid: content_sid.map(str::to_owned),
+        twilio_base_url: Some(base_url.to_owned()),
+        whatsapp_per_minute: 4800,
+        ..TwilioArgs::default()
+    }
+    .resolve()
+    .expect("valid")
+    .expect("set")
+}
+
+fn new_notification(id: u64) -> PendingNotification {
+    let alert = Alert {
+        // Each message is about a different alert. Otherwise a later message would update an earlier
+        // message that still waits to be sent.
+        topic: format!("metrics/docker/web{id}/cpu"),
+        value: 93.14,
+        limit: "> 80".to_owned(),
+        since_ms: Some(1_795_229_527_000),
+        at_ms: 1_795_229_532_900,
+        rule: "cpu-high".to_owned(),
+        ..Alert::example()
+    };
+    PendingNotification::new(id, Destination::WhatsApp { to: ANNA.to_owned() }, alert)
+}
+
+/// Passes messages to the task that sends messages. Returns the events that the task reports, in order.
+async fn send(
+    settings: TwilioSettings,
+    policy: RetryPolicy,
+    notifications: Vec<PendingNotification>,
+    maybe_sent: bool,
+) -> Vec<DeliveryEvent> {
+    let clock = SystemClock::shared();
+    let twilio = Notifier::Twilio(Twilio::new(settings, &policy, clock.clone()).expect("a client"));
+    let (requests_tx, queue) = mpsc::channel(16);
+    let (events_in, mut events) = mpsc::channel(16);
+    tokio::spawn(NotificationSender::new("c1", twilio, policy, clock).run(queue, events_in));
+    for notification in notifications {
+        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
+    }
+    drop(requests_tx);
+    let mut seen = Vec::new();
+    let all = async {
+        while let Some(event) = events.recv().await {
+            seen.push(event);
+        }
+    };
+    tokio::time::timeout(LONG, all).await.expect("the sender finishes");
+    seen
+}
+
+fn accepted() -> ResponseTemplate {
+    ResponseTemplate::new(201)
+        .set_body_json(json!({"sid": "SM1", "status": "queued", "error_code": null}))
+}
+
+fn refused(status: u16, code: u32) -> ResponseTemplate {
+    ResponseTemplate::new(status)
+        .set_body_json(json!({"code": code, "message": "no", "status": status}))
+}
+
+/// Starts a fake Twilio server. It sends `responses` to the first POSTs, one each, and accepts all later ones. It
+/// reports accepted messages as delivered. Its list of messages is empty.
+async fn twilio(responses: Vec<ResponseTemplate>) -> MockServer {
+    let server = MockServer::start().await;
+    for (n, response) in responses.into_iter().enumerate() {
+        let priority = u8::try_from(n + 1).expect("few");
+        let post = Mock::given(method("POST")).and(path(MESSAGES)).respond_with(response);
+        post.up_to_n_times(1).with_priority(priority).mount(&server).await;
+    }
+    Mock::given(method("POST"))
+        .and(path(MESSAGES))
+        .respond_with(accepted())
+        .with_priority(100)
+        .mount(&server)
+        .await;
+    let delivered = json!({"sid": "SM1", "status": "delivered", "error_code": null});
+    Mock::given(method("GET"))
+        .and(path_regex("/Messages/SM.*[.]json$"))
+        .respond_with(ResponseTemplate::new(200).set_body_json(delivered))
+        .with_priority(100)
+        .mount(&server)
+        .await;
+    Mock::given(method("GET"))
+        .and(path(MESSAGES))
+        .respond_with(ResponseTemplate::new(200).set_body_json(json!({"messages": []})))
+        .with_priority(100)
+        .mount(&server)
+        .await;
+    server
+}
+
+async fn posts(server: &MockServer) -> Vec<Request> {
+    let requests = server.received_requests().await.expect("recorded");
+    requests.into_iter().filter(|request| request.method.as_str() == "POST").collect()
+}
+
+async fn lookups(server: &MockServer) -> Vec<Request> {
+    let requests = server.received_requests().await.expect("recorded");
+    requests
+        .into_iter()
+        .filter(|r| r.method.as_str() == "GET" && r.url.path() == MESSAGES)
+        .collect()
+}
+
+fn form(request: &Request) -> std::collections::BTreeMap<String, String> {
+    let body = String::from_utf8(request.body.clone()).expect("text");
+    reqwest::Url::parse(&format!("http://x/?{body}"))
+        .expect("a form")
+        .query_pairs()
+        .into_owned()
+        .collect()
+}
+
+fn delivered_events(sid: &str, id: u64) -> Vec<DeliveryEvent> {
+    vec![
+        DeliveryEvent::Accepted { id, sid: sid.to_owned() },
+        DeliveryEvent::Delivered { id, confirmed: true },
+    ]
+}
+
+#[tokio::test]
+async fn an_alert_is_one_post_with_the_right_fields() {
+    let server = twilio(vec![]).await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    assert_eq!(events, delivered_events("SM1", 7));
+    let posts = posts(&server).await;
+    assert_eq!(posts.len(), 1);
+    let fields = form(&posts[0]);
+    assert_eq!(fields.len(), 3);
+    assert_eq!(fields["To"], ANNA);
+    assert_eq!(fields["From"], "whatsapp:+14155238886");
+    assert!(fields["Body"].starts_with("*** THRESHOLD EXCEEDED ***\ncpu-high (critical)\n"));
+    assert!(fields["Body"].contains("web7: memory use is 93.1 %, limit > 80"));
+    assert!(fields["Body"].ends_with("[c1-7 2026-11-21T02:52:12Z]"));
+    // The header holds the account and the token in Base64: `AC1:geheim`.
+    assert_eq!(posts[0].headers["authorization"], "Basic QUMxOmdlaGVpbQ==");
+    assert_eq!(posts[0].headers["content-type"], "application/x-www-form-urlencoded");
+}
+
+#[tokio::test]
+async fn status_429_waits_for_retry_after() {
+    let response = refused(429, 20429).insert_header("Retry-After", "1");
+    let server = twilio(vec![response]).await;
+    let started = Instant::now();
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
+    assert_eq!(events, delivered_events("SM1", 1));
+    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
+    assert_eq!(posts(&server).await.len(), 2);
+}
+
+#[tokio::test]
+async fn transient_failures_are_retried() {
+    for response in [refused(500, 20500), refused(503, 0), refused(400, 63018), refused(429, 20429)]
+    {
+        let server = twilio(vec![response]).await;
+        let events =
+            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
+                .await;
+        assert_eq!(events, delivered_events("SM1", 1));
+        assert_eq!(posts(&server).await.len(), 2);
+        assert_eq!(lookups(&server).await.len(), 0, "nothing was in doubt");
+    }
+}
+
+/// A proxy between the consumer and Twilio timed out, so Twilio may have the message. The consumer looks it up before
+/// it sends it again.
+#[tokio::test]
+async fn a_gateway_timeout_causes_a_lookup() {
+    for status in [408, 504] {
+        let server = twilio(vec![refused(status, 0)]).await;
+        let events =
+            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
+                .await;
+        assert_eq!(events, delivered_events("SM1", 1), "{status}");
+        assert_eq!((lookups(&server).await.len(), posts(&server).await.len()), (1, 2), "{status}");
+    }
+}
+
+#[tokio::test]
+async fn a_permanent_failure_is_not_retried() {
+    for (status, code) in [(400, 21211), (401, 20003), (400, 63007), (418, 12345)] {
+        let server = twilio(vec![refused(status, code)]).await;
+        let events =
+            send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false)
+                .await;
+        let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+        assert!(reason.contains(&code.to_string()), "{reason}");
+        assert_eq!(posts(&server).await.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn outside_the_window_the_template_is_used_and_remembered() {
+    let server = twilio(vec![refused(400, 63016)]).await;
+    let settings = settings(&server.uri(), Some("HX1"));
+    let events =
+        send(settings, test_policy(), vec![new_notification(1), new_notification(2)], false).await;
+    let delivered = events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count();
+    assert_eq!(delivered, 2, "{events:?}");
+    let posts = posts(&server).await;
+    assert_eq!(posts.len(), 3);
+    assert!(form(&posts[0]).contains_key("Body"));
+    for post in &posts[1..] {
+        let fields = form(post);
+        assert!(!fields.contains_key("Body"), "{fields:?}");
+        assert_eq!(fields["ContentSid"], "HX1");
+        let variables: serde_json::Value =
+            serde_json::from_str(&fields["ContentVariables"]).expect("JSON");
+        assert_eq!((&variables["1"], &variables["2"]), (&json!("FIRING"), &json!("cpu-high")));
+    }
+}
+
+#[tokio::test]
+async fn outside_the_window_without_a_template_delivery_fails_with_a_hint() {
+    let server = twilio(vec![refused(400, 63016)]).await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
+    let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("63016") && reason.contains("TWILIO_CONTENT_SID"), "{reason}");
+    assert_eq!(posts(&server).await.len(), 1);
+}
+
+#[tokio::test]
+async fn accepted_is_not_yet_delivered() {
+    let server = twilio(vec![]).await;
+    let failed = json!({"sid": "SM1", "status": "undelivered", "error_code": 63016});
+    Mock::given(method("GET"))
+        .and(path("/2010-04-01/Accounts/AC1/Messages/SM1.json"))
+        .respond_with(ResponseTemplate::new(200).set_body_json(failed))
+        .up_to_n_times(1)
+        .with_priority(1)
+        .mount(&server)
+        .await;
+    let settings = settings(&server.uri(), Some("HX1"));
+    let events = send(settings, test_policy(), vec![new_notification(1)], false).await;
+    assert_eq!(events.last(), Some(&DeliveryEvent::Delivered { id: 1, confirmed: true }));
+    let posts = posts(&server).await;
+    assert_eq!(posts.len(), 2);
+    assert!(form(&posts[1]).contains_key("ContentSid"));
+}
+
+#[tokio::test]
+async fn after_a_hang_a_message_that_went_through_is_not_sent_again() {
+    let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
+    let found = json!({"messages": [
+        {"sid": "SM8", "status": "sent", "error_code": null, "body": "other [c1-77 2026-11-21T02:52:12Z]"},
+        {"sid": "SM9", "status": "sent", "error_code": null, "body": "x\n[c1-7 2026-11-21T02:52:12Z]"},
+    ]});
+    Mock::given(method("GET"))
+        .and(path(MESSAGES))
+        .and(query_param("To", ANNA))
+        .and(query_param("From", "whatsapp:+14155238886"))
+        .and(query_param("DateSent>", "2026-11-21"))
+        .respond_with(ResponseTemplate::new(200).set_body_json(found))
+        .with_priority(1)
+        .mount(&server)
+        .await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    assert_eq!(events, delivered_events("SM9", 7));
+    assert_eq!(posts(&server).await.len(), 1);
+}
+
+#[tokio::test]
+async fn after_a_hang_a_message_that_was_lost_is_sent_again() {
+    let server = twilio(vec![accepted().set_delay(REQUEST_TIMEOUT * 3)]).await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], false).await;
+    assert_eq!(events, delivered_events("SM1", 7));
+    assert_eq!(lookups(&server).await.len(), 1);
+    assert_eq!(posts(&server).await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_notification_in_doubt_is_looked_up_first() {
+    let server = twilio(vec![]).await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], true).await;
+    assert_eq!(events, delivered_events("SM1", 7));
+    let received: Vec<_> = server.received_requests().await.expect("recorded");
+    let methods: Vec<_> = received.iter().map(|request| request.method.as_str()).collect();
+    assert_eq!(methods, ["GET", "POST", "GET"]);
+    // If Twilio's id of a message is known, only the status of the message is requested.
+    let with_sid = PendingNotification { sid: Some("SM5".to_owned()), ..new_notification(8) };
+    let events = send(settings(&server.uri(), None), test_policy(), vec![with_sid], true).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 8, confirmed: true }]);
+    assert_eq!(posts(&server).await.len(), 1);
+}
+
+#[tokio::test]
+async fn the_breaker_opens_blocks_requests_and_closes_again() {
+    let server = twilio(vec![refused(500, 0), refused(500, 0), refused(500, 0)]).await;
+    let notifications = vec![new_notification(1), new_notification(2), new_notification(3)];
+    let started = Instant::now();
+    let events = send(settings(&server.uri(), None), test_policy(), notifications, false).await;
+    let delivered = events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count();
+    assert_eq!(delivered, 3, "{events:?}");
+    assert!(started.elapsed() >= Duration::from_millis(400), "open for {:?}", started.elapsed());
+    // Six requests are expected: three that fail, and three that succeed. None may be sent in between, while the
+    // circuit breaker is open.
+    assert_eq!(posts(&server).await.len(), 6);
+}
+
+#[tokio::test]
+async fn delivery_to_an_unreachable_twilio_expires() {
+    // No server listens on this address, so every attempt to send fails, until the message is too old and is given up.
+    let address = aklight_app::ports::reserve(0).expect("a port");
+    let base_url = format!("http://{address}");
+    let age_max = Duration::from_millis(200);
+    let policy = RetryPolicy { age_max, breaker_failures: 100, ..test_policy() };
+    let events = send(settings(&base_url, None), policy, vec![new_notification(1)], false).await;
+    let [DeliveryEvent::Failed { id: 1, reason }] = &events[..] else { panic!("{events:?}") };
+    assert!(reason.contains("given up after") && reason.contains("refused"), "{reason}");
+}
+
+/// The consumer reads only the beginning of a very long reply, so that the reply cannot fill its memory. The HTTP
+/// status indicates that Twilio accepted the message, so the consumer treats the message as sent.
+#[tokio::test]
+async fn an_oversized_response_is_not_read_completely() {
+    let long = json!({"sid": "SM1", "status": "queued", "filler": "x".repeat(5 << 20)});
+    let server = twilio(vec![ResponseTemplate::new(201).set_body_json(long)]).await;
+    let events =
+        send(settings(&server.uri(), None), test_policy(), vec![new_notification(1)], false).await;
+    assert_eq!(events, [DeliveryEvent::Delivered { id: 1, confirmed: false }]);
+}
+
+#[tokio::test]
+async fn the_rate_limit_spaces_messages_after_the_first_few() {
+    let server = twilio(vec![]).await;
+    let mut settings = settings(&server.uri(), None);
+    // With this limit, the first five messages are sent at once, and then one message every half
+    // second.
+    settings.per_minute = 120;
+    let started = Instant::now();
+    let events =
+        send(settings, test_policy(), (1..=7).map(new_notification).collect(), false).await;
+    assert_eq!(events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count(), 7);
+    assert!(started.elapsed() >= Duration::from_millis(900), "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn dead_letters_are_sent_again_and_those_that_fail_stay() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let dead_letter_file = DeadLetterFile::new(dir.path());
+    for id in [1, 2] {
+        let dead_letter = DeadLetter {
+            at: "2026-11-21T02:52:07Z".to_owned(),
+            consumer: "c1".to_owned(),
+            reason: "63016".to_owned(),
+            notification: new_notification(id),
+        };
+        dead_letter_file.append(&dead_letter).expect("kept");
+    }
+    let server = twilio(vec![accepted(), refused(400, 21211)]).await;
+    let dead_letters = dead_letter_file.take().expect("taken");
+    let clock = SystemClock::shared();
+    let settings = settings(&server.uri(), None);
+    let twilio = Twilio::new(settings, &test_policy(), clock.clone()).expect("a client");
+    let notifiers = [Notifier::Twilio(twilio)];
+    let failed =
+        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock.clone()).await;
+    assert_eq!(failed.expect("kept"), 1);
+    dead_letter_file.remove_taken().expect("forgotten");
+    // Twilio refused the second message again, so that message was kept as a dead letter with the
+    // new reason. This time Twilio accepts it.
+    let dead_letters = dead_letter_file.take().expect("taken");
+    assert_eq!(dead_letters.len(), 1);
+    assert_eq!(dead_letters[0].notification.id, 2);
+    assert!(dead_letters[0].reason.contains("21211"), "{}", dead_letters[0].reason);
+    assert_eq!(
+        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock)
+            .await
+            .expect("sent"),
+        0
+    );
+    dead_letter_file.remove_taken().expect("forgotten");
+    assert_eq!(dead_letter_file.take().expect("taken"), []);
+    assert_eq!(posts(&server).await.len(), 3);
+}

@@ -1,0 +1,8 @@
+//! What AKLight's programs share: settings from flags, variables and files, logging, and safe handling of files and
+//! ports.
+
+pub mod atomic_file;
+pub mod file_mode;
+pub mod logging;
+pub mod ports;
+pub mod settings;

@@ -1,0 +1,135 @@
+//! Finds out which consumers are working, from the records that they write to `consumers/{id}`.
+//!
+//! A consumer writes a record every four seconds. The time of its newest record shows whether the
+//! consumer is still working. An old timestamp may also mean that the consumer's clock is slow, so in
+//! that case the program waits a few seconds for a newer record.
+
+use std::time::Duration;
+
+use aklight_client::{Client, Message};
+use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_common::{Offset, Pattern};
+use aklight_consumer::notify::format::format_time;
+use serde_json::Value;
+
+use crate::output::printable;
+
+/// A consumer that has written no status record for this long counts as not working. The limit allows for one or two
+/// failed attempts to write.
+pub const STALE_AFTER_MS: u64 = 20_000;
+
+/// How long to wait for a new record from a consumer that seems silent. Its last record may look old only because its
+/// clock is wrong.
+const WAIT_MAX: Duration = Duration::from_secs(6);
+
+/// A consumer, as described by its newest record.
+#[derive(Debug, Clone)]
+pub struct ConsumerStatus {
+    /// The consumer's name.
+    pub id: String,
+    /// Whether the consumer is working now.
+    pub is_active: bool,
+    /// Whether a user has removed the consumer from monitoring ("forgotten" it).
+    pub forgotten: bool,
+    /// The consumer's newest record.
+    pub record: Value,
+    offset: Offset,
+}
+
+impl ConsumerStatus {
+    /// Parses a status record that a consumer wrote to `consumers/{id}`. Returns `None` for any other record.
+    pub fn from_message(message: &Message, now_ms: u64) -> Option<Self> {
+        let id = message.topic.as_str().strip_prefix("consumers/")?.to_owned();
+        let record: Value = serde_json::from_slice(&message.payload).ok()?;
+        let is_recent =
+            record["ts"].as_u64().is_some_and(|ts| ts.abs_diff(now_ms) <= STALE_AFTER_MS);
+        let is_active = record["state"] == "working" && is_recent;
+        let forgotten = record["state"] == "forgotten";
+        Some(Self { id, is_active, forgotten, record, offset: message.offset })
+    }
+
+    /// Updates whether the consumer counts as working. `seen_recently` is whether a status record from the consumer
+    /// arrived recently, by the caller's clock. The record's own timestamp, which comes from the consumer's clock, is
+    /// ignored.
+    pub fn with_liveness(self, seen_recently: bool) -> Self {
+        let is_active = seen_recently && self.record["state"] == "working";
+        Self { is_active, ..self }
+    }
+
+    /// Describes what an active consumer monitors and its notification channels, or since when it has been inactive.
+    pub fn describe(&self) -> String {
+        let Self { id, record, .. } = self;
+        let id = printable(id.as_bytes());
+        if !self.is_active {
+            let last = record["ts"].as_u64().map_or_else(|| "?".to_owned(), format_time);
+            let ended = if record["state"] == "ended" { "has not run" } else { "has been silent" };
+            return format!("Alerting inactive: {id} {ended} since {last}");
+        }
+        let count = |field: &str, noun: &str| match record[field].as_u64().unwrap_or_default() {
+            1 => format!("1 {noun}"),
+            count => format!("{count} {noun}s"),
+        };
+        let channels =
+            record["channels"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let channels: Vec<_> = channels.map(|name| printable(name.as_bytes())).collect();
+        format!(
+            "Alerting active: {id}, {} on {}, {}; channels: {}",
+            count("containers", "container"),
+            count("machines", "host"),
+            count("rules", "rule"),
+            channels.join(", ")
+        )
+    }
+
+    /// Returns the mutes that the consumer reports. A mute suppresses the notifications of some alerts for a time. Each
+    /// has a rule, topics, an end time, a user and a reason.
+    pub fn mutes(&self) -> impl Iterator<Item = &Value> {
+        self.record["mutes"].as_array().into_iter().flatten()
+    }
+}
+
+/// Formats a mute as one line: its end, the user, the rule, the topics and the reason.
+pub fn format_mute(mute: &Value) -> String {
+    let text = |field: &str| printable(mute[field].as_str().unwrap_or_default().as_bytes());
+    let rule = match text("rule") {
+        rule if rule == "+" => "every rule".to_owned(),
+        rule => rule,
+    };
+    let reason = match text("reason") {
+        reason if reason.is_empty() => reason,
+        reason => format!(" ({reason})"),
+    };
+    let until = mute["until"].as_u64().map(format_time).unwrap_or_default();
+    format!("Muted until {until} by {}: {rule} for {}{reason}", text("by"), text("match"))
+}
+
+/// The message that is shown if no consumer is working.
+pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
+
+/// Reads the state of all consumers. If a consumer seems silent, waits a few seconds for its next record.
+pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
+    let clock = SystemClock::new();
+    let pattern = Pattern::new("consumers/+")?;
+    let start_ms = clock.monotonic_ms();
+    let mut first: Option<Vec<ConsumerStatus>> = None;
+    loop {
+        let now_ms = clock.wall_ms();
+        let messages = client.last(&pattern).await?;
+        let mut found: Vec<_> = messages
+            .iter()
+            .filter_map(|message| ConsumerStatus::from_message(message, now_ms))
+            .collect();
+        for consumer in &mut found {
+            let before = first.iter().flatten().find(|before| before.id == consumer.id);
+            let has_advanced = before.is_some_and(|before| before.offset < consumer.offset);
+            consumer.is_active |= has_advanced && consumer.record["state"] == "working";
+        }
+        let in_doubt = found.iter().any(|it| !it.is_active && it.record["state"] == "working");
+        let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
+        if !in_doubt || u128::from(waited_ms) >= WAIT_MAX.as_millis() {
+            return Ok(found);
+        }
+        first.get_or_insert(found);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}

@@ -1,0 +1,15 @@
+//! What the commands of `aklight`, `aklight top` and `aklight-chaos` share: the flags that name brokers and credentials,
+//! output formats, and child processes.
+
+pub mod child;
+pub mod cluster_view;
+pub mod connect;
+pub mod consumer_status;
+pub mod findings;
+pub mod http;
+pub mod jobs_program;
+pub mod log_check;
+pub mod login;
+pub mod merge_reader;
+pub mod output;
+pub mod startup;

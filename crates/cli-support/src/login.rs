@@ -1,0 +1,109 @@
+//! How a command logs in: with the flags of every client, or with the cluster's secret.
+//!
+//! The key `root` and the cluster's certificate authority are derived from the secret. On a broker's own host no
+//! flag is needed: a command looks for the secret in the usual data directories. It uses such a secret only if a broker
+//! at a loopback address shows a certificate that was issued from that secret. So the key `root` never reaches another
+//! program, and a secret that another cluster has left behind does no harm.
+
+use std::path::PathBuf;
+
+use aklight_app::settings::{dir_from_env, state_dir};
+use aklight_auth::{ROOT, SECRET_FILE, Secrets};
+use aklight_client::{ClientConfig, ClientError, Login, LoginArgs, can_connect};
+use anyhow::{Context, ensure};
+use clap::Args;
+use tokio::net::lookup_host;
+
+/// The advice that is shown to the user after a failed login.
+pub const LOGIN_HINT: &str = "Give a key with --key-file FILE or AKLIGHT_KEY, and the cluster's certificate with \
+--ca FILE; or give --cluster-secret-file FILE. On a broker's own host, no flag is needed if the secret is in the \
+default data directory and you may read it.";
+
+/// The flags with which a command logs in.
+#[derive(Debug, Clone, Args)]
+pub struct CommandLoginArgs {
+    #[command(flatten)]
+    client: LoginArgs,
+    /// The cluster's secret, which gives the key root and the certificate authority [default: the secret of a broker on
+    /// this host]
+    #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE", help_heading = "Login")]
+    cluster_secret_file: Option<PathBuf>,
+}
+
+impl CommandLoginArgs {
+    /// Returns the login for the brokers at these addresses. `--key` and `--ca` take precedence over a secret.
+    pub async fn resolve(&self, addresses: &[String]) -> anyhow::Result<Login> {
+        let explicit = self.client.login();
+        match self.secrets()? {
+            Some(secrets) => Ok(with_secret(explicit, &secrets)),
+            None if explicit.is_empty() => {
+                Ok(from_local_secret(addresses).await.unwrap_or(explicit))
+            }
+            None => Ok(explicit),
+        }
+    }
+
+    /// Returns the secrets that `--cluster-secret-file` names, if the flag is given.
+    pub fn secrets(&self) -> anyhow::Result<Option<Secrets>> {
+        let Some(file) = &self.cluster_secret_file else { return Ok(None) };
+        let missing = || format!("--cluster-secret-file {} does not exist", file.display());
+        Secrets::read(file)?.with_context(missing).map(Some)
+    }
+}
+
+fn with_secret(login: Login, secrets: &Secrets) -> Login {
+    login.or_key(secrets.key(ROOT, 0)).or_ca_pem(secrets.ca_certificates_pem())
+}
+
+/// Derives a login from a cluster secret that is stored on this host. Returns `None` unless all `addresses` are
+/// loopback addresses and one of these brokers uses that secret.
+async fn from_local_secret(addresses: &[String]) -> Option<Login> {
+    let found = find_secrets().ok()?;
+    for address in addresses {
+        lookup_host(address).await.ok()?.all(|it| it.ip().is_loopback()).then_some(())?;
+    }
+    for address in addresses {
+        for (file, secrets) in &found {
+            let login = with_secret(Login::default(), secrets);
+            let config = ClientConfig { login, ..ClientConfig::new(Vec::new(), ROOT) };
+            if can_connect(&config, address).await {
+                tracing::debug!(file = %file.display(), "logging in with the cluster's secret");
+                return Some(config.login);
+            }
+        }
+    }
+    None
+}
+
+/// Searches the default data directories of `broker`, `serve` and `up`, in this order, and returns each readable secret
+/// with its path. If no file is found, the error names each file that was tried.
+pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, Secrets)>> {
+    let up = dir_from_env("AKLIGHT_UP_DIR").unwrap_or_else(|| state_dir().join("up"));
+    let dirs = [
+        dir_from_env("AKLIGHT_DATA_DIR"),
+        dir_from_env("AKLIGHT_DIR").map(|dir| dir.join("data")),
+        Some(state_dir().join("data")),
+        Some(up),
+    ];
+    let mut files: Vec<_> = dirs.iter().flatten().map(|it| it.join(SECRET_FILE)).collect();
+    files.dedup();
+    let (mut found, mut tried) = (Vec::new(), Vec::new());
+    for file in files {
+        match Secrets::read(&file) {
+            Ok(Some(secrets)) => found.push((file, secrets)),
+            Ok(None) => tried.push(format!("{} does not exist", file.display())),
+            Err(error) => tried.push(error.to_string()),
+        }
+    }
+    ensure!(
+        !found.is_empty(),
+        "no secret was found ({}): name it with --cluster-secret-file",
+        tried.join("; ")
+    );
+    Ok(found)
+}
+
+/// Whether a command has failed because it could not log in. Trying again is then useless.
+pub fn is_login_error(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ClientError::Login { .. }))
+}

@@ -1,0 +1,289 @@
+//! Reads stored records of all partitions in the order in which they arrived.
+//!
+//! Each partition is read one page at a time. The reader compares the next record of every partition and returns the
+//! record that arrived first. Each partition is read up to the end that it had when reading began.
+//!
+//! The line protocol does not report when a record arrived. The reader therefore estimates the arrival time
+//! as the highest measurement time (`ts`) seen in the partition so far. Using the highest time keeps a
+//! source with a slow clock from disturbing the order. A `ts` in the future is ignored.
+
+use std::collections::VecDeque;
+
+use aklight_client::{Client, FetchRequest, Message, PartitionInfo};
+use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_common::{Offset, PartitionId, Pattern};
+use anyhow::Context;
+use jiff::civil::{DateTime, Time};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned};
+
+/// When the user asks for the newest matching records, this many records at the end of a partition are searched first.
+/// If too few of them match, the search is repeated with eight times as many records.
+const NEWEST_WINDOW: u64 = 1024;
+
+/// The position at which reading begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartPosition {
+    /// Reading begins at this offset in each partition.
+    Offset(u64),
+    /// Reading begins at this time, in Unix milliseconds.
+    Time(u64),
+    /// Reading begins with the newest N records, where N is the value of this variant. The records of all
+    /// partitions are counted together.
+    Newest(u64),
+}
+
+/// Parses an offset or a time.
+pub fn parse_start(text: &str) -> Result<StartPosition, String> {
+    text.parse().map_or_else(
+        |_| parse_time(text).map(StartPosition::Time),
+        |offset| Ok(StartPosition::Offset(offset)),
+    )
+}
+
+/// Parses a time and returns it in Unix milliseconds. The text is a time with a zone, a local time, or a duration
+/// before now, such as `2h`.
+pub fn parse_time(text: &str) -> Result<u64, String> {
+    let now_ms = SystemClock::new().wall_ms();
+    if let Ok(ago) = humantime::parse_duration(text) {
+        let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+        return Ok(now_ms.saturating_sub(ago_ms));
+    }
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => Some(time),
+        Err(_) => parse_local(text, now_ms),
+    };
+    let time = time.ok_or(
+        "write a time (2026-11-26T02:00, 22:00, 2026-11-26T02:00:00Z), or how long ago (2h)",
+    )?;
+    u64::try_from(time.as_millisecond()).map_err(|_| "the time is before 1970".to_owned())
+}
+
+/// The end of a span of time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EndTime {
+    ms: u64,
+    /// Whether the user gave a time of day without a date. The time span may then end on the day after it begins, as in
+    /// 22:00 to 06:00.
+    is_time_of_day: bool,
+}
+
+/// Parses the end of a span of time, in the same forms as [`parse_time`].
+pub fn parse_end(text: &str) -> Result<EndTime, String> {
+    Ok(EndTime { ms: parse_time(text)?, is_time_of_day: text.parse::<Time>().is_ok() })
+}
+
+impl EndTime {
+    /// Returns the end of the span in Unix milliseconds, given that the span begins at `from_ms`. Returns
+    /// `None` if the end is before the beginning.
+    pub fn after(self, from_ms: u64) -> Option<u64> {
+        const DAY_MS: u64 = 24 * 3_600_000;
+        let ms = if self.ms < from_ms && self.is_time_of_day { self.ms + DAY_MS } else { self.ms };
+        (ms >= from_ms).then_some(ms)
+    }
+}
+
+/// Parses a local time. A time without a date means today, or yesterday if the time would otherwise be in the future.
+fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
+    let now = zoned(now_ms)?;
+    let time = match text.parse::<DateTime>() {
+        Ok(time) => time,
+        Err(_) => {
+            let today = now.date().to_datetime(text.parse::<Time>().ok()?);
+            if today > now.datetime() { today.yesterday().ok()? } else { today }
+        }
+    };
+    Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
+}
+
+/// Returns a time in the time zone of this host.
+pub fn zoned(unix_ms: u64) -> Option<Zoned> {
+    let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
+    Some(time.to_zoned(TimeZone::system()))
+}
+
+/// The stored records that match a pattern, in the order in which they arrived.
+pub struct MergeReader {
+    client: Client,
+    pattern: Pattern,
+    partitions: Vec<PartitionCursor>,
+    opened_ms: u64,
+}
+
+struct PartitionCursor {
+    id: PartitionId,
+    next: Offset,
+    end: Offset,
+    buffered: VecDeque<(u64, Message)>,
+    newest_ms: u64,
+}
+
+impl MergeReader {
+    /// Begins to read at `from`. Each partition is read up to its offset in `ends`. A partition that is not
+    /// listed in `ends` is read to the end of its log.
+    pub async fn open(
+        mut client: Client,
+        pattern: &Pattern,
+        from: StartPosition,
+        ends: &[(PartitionId, Offset)],
+    ) -> anyhow::Result<Self> {
+        let cluster = client.cluster().await?;
+        let mut partitions = Vec::new();
+        let mut candidates = 0;
+        for mut partition in cluster.partitions {
+            if let Some((_, end)) = ends.iter().find(|(id, _)| *id == partition.id) {
+                partition.end = *end;
+            }
+            let next = match from {
+                StartPosition::Offset(offset) => Offset(offset.max(partition.start.0)),
+                StartPosition::Time(ms) => {
+                    client.offset_for_time(pattern, &partition, ms, timestamp_ms).await?
+                }
+                StartPosition::Newest(count) => {
+                    let newest = newest_offsets(&mut client, pattern, &partition, count).await?;
+                    candidates += newest.len() as u64;
+                    newest.first().copied().unwrap_or(partition.end)
+                }
+            };
+            let (id, end) = (partition.id, partition.end);
+            partitions.push(PartitionCursor {
+                id,
+                next,
+                end,
+                buffered: VecDeque::new(),
+                newest_ms: 0,
+            });
+        }
+        let opened_ms = SystemClock::new().wall_ms();
+        let mut reader = Self { client, pattern: pattern.clone(), partitions, opened_ms };
+        if let StartPosition::Newest(count) = from {
+            for _ in count..candidates {
+                reader.next().await?;
+            }
+        }
+        Ok(reader)
+    }
+
+    /// Returns the next record and the time at which it arrived, in Unix milliseconds. Returns `None` at the end.
+    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Message)>> {
+        for cursor in &mut self.partitions {
+            while cursor.buffered.is_empty() && cursor.next < cursor.end {
+                let found =
+                    fetch_page(&mut self.client, &self.pattern, cursor.id, cursor.next).await?;
+                let (messages, next) = found;
+                cursor.next = next;
+                let plausible_time =
+                    |message: &Message| timestamp_ms(message).filter(|ms| *ms <= self.opened_ms);
+                if cursor.newest_ms == 0 {
+                    cursor.newest_ms = messages.iter().find_map(plausible_time).unwrap_or_default();
+                }
+                for message in messages {
+                    if message.offset < cursor.end {
+                        cursor.newest_ms =
+                            cursor.newest_ms.max(plausible_time(&message).unwrap_or_default());
+                        cursor.buffered.push_back((cursor.newest_ms, message));
+                    }
+                }
+            }
+        }
+        let buffered = self.partitions.iter_mut().filter(|cursor| !cursor.buffered.is_empty());
+        let oldest = buffered.min_by_key(|cursor| cursor.buffered.front().map(|(ms, _)| *ms));
+        Ok(oldest.and_then(|cursor| cursor.buffered.pop_front()))
+    }
+}
+
+/// Reads one page of matching records from a partition, starting at the given offset. Also returns the
+/// offset of the next page.
+async fn fetch_page(
+    client: &mut Client,
+    pattern: &Pattern,
+    partition: PartitionId,
+    offset: Offset,
+) -> anyhow::Result<(Vec<Message>, Offset)> {
+    let (pattern, max) = (pattern.clone(), FETCH_RECORDS_DEFAULT);
+    let request = FetchRequest { pattern, offset, partition: Some(partition), max, wait_ms: 0 };
+    let response = client.fetch(&request).await?;
+    let next = response.next.iter().find(|(id, _)| *id == partition).map(|(_, next)| *next);
+    let next =
+        next.filter(|next| *next > offset).context("the broker does not report the next offset")?;
+    Ok((response.messages, next))
+}
+
+/// Returns the offsets of the newest matching records of a partition, at most `count` of them.
+async fn newest_offsets(
+    client: &mut Client,
+    pattern: &Pattern,
+    partition: &PartitionInfo,
+    count: u64,
+) -> anyhow::Result<Vec<Offset>> {
+    let count = usize::try_from(count)?;
+    let mut window = NEWEST_WINDOW;
+    loop {
+        let first = Offset(partition.end.0.saturating_sub(window).max(partition.start.0));
+        let mut found = Vec::new();
+        let mut at = first;
+        while at < partition.end {
+            let (messages, next) = fetch_page(client, pattern, partition.id, at).await?;
+            found.extend(messages.iter().map(|message| message.offset));
+            at = next;
+        }
+        found.retain(|offset| *offset < partition.end);
+        if found.len() >= count || first == partition.start {
+            return Ok(found.split_off(found.len().saturating_sub(count)));
+        }
+        window = window.saturating_mul(8);
+    }
+}
+
+/// Returns the time of measurement from the field `ts` of a record's payload.
+pub fn timestamp_ms(message: &Message) -> Option<u64> {
+    let payload: serde_json::Value = serde_json::from_slice(&message.payload).ok()?;
+    payload["ts"].as_u64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_is_an_offset_a_time_or_a_duration() {
+        assert_eq!(parse_start("17"), Ok(StartPosition::Offset(17)));
+        assert_eq!(parse_start("1970-01-01T00:00:01Z"), Ok(StartPosition::Time(1000)));
+        assert!(matches!(parse_start("2h"), Ok(StartPosition::Time(ms)) if ms > 0));
+        for bad in ["soon", "", "-1", "1969-01-01T00:00:00Z"] {
+            assert!(parse_start(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_time_of_day_rolls_over_to_the_next_day() {
+        let hour_ms = 3_600_000;
+        let at = |text: &str| parse_end(text).expect(text);
+        let six = at("06:00");
+        assert_eq!(six.after(six.ms - hour_ms), Some(six.ms));
+        assert_eq!(six.after(six.ms + 16 * hour_ms), Some(six.ms + 24 * hour_ms));
+        let ago = at("3h");
+        assert_eq!(ago.after(ago.ms + hour_ms), None);
+    }
+
+    #[test]
+    fn a_time_without_a_zone_is_the_most_recent_local_time() {
+        let format_time = |ms| zoned(ms).expect("a valid timestamp").strftime("%F %T").to_string();
+        let at = |text: &str| parse_time(text).map(format_time).expect(text);
+        assert_eq!(at("2026-12-17T22:00"), "2026-12-17 22:00:00");
+        assert_eq!(at("2026-12-17"), "2026-12-17 00:00:00");
+        let now_ms = SystemClock::new().wall_ms();
+        for text in ["00:00", "23:59", "12:30"] {
+            let ms = parse_time(text).expect(text);
+            assert!(
+                format_time(ms).ends_with(&format!("{text}:00")),
+                "{text}: {}",
+                format_time(ms)
+            );
+            // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
+            // saving time ends.
+            assert!(ms <= now_ms && now_ms - ms <= 25 * 3_600_000, "{text}: {ms}");
+        }
+    }
+}

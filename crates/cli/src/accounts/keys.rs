@@ -1,0 +1,90 @@
+//! `aklight keys`: manages the keys with which programs log in.
+//!
+//! A key's secret is not stored. It is derived from the cluster's secret, so `show` can print it at any time.
+
+use std::process::ExitCode;
+
+use aklight_auth::AccountKind::Key;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::output::printable;
+use anyhow::Context;
+use clap::{ArgGroup, Args, Subcommand};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, remove, set};
+
+const EXAMPLES: &str = "\
+Examples:
+  (umask 077; aklight keys add web1 --machine web1 > web1.key)
+  aklight keys add shop --right 'write metrics/shop/#' --requests-per-second 100
+  aklight keys add prometheus --role viewer
+  aklight keys renew web1 > web1.key
+
+A program presents its key with --key-file, as `Authorization: Bearer ID.SECRET`, or as
+`AUTH|ID.SECRET`.";
+
+/// The arguments of `aklight keys`. Without a subcommand, it lists the keys.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+pub struct KeysArgs {
+    #[command(subcommand)]
+    what: Option<KeysCommand>,
+    #[command(flatten)]
+    list: CommonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum KeysCommand {
+    /// List the keys, without their secrets
+    List(CommonArgs),
+    /// Create a key, and print it as ID.SECRET
+    Add(AddArgs),
+    /// Print a key as ID.SECRET
+    Show(NameArgs),
+    /// Replace all permissions of a key, or change some of its limits
+    Set(SetArgs),
+    /// Give a key a new secret, and print it as ID.SECRET; the old one is refused at once
+    Renew(NameArgs),
+    /// Delete a key, and close its connections; the built-in keys producer and consumer cannot be deleted
+    Remove(NameArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right", "machine"]))]
+struct AddArgs {
+    #[command(flatten)]
+    key: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+/// Runs the subcommand.
+pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match &args.what {
+            None => list(Key, &args.list).await,
+            Some(KeysCommand::List(args)) => list(Key, args).await,
+            Some(KeysCommand::Add(AddArgs { key, grants })) => {
+                let mut fields = grants.fields(Map::new());
+                fields["id"] = key.name.clone().into();
+                let http = key.common.http()?;
+                print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
+            }
+            Some(KeysCommand::Show(key)) => {
+                print(key, &key.common.http()?.get(&key.path(Key)).await?)
+            }
+            Some(KeysCommand::Set(args)) => set(Key, args).await,
+            Some(KeysCommand::Renew(key)) => {
+                print(key, &key.patch(Key, &json!({ "renew": true })).await?)
+            }
+            Some(KeysCommand::Remove(key)) => remove(Key, key).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(args: &NameArgs, account: &Value) -> anyhow::Result<()> {
+    let key = account["key"].as_str().context("the broker's response contains no key")?;
+    args.common.print(account, &printable(key.as_bytes()))
+}

@@ -1,0 +1,208 @@
+//! `aklight users` and `aklight keys`: manage the accounts of a cluster, over HTTP.
+//!
+//! Users ([`users`]) and keys ([`keys`]) have the same permissions and limits. This module holds what both commands
+//! share. The broker decides what is allowed, so nothing here checks a permission.
+//!
+//! A command that prints a key or a login link prints nothing else on standard output, so that the output can be
+//! redirected into a file. Other messages go to standard error.
+
+pub mod keys;
+mod password;
+pub mod users;
+
+use aklight_auth::{AccountKind, Grant};
+use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use anyhow::Context;
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+/// The flags of every subcommand.
+#[derive(Debug, Args)]
+struct CommonArgs {
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The arguments of a subcommand that needs only the name of an account.
+#[derive(Debug, Args)]
+struct NameArgs {
+    /// The name of the user, or the id of the key
+    #[arg(value_parser = parse_name)]
+    name: String,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// The flags that set permissions and limits.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Permissions and limits")]
+struct GrantArgs {
+    /// A role; may be repeated
+    #[arg(long, value_parser = ["admin", "viewer", "producer", "consumer"])]
+    role: Vec<String>,
+    /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
+    /// producer or consumer and the ids that may be used ('producer web-*')
+    #[arg(long, value_parser = parse_permission)]
+    right: Vec<String>,
+    /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
+    /// metrics, and nothing about other hosts; may be repeated
+    #[arg(long, value_name = "ID", value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
+    machine: Vec<String>,
+    /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<u32>,
+    /// The maximum number of bytes that the account sends in a second, at each broker; 0 for no limit
+    #[arg(long, value_name = "BYTES")]
+    bytes_per_second: Option<u32>,
+    /// The maximum number of connections to each broker; 0 for no limit
+    #[arg(long, value_name = "N")]
+    connections: Option<u32>,
+}
+
+/// The arguments of `users set` and `keys set`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true)
+    .args(["role", "right", "machine", "requests_per_second", "bytes_per_second", "connections"]))]
+struct SetArgs {
+    #[command(flatten)]
+    account: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+/// Parses a name. The broker checks the details. This check only makes sure that the name is one segment of a path.
+pub fn parse_name(text: &str) -> Result<String, String> {
+    let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+    is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
+        "a name begins with a letter or digit, and has only letters, digits and the signs . _ - @".to_owned()
+    })
+}
+
+fn parse_permission(text: &str) -> Result<String, String> {
+    text.parse::<Grant>().map(|grant| grant.to_string()).map_err(|error| error.to_string())
+}
+
+impl GrantArgs {
+    /// Returns the request fields that these flags set. `limits` holds the account's current limits. They are sent
+    /// again, because a request replaces all limits.
+    fn fields(&self, mut limits: Map<String, Value>) -> Value {
+        for (name, limit) in [
+            ("requests_per_second", self.requests_per_second),
+            ("bytes_per_second", self.bytes_per_second),
+            ("connections", self.connections),
+        ] {
+            match limit {
+                Some(0) => drop(limits.remove(name)),
+                Some(limit) => drop(limits.insert(name.to_owned(), limit.into())),
+                None => {}
+            }
+        }
+        let mut fields = json!({ "limits": limits });
+        let permissions = [&self.role[..], &self.right, &self.machine].concat();
+        if !permissions.is_empty() {
+            fields["rights"] = permissions.into();
+        }
+        fields
+    }
+}
+
+/// Returns the URL path under which the broker lists all users or all keys.
+fn collection_path(kind: AccountKind) -> String {
+    format!("/auth/{}s", kind.name())
+}
+
+impl NameArgs {
+    fn path(&self, kind: AccountKind) -> String {
+        format!("{}/{}", collection_path(kind), self.name)
+    }
+
+    /// Changes the account, and returns it.
+    async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
+        self.common.http()?.mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+    }
+}
+
+impl CommonArgs {
+    fn http(&self) -> anyhow::Result<AdminClient> {
+        self.http.any()
+    }
+
+    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
+    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
+        let mut output = Output::new(&self.output);
+        match output.format() {
+            Format::Json => Ok(output.line(&format!("{response:#}"))?),
+            Format::Table => Ok(output.line(line)?),
+        }
+    }
+
+    /// Prints the broker's `response` if the output format is JSON, and a table of `accounts` otherwise.
+    fn table(&self, kind: AccountKind, accounts: &[Value], response: &Value) -> anyhow::Result<()> {
+        let header: &[&str] = match kind {
+            AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
+            AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
+        };
+        let row = |account: &Value| {
+            let limits = account["limits"].as_object().into_iter().flatten();
+            let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
+            let last = match kind {
+                AccountKind::User if account["has_password"] == true => "yes",
+                AccountKind::User => "no",
+                AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
+                AccountKind::Key => "-",
+            };
+            vec![text(&account["name"]), permissions(account), joined(limits), last.to_owned()]
+        };
+        let rows: Vec<_> = accounts.iter().map(row).collect();
+        Ok(Output::new(&self.output).table(header, &rows, response)?)
+    }
+}
+
+async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
+    let accounts = args.http()?.get(&collection_path(kind)).await?;
+    args.table(kind, items(&accounts), &accounts)
+}
+
+async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
+    // The list is read instead of the one account, because the response for one key includes its secret.
+    let all = account.common.http()?.get(&collection_path(kind)).await?;
+    let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
+        format!(
+            "there is no {0} {1} that you may change: see `aklight {0}s`",
+            kind.name(),
+            account.name
+        )
+    })?;
+    let fields = grants.fields(old["limits"].as_object().cloned().unwrap_or_default());
+    let changed = account.patch(kind, &fields).await?;
+    account.common.table(kind, std::slice::from_ref(&changed), &changed)
+}
+
+async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
+    let response = args.common.http()?.mutate(Method::DELETE, &args.path(kind), None).await?;
+    args.common.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> String {
+    printable(value.as_str().unwrap_or_default().as_bytes())
+}
+
+fn permissions(account: &Value) -> String {
+    joined(items(&account["rights"]).iter().map(text))
+}
+
+fn joined(parts: impl Iterator<Item = String>) -> String {
+    parts
+        .map(|part| printable(part.as_bytes()))
+        .reduce(|all, part| all + ", " + &part)
+        .unwrap_or_else(|| "-".to_owned())
+}

@@ -1,0 +1,175 @@
+//! `aklight users`: manages users and their sessions. A session is the login of one browser.
+
+use std::process::ExitCode;
+
+use aklight_auth::AccountKind::User;
+use aklight_auth::ROOT;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::merge_reader::zoned;
+use aklight_cli_support::output::Output;
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use serde_json::{Map, Value, json};
+
+use super::{
+    CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, parse_name, password, permissions,
+    remove, set, text,
+};
+use crate::login_link::{self, PublicUrlArgs};
+
+const SESSIONS: &str = "/auth/sessions";
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight users add ada --role admin               prints a login link for her
+  aklight users add bob --with-password            asks for his password
+  aklight users set bob --right 'read metrics/docker/web1/#'
+  aklight users password bob < password.txt
+  aklight users logout bob";
+
+/// The arguments of `aklight users`. Without a subcommand, it lists the users.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+pub struct UsersArgs {
+    #[command(subcommand)]
+    what: Option<UsersCommand>,
+    #[command(flatten)]
+    list: CommonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum UsersCommand {
+    /// List the users
+    List(CommonArgs),
+    /// Create a user, by default a viewer, and print a login link unless the user gets a password
+    Add(AddArgs),
+    /// Replace all permissions of a user, or change some of the limits
+    Set(SetArgs),
+    /// Set a user's password, from the terminal or the first line of standard input; this ends the user's sessions
+    Password(NameArgs),
+    /// Delete a user, and end the user's sessions
+    Remove(NameArgs),
+    /// List the browsers that are logged in
+    Sessions(CommonArgs),
+    /// End all sessions of a user, or one session
+    Logout(LogoutArgs),
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    /// Read a password from the terminal, or from the first line of standard input
+    #[arg(long)]
+    with_password: bool,
+    #[command(flatten)]
+    page: PublicUrlArgs,
+    #[command(flatten)]
+    user: NameArgs,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+#[derive(Debug, Args)]
+struct LogoutArgs {
+    /// The user; except for root, the user's tokens and unused links become invalid too
+    #[arg(value_parser = parse_name, required_unless_present = "session")]
+    name: Option<String>,
+    /// The id of one session, as `aklight users sessions` shows it
+    #[arg(long, value_name = "ID", conflicts_with = "name", allow_hyphen_values = true, value_parser = session)]
+    session: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+fn session(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or("an id has only letters, digits and the signs _ -")
+}
+
+/// Runs the subcommand.
+pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match &args.what {
+            None => list(User, &args.list).await,
+            Some(UsersCommand::List(args)) => list(User, args).await,
+            Some(UsersCommand::Add(args)) => add(args).await,
+            Some(UsersCommand::Set(args)) => set(User, args).await,
+            Some(UsersCommand::Password(user)) => {
+                let fields = json!({ "password": password::read(&user.name)? });
+                let changed = user.patch(User, &fields).await?;
+                user.common.print(&changed, &format!("The password of {} is set.", user.name))
+            }
+            Some(UsersCommand::Remove(user)) => remove(User, user).await,
+            Some(UsersCommand::Sessions(args)) => sessions(args).await,
+            Some(UsersCommand::Logout(args)) => logout(args).await,
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn add(
+    AddArgs { with_password, page: public_url_args, user, grants }: &AddArgs,
+) -> anyhow::Result<()> {
+    let NameArgs { name, common } = user;
+    let mut fields = grants.fields(Map::new());
+    fields["username"] = name.clone().into();
+    if *with_password {
+        fields["password"] = password::read(name)?.into();
+    }
+    let http = common.http()?;
+    let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
+    let added =
+        format!("The user {name} is added, with the permissions: {}.", permissions(&account));
+    if *with_password {
+        return common.print(&account, &added);
+    }
+    anstream::eprintln!("{added}");
+    let conn = login_link::from_broker(&http, name, public_url_args).await?;
+    anstream::eprintln!(
+        "{} `aklight login-link --user {name}` prints another one.",
+        login_link::VALIDITY_NOTE
+    );
+    account["link"] = conn.clone().into();
+    common.print(&account, &conn)
+}
+
+async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
+    let sessions = args.http()?.get(SESSIONS).await?;
+    let time = |seconds: &Value| {
+        let time = seconds.as_u64().and_then(|seconds| zoned(seconds.saturating_mul(1000)));
+        time.map(|time| time.strftime("%F %T").to_string()).unwrap_or_default()
+    };
+    let row = |session: &Value| {
+        let texts = ["id", "name", "from"].map(|field| text(&session[field]));
+        [&texts[..], &["since", "until"].map(|field| time(&session[field]))].concat()
+    };
+    let rows: Vec<_> = items(&sessions).iter().map(row).collect();
+    let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
+    Ok(Output::new(&args.output).table(&header, &rows, &sessions)?)
+}
+
+async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
+    let mut http = common.http()?;
+    let mut ids: Vec<_> = session.iter().cloned().collect();
+    match name.as_deref() {
+        // The account `root` cannot be changed, so its sessions are ended one by one.
+        Some(ROOT) => {
+            let all = http.get(SESSIONS).await?;
+            let own = items(&all).iter().filter(|session| session["name"] == ROOT);
+            ids.extend(own.map(|session| text(&session["id"])));
+            anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
+        }
+        Some(name) => {
+            let (path, fields) = (format!("/auth/users/{name}"), json!({ "renew": true }));
+            http.mutate(Method::PATCH, &path, Some(&fields)).await?;
+        }
+        None => {}
+    }
+    for id in ids {
+        http.mutate(Method::DELETE, &format!("{SESSIONS}/{id}"), None).await?;
+    }
+    let done = match name {
+        Some(name) => format!("All sessions of {name} are ended."),
+        None => "The session is ended.".to_owned(),
+    };
+    common.print(&json!({ "done": done }), &done)
+}

@@ -1,0 +1,206 @@
+//! `aklight alerts`: shows, acknowledges and mutes alerts, and tests the delivery of notifications.
+//!
+//! The command reads the newest records under three topic prefixes, from any broker: `alerts/` (the alerts),
+//! `consumers/` (the state of the consumers), and `deliveries/` (notification results). [`actions`] acknowledges and
+//! mutes alerts, and [`send_test`] sends test notifications.
+
+mod actions;
+mod send_test;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use actions::{ActionArgs, MuteArgs};
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::consumer_status::{
+    ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers, format_mute,
+};
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_client::Message;
+use aklight_common::Pattern;
+use aklight_consumer::RetryArgs;
+use aklight_consumer::notify::format::{format_time, format_value};
+use aklight_consumer::removed_hosts::RemovedHosts;
+use clap::{Args, Subcommand};
+use send_test::TestArgs;
+use serde_json::Value;
+
+/// The arguments of `aklight alerts`.
+#[derive(Debug, Args)]
+pub struct AlertsArgs {
+    #[command(subcommand)]
+    what: AlertsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum AlertsCommand {
+    /// Show which consumers are running, which alerts are firing, and what is muted
+    List(ListArgs),
+    /// Send a test notification through every channel and show each result
+    Test(Box<TestArgs>),
+    /// Acknowledge an alert: no more reminders until it is resolved
+    Ack(ActionArgs),
+    /// Suppress notifications for a while; alerts that are still firing at the end are sent then
+    Mute(MuteArgs),
+    /// End a mute
+    Unmute(ActionArgs),
+    /// Show whether notifications were delivered
+    Deliveries(DeliveriesArgs),
+    /// Resend notifications that could not be delivered
+    Retry(Box<RetryArgs>),
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    /// Show resolved and pending alerts, too
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+struct DeliveriesArgs {
+    /// How many of the newest entries to show
+    #[arg(long, default_value_t = 20)]
+    last: usize,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Runs the subcommand.
+pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
+    match &args.what {
+        AlertsCommand::List(args) => list(args),
+        AlertsCommand::Ack(args) => actions::acknowledge(args),
+        AlertsCommand::Mute(args) => actions::mute(args),
+        AlertsCommand::Unmute(args) => actions::unmute(args),
+        AlertsCommand::Test(args) => send_test::run(args),
+        AlertsCommand::Deliveries(args) => deliveries(args),
+        AlertsCommand::Retry(args) => aklight_consumer::alerts_retry(args),
+    }
+}
+
+fn list(args: &ListArgs) -> anyhow::Result<ExitCode> {
+    let (messages, mut consumers) = block_on(async {
+        let mut client = args.brokers.connect().await?;
+        let consumers = fetch_consumers(&mut client).await?;
+        let mut messages = client.last(&Pattern::new("alerts/#")?).await?;
+        let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
+        hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
+        client.quit().await?;
+        let forgotten = RemovedHosts::from_records(hosts.iter());
+        messages.retain(|message| !forgotten.covers(message.topic.as_str()));
+        Ok((messages, consumers))
+    })?;
+    let mut alerts: Vec<Value> = messages.iter().filter_map(record).collect();
+    alerts.retain(|alert| args.all || alert["state"] == "firing");
+    alerts.retain(|alert| !consumers.iter().any(|it| it.forgotten && alert["consumer"] == *it.id));
+    consumers.retain(|consumer| !consumer.forgotten);
+    alerts.sort_by_key(|alert| alert["since"].as_u64());
+    let rows: Vec<_> = alerts
+        .iter()
+        .map(|alert| {
+            let value = alert["value"].as_f64().unwrap_or_default();
+            vec![
+                text(&alert["state"]),
+                text(&alert["severity"]),
+                text(&alert["rule"]),
+                text(&alert["topic"]),
+                format_value(value, &text(&alert["unit"])),
+                text(&alert["limit"]),
+                alert["since"].as_u64().map(format_time).unwrap_or_default(),
+                handling_status(alert, &consumers),
+            ]
+        })
+        .collect();
+    let header = ["STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED"];
+    let mut output = Output::new(&args.output);
+    if output.format() == Format::Json {
+        output.table(&header, &rows, &alerts.into())?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    show_consumers(&mut output, &consumers)?;
+    match rows.is_empty() {
+        true => output.line("No alert is firing.")?,
+        false => output.table(&header, &rows, &Value::Null)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the consumers and their mutes.
+fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::Result<()> {
+    if !consumers.iter().any(|consumer| consumer.is_active) {
+        output.line(NO_CONSUMER_MESSAGE)?;
+    }
+    for consumer in consumers {
+        output.line(&consumer.describe())?;
+    }
+    let mutes: BTreeSet<_> =
+        consumers.iter().flat_map(ConsumerStatus::mutes).map(format_mute).collect();
+    for mute in mutes {
+        output.line(&mute)?;
+    }
+    Ok(())
+}
+
+/// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
+fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
+    let by = alert["acknowledged_by"].as_str().map(|by| format!("by {}", printable(by.as_bytes())));
+    let muted =
+        alert["muted_until"].as_u64().map(|until| format!("muted until {}", format_time(until)));
+    let is_gone = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
+    let gone = format!("{} is down: this may be out of date", text(&alert["consumer"]));
+    let gone = is_gone.then_some(gone);
+    [by, muted, gone].into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn deliveries(args: &DeliveriesArgs) -> anyhow::Result<ExitCode> {
+    let messages = block_on(async {
+        let mut client = args.brokers.connect().await?;
+        let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
+        client.quit().await?;
+        Ok(messages)
+    })?;
+    let mut records: Vec<_> = messages
+        .iter()
+        .filter_map(|message| Some((record(message)?, message.topic.as_str().to_owned())))
+        .collect();
+    records.sort_by_key(|(record, _)| record["ts"].as_u64());
+    let records = records.split_off(records.len().saturating_sub(args.last));
+    let rows: Vec<_> = records
+        .iter()
+        .map(|(record, topic)| {
+            let mut levels = topic.split('/').skip(1).map(str::to_owned);
+            vec![
+                record["ts"].as_u64().map(format_time).unwrap_or_default(),
+                levels.next().unwrap_or_default(),
+                levels.next().unwrap_or_default(),
+                text(&record["to"]),
+                text(&record["id"]),
+                text(&record["status"]),
+                text(&record["rule"]),
+                text(&record["topic"]),
+                text(&record["reason"]),
+            ]
+        })
+        .collect();
+    let json: Vec<_> = records.into_iter().map(|(record, _)| record).collect();
+    let header =
+        ["AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON"];
+    Output::new(&args.output).table(&header, &rows, &json.into())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn record(message: &Message) -> Option<Value> {
+    serde_json::from_slice(&message.payload).ok().filter(Value::is_object)
+}
+
+/// Returns a string value from a record's JSON in a form that is safe to print on a terminal.
+fn text(value: &Value) -> String {
+    value.as_str().map(|text| printable(text.as_bytes())).unwrap_or_default()
+}

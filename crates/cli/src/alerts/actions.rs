@@ -1,0 +1,221 @@
+//! Acknowledges alerts, mutes them, and removes mutes.
+//!
+//! Each action is a record under `actions/alerts`, which every consumer reads. An action that names an unknown rule,
+//! topic or mute would have no effect, so it is refused. The error lists the rules, topics or mutes that exist.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_app::settings::nearest;
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
+use aklight_cli_support::output::printable;
+use aklight_client::Client;
+use aklight_common::Pattern;
+use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_consumer::alerts::actions::{self, ALL_RULES};
+use aklight_consumer::notify::format::format_time;
+use aklight_consumer::rules::container::container_of;
+use anyhow::bail;
+use clap::Args;
+use serde_json::{Value, json};
+
+/// Which alerts to act on, and the name of the user.
+#[derive(Debug, Args)]
+pub struct ActionArgs {
+    /// The name of the rule; + for all rules
+    #[arg(default_value = ALL_RULES, hide_default_value = true)]
+    rule: String,
+    /// The topics of the samples: + stands for one level, # for all below
+    #[arg(default_value = "#", hide_default_value = true, value_parser = Pattern::new)]
+    pattern: Pattern,
+    /// The name of a container, instead of topics
+    #[arg(long, value_name = "NAME", conflicts_with = "pattern")]
+    container: Option<String>,
+    /// Your name; if authentication is required, your account name is stored instead
+    #[arg(long, env = "USER", default_value = "somebody")]
+    by: String,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+}
+
+/// The arguments of `aklight alerts mute`.
+#[derive(Debug, Args)]
+pub struct MuteArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    /// How long to mute
+    #[arg(long = "for", default_value = "1h", value_name = "DURATION",
+          value_parser = parse_mute_duration)]
+    duration: Duration,
+    /// The reason for the mute
+    #[arg(long, default_value = "")]
+    reason: String,
+}
+
+/// The longest duration of a mute. A user who wants to silence a rule forever should switch the rule off
+/// instead.
+const MUTE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+fn parse_mute_duration(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(time) if time <= MUTE_MAX => Ok(time),
+        Ok(_) => Err("at most ten years: to silence a rule permanently, disable it".to_owned()),
+        Err(error) => Err(format!("{error}: write 30m or 2h")),
+    }
+}
+
+/// Notifies the consumers that a user is handling the matching alerts.
+pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<ExitCode> {
+    submit_action(args, "acknowledge", &json!({}), "acknowledged")
+}
+
+/// Suppresses notifications for the matching alerts for some time.
+pub fn mute(args: &MuteArgs) -> anyhow::Result<ExitCode> {
+    let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
+    let until = SystemClock::new().wall_ms().saturating_add(for_ms);
+    let extra_fields = json!({ "until": until, "reason": args.reason });
+    submit_action(
+        &args.action,
+        "mute",
+        &extra_fields,
+        &format!("muted until {}", format_time(until)),
+    )
+}
+
+/// Removes a mute.
+pub fn unmute(args: &ActionArgs) -> anyhow::Result<ExitCode> {
+    submit_action(args, "unmute", &json!({}), "no longer muted")
+}
+
+fn submit_action(
+    args: &ActionArgs,
+    action: &str,
+    extra_fields: &Value,
+    done: &str,
+) -> anyhow::Result<ExitCode> {
+    let summary = block_on(async {
+        let mut client = args.brokers.connect().await?;
+        let pattern = pattern(&mut client, args).await?;
+        let consumers = fetch_consumers(&mut client).await?;
+        match action {
+            "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
+            _ => check_rule(&mut client, &consumers, &args.rule).await?,
+        }
+        if action == "acknowledge" && !is_firing(&mut client, &args.rule, &pattern).await? {
+            bail!("no matching alert is firing: `aklight alerts list` shows the alerts that are");
+        }
+        let mut record = json!({
+            "ts": SystemClock::new().wall_ms(),
+            "action": action,
+            "rule": args.rule,
+            "match": pattern.as_str(),
+            "by": args.by,
+        });
+        for (name, value) in extra_fields.as_object().into_iter().flatten() {
+            record[name] = value.clone();
+        }
+        client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
+        client.quit().await?;
+        let rule = match args.rule.as_str() {
+            ALL_RULES => "every rule".to_owned(),
+            rule => format!("the rule {rule}"),
+        };
+        Ok(format!("{done}: {rule} for {pattern}"))
+    })?;
+    anstream::println!("{summary}");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.
+async fn pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Pattern> {
+    let Some(name) = &args.container else {
+        if client.topics(&args.pattern).await?.is_empty() {
+            bail!("no topic matches {}: `aklight topics` lists all topics", args.pattern);
+        }
+        return Ok(args.pattern.clone());
+    };
+    let names = containers(client).await?;
+    if !names.contains(name) {
+        bail!(
+            "no container is called '{}'{}",
+            printable(name.as_bytes()),
+            suggestion(name, &names)
+        );
+    }
+    Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
+}
+
+/// Returns the names of all containers that are measured.
+async fn containers(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
+    let topics = client.topics(&Pattern::new("metrics/docker/+/+/+")?).await?;
+    let name =
+        |topic: &aklight_common::Topic| Some(container_of(topic)?.rsplit_once('/')?.1.to_owned());
+    Ok(topics.iter().filter_map(|info| name(&info.topic)).collect())
+}
+
+/// Fails if the rule is unknown. A rule is known if a consumer has it, or if an alert was recorded under
+/// its name.
+async fn check_rule(
+    client: &mut Client,
+    consumers: &[ConsumerStatus],
+    rule: &str,
+) -> anyhow::Result<()> {
+    if rule == ALL_RULES {
+        return Ok(());
+    }
+    let rule_names = |consumer: &ConsumerStatus| consumer.record["rule_names"].as_array().cloned();
+    let listed = consumers.iter().filter_map(rule_names).flatten();
+    let mut rules: BTreeSet<_> = listed.filter_map(|it| it.as_str().map(str::to_owned)).collect();
+    for info in client.topics(&Pattern::new("alerts/#")?).await? {
+        rules.extend(info.topic.as_str().split('/').nth(1).map(str::to_owned));
+    }
+    if rules.contains(rule) {
+        return Ok(());
+    }
+    let escaped = printable(rule.as_bytes());
+    if containers(client).await?.contains(rule) {
+        bail!("no rule is called '{escaped}', but a container is: write --container {escaped}");
+    }
+    bail!("no rule is called '{escaped}'{}", suggestion(rule, &rules));
+}
+
+/// Whether a matching alert is firing.
+async fn is_firing(client: &mut Client, rule: &str, pattern: &Pattern) -> anyhow::Result<bool> {
+    let alerts = client.last(&Pattern::new(&format!("alerts/{rule}/#"))?).await?;
+    Ok(alerts.iter().any(|message| {
+        let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+        let topic = record["topic"].as_str().unwrap_or_default();
+        record["state"] == "firing" && pattern.matches(topic)
+    }))
+}
+
+/// Fails if there is no mute with exactly this rule and this pattern.
+fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> anyhow::Result<()> {
+    let mutes: Vec<_> = consumers.iter().flat_map(ConsumerStatus::mutes).collect();
+    if mutes.iter().any(|mute| mute["rule"] == rule && mute["match"] == pattern.as_str()) {
+        return Ok(());
+    }
+    let commands = |mute: &&Value| {
+        let text = |field: &str| printable(mute[field].as_str().unwrap_or_default().as_bytes());
+        format!("\n  aklight alerts unmute {} '{}'", text("rule"), text("match"))
+    };
+    let commands: BTreeSet<_> = mutes.iter().map(commands).collect();
+    match commands.len() {
+        0 => bail!("nothing is muted"),
+        _ => bail!(
+            "there is no such mute. To remove another one, use:{}",
+            commands.into_iter().collect::<String>()
+        ),
+    }
+}
+
+fn suggestion(given: &str, candidates: &BTreeSet<String>) -> String {
+    let candidates: Vec<&str> = candidates.iter().map(String::as_str).collect();
+    match nearest(given, &candidates) {
+        Some(name) => format!(": did you mean '{}'?", printable(name.as_bytes())),
+        None if candidates.is_empty() => String::new(),
+        None => format!(". The known names are: {}", printable(candidates.join(", ").as_bytes())),
+    }
+}

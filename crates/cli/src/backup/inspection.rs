@@ -1,0 +1,80 @@
+//! Finds the corruption in the directories of brokers, and the credentials that a restore makes valid again.
+//!
+//! A broker skips corrupt records, so such corruption does not prevent a backup or a restore. Both commands report it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aklight_auth::{AccountKind, Directory, RestoredAccess};
+use aklight_cli_support::findings::Findings;
+use aklight_cli_support::log_check::logs;
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_log::{ProblemKind, RealDisk};
+use anyhow::Context;
+
+/// The result of reading all logs of some brokers.
+#[derive(Debug, Default)]
+pub struct IntegrityReport {
+    /// The number of logs.
+    pub logs: u64,
+    /// The number of intact records.
+    pub records: u64,
+    /// The corruption. Paths are relative to the inspected directory.
+    pub corruption: Findings,
+    /// Whether anything other than log entries is corrupt. A broker may then refuse to start.
+    pub has_corrupt_state: bool,
+}
+
+/// Reads all logs of the brokers, whose directories are relative to `dir`. The brokers may be running.
+pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
+    use ProblemKind::{Corrupt, Missing, MissingTail};
+    let mut inspection = IntegrityReport::default();
+    for broker in brokers {
+        super::dirs::identity(&dir.join(broker))?;
+        for (_, log) in logs(&dir.join(broker))? {
+            let verified = aklight_log::verify(&RealDisk, &log)?;
+            inspection.logs += 1;
+            inspection.records += verified.records;
+            for mut problem in verified.problems {
+                problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
+                inspection.has_corrupt_state |=
+                    !matches!(problem.kind, Corrupt | Missing | MissingTail);
+                inspection.corruption.add(problem.to_string());
+            }
+        }
+    }
+    Ok(inspection)
+}
+
+/// Reads the accounts in the directory of a broker that is not running.
+pub fn accounts(broker: &Path) -> anyhow::Result<Directory> {
+    let log = broker.join("metadata.log");
+    aklight_store::read_accounts(&RealDisk, &log, Arc::new(SystemClock::new()))
+        .context("the users and keys cannot be read from metadata.log")
+}
+
+/// Returns one line for each credential that is valid in `restored` and not in the broker's directory `replaced`, with
+/// the command that revokes it.
+pub fn restored_access(restored: &Directory, replaced: &Path) -> BTreeSet<String> {
+    // If the directory is new or corrupt, nothing is known about revocations, and every account is listed.
+    let replaced = accounts(replaced).unwrap_or_default();
+    let restored_access =
+        restored.restored_access(&replaced, SystemClock::new().wall_us() / 1_000_000);
+    let line = |(name, access)| {
+        let (kind, what, command) = match access {
+            RestoredAccess::Account(kind) => (kind, "exists", "remove"),
+            RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
+            RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
+            RestoredAccess::Sessions => {
+                (AccountKind::User, "has earlier sessions or tokens", "logout")
+            }
+            RestoredAccess::Permissions(kind) => (kind, "has the earlier permissions", "set"),
+        };
+        let kind = kind.name();
+        let flags =
+            if matches!(access, RestoredAccess::Permissions(_)) { " --role …" } else { "" };
+        format!("the {kind} {name} {what}: aklight {kind}s {command} {name}{flags}")
+    };
+    restored_access.into_iter().map(line).collect()
+}

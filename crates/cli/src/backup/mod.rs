@@ -1,0 +1,186 @@
+//! `aklight backup` and `aklight restore`: copy all data of a host into one file, and back.
+//!
+//! The file is a gzipped tar archive, so that it can be inspected without AKLight. It contains the
+//! brokers' directories below `--dir`, and the state files of the consumers ([`dirs`]). A broker that is
+//! not part of a cluster may run while it is copied ([`pack`]). A backup is checked before it is
+//! restored ([`unpack`]). Both commands report corrupt records and copy all others ([`inspection`]).
+//!
+//! The directory `spool/` holds the records that producers could not send yet. It is not part of the
+//! backup, and a restore does not change it. A producer sends these records as soon as a broker accepts
+//! them.
+//!
+//! The cluster's secret and the files of keys are not part of the backup either, so a stolen backup gives no access to
+//! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
+
+mod dirs;
+mod inspection;
+mod pack;
+mod unpack;
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use aklight_app::file_mode;
+use aklight_app::settings::state_dir;
+use aklight_auth::SECRET_FILE;
+use aklight_cli_support::findings::Findings;
+use aklight_common::clock::{Clock, SystemClock};
+use anyhow::{Context, bail};
+use clap::Args;
+
+use self::pack::BackupSummary;
+use self::unpack::RestoreSummary;
+
+/// The file name that stands for standard input or output.
+const STDIO: &str = "-";
+
+/// The exit code of a backup or restore that has copied everything but corrupt data. restic uses the same code.
+const EXIT_INCOMPLETE: u8 = 3;
+
+/// The arguments of `aklight backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// The file to write, a .tar.gz; an existing file is replaced; - for standard output
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    folder: DataDirArgs,
+}
+
+/// The arguments of `aklight restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The file that `aklight backup` wrote; - for standard input
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Delete the records that the directory holds now, after the backup has been checked
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    folder: DataDirArgs,
+}
+
+#[derive(Debug, Args)]
+struct DataDirArgs {
+    /// The directory of `aklight serve`, or the --data-dir of a broker [default: /var/lib/aklight for root,
+    /// ~/.local/state/aklight for others]
+    #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
+          value_name = "DIR")]
+    dir: PathBuf,
+}
+
+/// Writes a backup.
+pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
+    let clock = SystemClock::new();
+    file_mode::set_private_umask();
+    let dir = &args.folder.dir;
+    let summary = if args.file == Path::new(STDIO) {
+        if io::stdout().is_terminal() {
+            bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
+        }
+        pack::pack(dir, BufWriter::new(io::stdout().lock()))?.0
+    } else {
+        into_file(dir, &args.file)?
+    };
+    let seconds = clock.monotonic_ms() as f64 / 1000.0;
+    let BackupSummary { logs, bytes } = summary;
+    // Printed to standard error, because the backup may go to standard output.
+    anstream::eprintln!("{logs} logs of {} copied in {seconds:.1} s: {bytes} bytes", dir.display());
+    anstream::eprintln!(
+        "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
+    );
+    let inspection = inspection::inspect(dir, &dirs::brokers(dir)?)
+        .context("the backup was written, but a restore would refuse it")?;
+    let heading = match inspection.has_corrupt_state {
+        true => {
+            "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
+        }
+        false => {
+            "The backup was written, but this data was already corrupt. A restore brings back everything else:"
+        }
+    };
+    Ok(report_corruption(&inspection.corruption, heading))
+}
+
+/// Prints the corruption under a heading, if there is any. Returns the exit code of the command.
+fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
+    if corruption.count() == 0 {
+        return ExitCode::SUCCESS;
+    }
+    anstream::eprintln!("{heading}");
+    corruption.lines().for_each(|line| anstream::eprintln!("  {line}"));
+    ExitCode::from(EXIT_INCOMPLETE)
+}
+
+/// Writes a backup to a file. The file has a temporary name until it is complete and synced to the disk.
+fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
+    if path.is_dir() {
+        bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
+    }
+    let mut unfinished = path.as_os_str().to_owned();
+    unfinished.push(".unfinished");
+    let unfinished = PathBuf::from(unfinished);
+    let write_error = || format!("{} cannot be written", path.display());
+    let file = File::create(&unfinished).with_context(write_error)?;
+    let written = pack::pack(dir, BufWriter::new(file)).and_then(|(summary, buffer)| {
+        let file = buffer.into_inner().map_err(io::IntoInnerError::into_error);
+        file.and_then(|file| file.sync_all()).with_context(write_error)?;
+        fs::rename(&unfinished, path).with_context(write_error)?;
+        Ok(summary)
+    });
+    if written.is_err() {
+        // A failure to remove the unfinished file is ignored, because the error that stopped the backup is
+        // reported instead.
+        let _ = fs::remove_file(&unfinished);
+    }
+    written
+}
+
+/// Restores a backup.
+pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
+    file_mode::set_private_umask();
+    let dir = &args.folder.dir;
+    let file: Box<dyn io::Read> = if args.file == Path::new(STDIO) {
+        Box::new(io::stdin().lock())
+    } else {
+        let open = OpenOptions::new().read(true).open(&args.file);
+        Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
+    };
+    let RestoreSummary { inspection, restored_access } = unpack::unpack(file, dir, args.replace)?;
+    let mut out = anstream::stdout();
+    writeln!(
+        out,
+        "restored {} records in {} logs to {}: start AKLight again",
+        inspection.records,
+        inspection.logs,
+        dir.display()
+    )?;
+    let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
+    if !dirs::brokers(dir)?.iter().all(has_secret) {
+        writeln!(
+            out,
+            "A backup holds no {SECRET_FILE}. If the broker had one, put your copy back before the start. With \
+             a new secret, passwords stay valid, but every client needs its key (`aklight keys show`) and the \
+             certificate (`aklight secret ca`) again."
+        )?;
+    }
+    if !restored_access.is_empty() {
+        writeln!(
+            out,
+            "WARNING: users and keys are now as they were at the time of the backup. If you revoked any of the \
+             following since then, run its command as soon as AKLight has started:"
+        )?;
+        restored_access.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
+    }
+    let heading = match inspection.has_corrupt_state {
+        true => {
+            "This data is corrupt in the backup. If the broker does not start, its error says what to do:"
+        }
+        false => {
+            "This data is corrupt in the backup, and is missing. Everything else was restored:"
+        }
+    };
+    Ok(report_corruption(&inspection.corruption, heading))
+}

@@ -1,0 +1,99 @@
+//! `aklight cluster status`: prints the state of the cluster, once or every second.
+//!
+//! With `--watch`, the command prints a list of the changes and then the new state. Earlier output is
+//! not erased, so the user can scroll back to an election and its effects. If no broker responds, the
+//! command prints one line and continues, because users need the command most while brokers fail.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_cli_support::cluster_view::ClusterView;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::login;
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use anyhow::Context;
+use clap::Args;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{MissedTickBehavior, interval};
+
+/// How often `--watch` polls the state. The interval matches the duration of an election, which is
+/// about a second.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The arguments of `aklight cluster status`.
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    /// Show the status again every second, until interrupted
+    #[arg(long)]
+    watch: bool,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Prints the state of the cluster.
+pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        let mut http = args.http.any()?;
+        let mut output = Output::new(&args.output);
+        if args.watch {
+            watch(&mut http, &mut output).await?;
+        } else {
+            let (value, view) = fetch_status(&mut http).await?;
+            match output.format() {
+                Format::Json => output.line(&format!("{value:#}"))?,
+                Format::Table => tables(&view, &mut output)?,
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+async fn watch(http: &mut AdminClient, output: &mut Output) -> anyhow::Result<()> {
+    let mut ticks = interval(WATCH_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut before: Option<ClusterView> = None;
+    loop {
+        ticks.tick().await;
+        let (value, view) = match fetch_status(http).await {
+            Ok(seen) => seen,
+            Err(error) if login::is_login_error(&error) => return Err(error),
+            Err(error) => {
+                anstream::eprintln!("{error:#}");
+                continue;
+            }
+        };
+        match output.format() {
+            // Each snapshot of the cluster is printed as one line, so that programs can read the output line by line.
+            Format::Json => output.line(&value.to_string())?,
+            Format::Table => {
+                if let Some(before) = &before {
+                    output.line("")?;
+                    for change in view.changes_since(before) {
+                        output.line(&format!("* {change}"))?;
+                    }
+                }
+                tables(&view, output)?;
+            }
+        }
+        before = Some(view);
+    }
+}
+
+async fn fetch_status(http: &mut AdminClient) -> anyhow::Result<(Value, ClusterView)> {
+    let value = http.get("/cluster").await?;
+    let view = ClusterView::deserialize(&value)
+        .context("the response is not a cluster status: does the broker have another version?")?;
+    Ok((value, view))
+}
+
+fn tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
+    for (header, rows) in [view.brokers_table(), view.groups_table()] {
+        let header: Vec<&str> = header.iter().map(String::as_str).collect();
+        output.table(&header, &rows, &Value::Null)?;
+    }
+    Ok(())
+}

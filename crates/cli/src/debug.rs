@@ -1,0 +1,51 @@
+//! `aklight debug events`: prints the latest events of a broker, which keeps them in a ring buffer.
+
+use std::process::ExitCode;
+
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Output, OutputArgs, printable};
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+/// The arguments of `aklight debug`.
+#[derive(Debug, Args)]
+pub struct DebugArgs {
+    #[command(subcommand)]
+    what: DebugCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum DebugCommand {
+    /// Show recent events of one broker, the first of --http
+    Events(EventsArgs),
+}
+
+#[derive(Debug, Args)]
+struct EventsArgs {
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Prints the events.
+pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
+    let DebugCommand::Events(args) = &args.what;
+    let response = block_on(async { args.http.first()?.get("/debug/events").await })?;
+    let Value::Array(events) = response else {
+        bail!("the response is not a list of events: is this the HTTP port of a broker?")
+    };
+    let text = |event: &Value, name: &str| {
+        let value = event.get(name).and_then(Value::as_str).unwrap_or_default();
+        printable(value.as_bytes())
+    };
+    let rows: Vec<_> = events
+        .iter()
+        .map(|event| ["at", "level", "kind", "text"].map(|name| text(event, name)).to_vec())
+        .collect();
+    let json = Value::Array(events);
+    Output::new(&args.output).table(&["AT", "LEVEL", "KIND", "TEXT"], &rows, &json)?;
+    Ok(ExitCode::SUCCESS)
+}

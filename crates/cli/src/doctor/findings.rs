@@ -1,0 +1,447 @@
+//! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no input or output.
+
+use aklight_cli_support::output::printable;
+use aklight_consumer::notify::format::format_time;
+use serde::Serialize;
+use serde_json::Value;
+
+/// The time without records from a host after which a problem is reported. Hosts normally send
+/// records once a second.
+const STALE_AFTER_MS: u64 = 60_000;
+
+/// The time without records from a consumer after which it counts as not working. Consumers normally
+/// write a record every four seconds.
+const CONSUMER_STALE_AFTER_MS: u64 = 20_000;
+
+/// The smallest difference between two clocks that is reported.
+const CLOCK_SKEW_MS: u64 = 10_000;
+
+/// How old the newest record of a disk may be before the disk counts as removed. A disk is measured at least once a
+/// minute.
+const DISK_STALE_AFTER_MS: u64 = 600_000;
+
+/// The smallest percentage of used space at which a disk is reported as full.
+const DISK_FULL_PERCENT: f64 = 95.0;
+
+/// The responses of a broker to the requests of `aklight doctor`.
+#[derive(Debug, Default)]
+pub struct Diagnostics {
+    /// The response to `/cluster`, which lists the brokers and the leaders.
+    pub cluster: Value,
+    /// The response to `/auth/me`, which shows whether the broker runs with `--insecure`. Null if the request failed,
+    /// as it does with an older broker.
+    pub me: Value,
+    /// The local time when the broker was queried, in Unix milliseconds.
+    pub requested_ms: u64,
+    /// For each host, the newest record about the CPU and memory use of its producer.
+    pub costs: Value,
+    /// The newest records in which users marked hosts as removed (`aklight forget`).
+    pub infos: Value,
+    /// The newest record of each disk.
+    pub disks: Value,
+    /// The newest record of each consumer.
+    pub consumers: Value,
+    /// For each notification channel (such as e-mail), the newest record about the delivery of a notification.
+    pub deliveries: Value,
+}
+
+/// The severity of a finding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// There is no problem.
+    Ok,
+    /// The finding is worth knowing, but the user may have intended this state.
+    Note,
+    /// Alerts may not arrive, or records may not be stored.
+    #[serde(rename = "bad")]
+    Problem,
+}
+
+impl Severity {
+    /// Returns the label for this severity in a table.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Note => "note",
+            Self::Problem => "PROBLEM",
+        }
+    }
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// The severity of the result.
+    pub level: Severity,
+    /// What was checked, such as `disks`.
+    #[serde(rename = "about")]
+    pub subject: &'static str,
+    /// What the check found, and what to do about a problem.
+    pub text: String,
+}
+
+impl Finding {
+    fn ok(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Ok, subject, text }
+    }
+
+    /// Creates a finding that is worth knowing, but need not be a problem.
+    pub fn note(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Note, subject, text }
+    }
+
+    /// Creates a finding about a problem that must be fixed.
+    pub fn problem(subject: &'static str, text: String) -> Self {
+        Self { level: Severity::Problem, subject, text }
+    }
+}
+
+/// Examines a broker's responses to `aklight doctor`, and returns the findings. `version` is the version of this
+/// program.
+pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
+    let mut findings = brokers(&diagnostics.cluster, version);
+    findings.extend(insecure(&diagnostics.me));
+    findings.extend(clock(diagnostics));
+    findings.extend(hosts(&diagnostics.costs, &diagnostics.infos));
+    findings.extend(disks(&diagnostics.disks));
+    findings.extend(consumers(&diagnostics.consumers));
+    findings.extend(rule_warnings(&diagnostics.consumers));
+    findings.extend(notifications(&diagnostics.deliveries, &diagnostics.consumers));
+    findings
+}
+
+fn brokers(cluster: &Value, version: &str) -> Vec<Finding> {
+    let brokers = list(&cluster["brokers"]);
+    let mut findings = Vec::new();
+    for broker in brokers.iter().filter(|broker| broker["state"] != "alive") {
+        let (id, address) = (&broker["id"], text(&broker["address"]));
+        let text = format!("broker {id} ({address}) does not respond: start it again");
+        findings.push(Finding::problem("broker", text));
+    }
+    for group in list(&cluster["groups"]).iter().filter(|group| group["leader"].is_null()) {
+        let text = format!(
+            "{} has no leader and accepts no records: start the brokers that do not respond",
+            text(&group["group"])
+        );
+        findings.push(Finding::problem("broker", text));
+    }
+    if findings.is_empty() {
+        let count = brokers.len();
+        let text = if count == 1 { "responding".into() } else { format!("all {count} responding") };
+        findings.push(Finding::ok("broker", text));
+    }
+    let remote = text(&cluster["version"]);
+    findings.push(if remote == version {
+        Finding::ok("version", remote)
+    } else {
+        let text = format!("the broker is {remote}, this program {version}: upgrade the older one");
+        Finding::note("version", text)
+    });
+    findings
+}
+
+fn insecure(me: &Value) -> Option<Finding> {
+    let text = "the broker runs with --insecure, so everybody who can connect can read and change everything: \
+                start it without this setting, and give its clients keys (`aklight keys`)";
+    (me["insecure"] == true).then(|| Finding::note("security", text.to_owned()))
+}
+
+/// Compares the local clock with the time in the broker's response.
+fn clock(diagnostics: &Diagnostics) -> Option<Finding> {
+    let remote = diagnostics.costs["now"].as_u64()?;
+    let skew_ms = remote.abs_diff(diagnostics.requested_ms);
+    Some(if skew_ms < CLOCK_SKEW_MS {
+        Finding::ok("clock", "this host and the broker agree".to_owned())
+    } else {
+        let side = if remote > diagnostics.requested_ms { "behind" } else { "ahead of" };
+        let text = format!(
+            "this host's clock is {} s {side} the broker's: set the wrong one (timedatectl set-ntp true)",
+            skew_ms / 1000
+        );
+        Finding::problem("clock", text)
+    })
+}
+
+fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
+    let now = costs["now"].as_u64().unwrap_or_default();
+    let is_forgotten = |record: &&Value| {
+        let infos = list(&infos["records"]).iter();
+        let mut matching = infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
+        matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
+    };
+    let records: Vec<_> =
+        list(&costs["records"]).iter().filter(|record| !is_forgotten(record)).collect();
+    if records.is_empty() {
+        let text =
+            "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
+        return vec![Finding::problem("machines", text.to_owned())];
+    }
+    let mut findings = Vec::new();
+    for record in &records {
+        let name = topic_level(record, 2);
+        let (time, sample) = (record["time"].as_u64().unwrap_or_default(), &record["payload"]);
+        let is_silent = now.saturating_sub(time) > STALE_AFTER_MS;
+        let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
+        if is_silent {
+            let text = format!(
+                "{name} has sent nothing since {}: does its producer run, and reach the broker? If the host was \
+                 decommissioned: aklight forget {name}",
+                format_time(time)
+            );
+            findings.push(Finding::problem("machines", text));
+        } else if skew_ms > CLOCK_SKEW_MS && sample["late"] != true {
+            let text = format!(
+                "the clock of {name} is wrong by {} s: timedatectl set-ntp true",
+                skew_ms / 1000
+            );
+            findings.push(Finding::note("clock", text));
+        }
+        if let (false, Some(error)) = (is_silent, sample["engine_error"].as_str()) {
+            let text = format!("{name} reports no containers: {}", printable(error.as_bytes()));
+            findings.push(Finding::problem("containers", text));
+        }
+    }
+    if !findings.iter().any(|finding| finding.level == Severity::Problem) {
+        let names: Vec<_> = records.iter().map(|record| topic_level(record, 2)).collect();
+        let verb = if names.len() == 1 { "is reporting" } else { "are reporting" };
+        findings.push(Finding::ok("machines", format!("{} {verb}", names.join(", "))));
+    }
+    findings
+}
+
+fn disks(disks: &Value) -> Vec<Finding> {
+    let now = disks["now"].as_u64().unwrap_or_default();
+    // Disks without a recent record are skipped, because they have been removed.
+    let is_present = |record: &&Value| {
+        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= DISK_STALE_AFTER_MS
+    };
+    let records: Vec<_> = list(&disks["records"]).iter().filter(is_present).collect();
+    let full = records.iter().filter_map(|record| {
+        let sample = &record["payload"];
+        let percent = sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
+        let mount = sample["mount"].as_str().unwrap_or("/");
+        let (mount, name) = (printable(mount.as_bytes()), topic_level(record, 2));
+        let text = format!("{mount} of {name} is {percent:.0} % full: delete or move something");
+        Some(Finding::problem("disk", text))
+    });
+    let full: Vec<_> = full.collect();
+    if full.is_empty() && !records.is_empty() {
+        return vec![Finding::ok("disk", "all have free space".to_owned())];
+    }
+    full
+}
+
+/// Whether a consumer has just started, and has not evaluated a record yet. `consumers` holds their newest records.
+pub fn is_consumer_starting(consumers: &Value) -> bool {
+    let now = consumers["now"].as_u64().unwrap_or_default();
+    list(&consumers["records"]).iter().any(|record| {
+        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
+        let status = &record["payload"];
+        age_ms <= CONSUMER_STALE_AFTER_MS
+            && status["state"] == "working"
+            && status["evaluating"] == false
+    })
+}
+
+fn consumers(consumers: &Value) -> Vec<Finding> {
+    let now = consumers["now"].as_u64().unwrap_or_default();
+    let is_recent = |record: &&Value| {
+        now.saturating_sub(record["time"].as_u64().unwrap_or_default()) <= CONSUMER_STALE_AFTER_MS
+    };
+    let records = list(&consumers["records"]);
+    let working: Vec<_> = records
+        .iter()
+        .filter(|record| record["payload"]["state"] == "working")
+        .filter(|record| record["payload"]["evaluating"] != false)
+        .filter(is_recent)
+        .collect();
+    if working.is_empty() {
+        // A consumer records that it has ended. Without that record, it may well be running.
+        let silent = records.iter().filter(|record| {
+            record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
+        });
+        let text = match silent.max_by_key(|record| record["time"].as_u64()) {
+            None => aklight_cli_support::consumer_status::NO_CONSUMER_MESSAGE.to_owned(),
+            Some(record) => format!(
+                "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
+                 refuses its key or its records: check its log",
+                topic_level(record, 1),
+                format_time(record["time"].as_u64().unwrap_or_default())
+            ),
+        };
+        return vec![Finding::problem("alerts", text)];
+    }
+    let findings: Vec<_> = working
+        .iter()
+        .map(|record| {
+            let name = topic_level(record, 1);
+            let channels = list(&record["payload"]["channels"]);
+            let channels: Vec<_> = channels.iter().map(text).collect();
+            if channels.iter().all(|channel| channel == "console") {
+                let text = format!(
+                    "{name} writes alerts to its own log only: to get notifications, set AKLIGHT_WEBHOOK_URL"
+                );
+                return Finding::note("alerts", text);
+            }
+            Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
+        })
+        .collect();
+    findings
+}
+
+/// Returns the warnings of the working consumers about rules that cannot fire.
+fn rule_warnings(consumers: &Value) -> Vec<Finding> {
+    let now = consumers["now"].as_u64().unwrap_or_default();
+    let working = list(&consumers["records"]).iter().filter(|record| {
+        let age_ms = now.saturating_sub(record["time"].as_u64().unwrap_or_default());
+        record["payload"]["state"] == "working" && age_ms <= CONSUMER_STALE_AFTER_MS
+    });
+    let findings = working.flat_map(|record| {
+        list(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
+            let finding = if warning["error"] == true { Finding::problem } else { Finding::note };
+            finding("rules", format!("{}: {}", topic_level(record, 1), text(&warning["text"])))
+        })
+    });
+    findings.collect()
+}
+
+fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
+    // A channel that no consumer uses any more is ignored.
+    let is_used = |record: &&Value| {
+        list(&consumers["records"]).iter().any(|consumer| {
+            let channels = list(&consumer["payload"]["channels"]);
+            topic_level(consumer, 1) == topic_level(record, 1)
+                && channels.iter().any(|channel| text(channel) == topic_level(record, 2))
+        })
+    };
+    let failed = list(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
+        let (status, reason) = (&record["payload"]["status"], text(&record["payload"]["reason"]));
+        (status == "failed" || status == "delayed").then(|| {
+            let time = format_time(record["time"].as_u64().unwrap_or_default());
+            let text = format!(
+                "the last notification via {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
+                topic_level(record, 2)
+            );
+            Finding::problem("messages", text)
+        })
+    });
+    failed.collect()
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> String {
+    printable(value.as_str().unwrap_or_default().as_bytes())
+}
+
+/// Returns part `n` of a record's topic, whose parts are separated by slashes.
+fn topic_level(record: &Value, n: usize) -> String {
+    let topic = record["topic"].as_str().unwrap_or_default();
+    printable(topic.split('/').nth(n).unwrap_or_default().as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: u64 = 1_795_229_527_000;
+
+    fn diagnostics() -> Diagnostics {
+        let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
+        Diagnostics {
+            me: Value::Null,
+            cluster: json!({
+                "version": "1.2.3",
+                "brokers": [{ "id": 1, "address": "h:7000", "state": "alive" }],
+                "groups": [{ "group": "partition 0", "leader": 1 }],
+            }),
+            requested_ms: NOW - 5,
+            costs: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
+            infos: json!({ "now": NOW, "records": [] }),
+            disks: record("metrics/docker/nas/disk", json!({ "fs_used_percent": 41.5 })),
+            consumers: record(
+                "consumers/consumer1",
+                json!({ "state": "working", "channels": ["console", "webhook"] }),
+            ),
+            deliveries: record("deliveries/consumer1/webhook", json!({ "status": "delivered" })),
+        }
+    }
+
+    /// Returns the texts of all findings except those of the level `Ok`.
+    fn problems(diagnostics: &Diagnostics) -> Vec<String> {
+        let findings = examine(diagnostics, "1.2.3").into_iter();
+        let findings = findings.filter(|finding| finding.level != Severity::Ok);
+        findings.map(|finding| format!("{} {}", finding.subject, finding.text)).collect()
+    }
+
+    #[test]
+    fn a_healthy_system_has_only_ok_findings() {
+        assert_eq!(problems(&diagnostics()), Vec::<String>::new());
+        assert_eq!(examine(&diagnostics(), "1.2.3").len(), 6);
+    }
+
+    #[test]
+    fn each_problem_is_reported_with_a_fix() {
+        let changed = |change: fn(&mut Diagnostics)| {
+            let mut diagnostics = diagnostics();
+            change(&mut diagnostics);
+            problems(&diagnostics).join("\n")
+        };
+        type Change = fn(&mut Diagnostics);
+        let cases: [(Change, &str); 14] = [
+            (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not respond: start it"),
+            (|it| it.cluster["groups"][0]["leader"] = Value::Null, "partition 0 has no leader"),
+            (
+                |it| it.cluster["version"] = json!("1.3.0"),
+                "the broker is 1.3.0, this program 1.2.3",
+            ),
+            (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
+            (|it| it.costs["records"] = json!([]), "no host is reporting"),
+            (
+                |it| it.infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }]),
+                "no host is reporting",
+            ),
+            (
+                |it| it.costs["records"][0]["time"] = json!(NOW - 200_000),
+                "nas has sent nothing since",
+            ),
+            (
+                |it| it.costs["records"][0]["payload"]["engine_error"] = json!("no"),
+                "reports no containers",
+            ),
+            (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
+            (
+                |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
+                "consumer1 has not evaluated rules since",
+            ),
+            (
+                |it| it.consumers["records"][0]["payload"]["evaluating"] = json!(false),
+                "consumer1 has not evaluated rules since",
+            ),
+            (
+                |it| it.consumers["records"][0]["payload"]["state"] = json!("ended"),
+                "No consumer is running",
+            ),
+            (
+                |it| it.consumers["records"][0]["payload"]["channels"] = json!(["console"]),
+                "its own log only",
+            ),
+            (
+                |it| {
+                    it.deliveries["records"][0]["payload"] =
+                        json!({ "status": "failed", "reason": "404" })
+                },
+                "did not arrive",
+            ),
+        ];
+        for (change, expected) in cases {
+            let output = changed(change);
+            assert!(output.contains(expected), "{expected}: {output}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! `aklight doctor`: checks everything that alerts depend on, and suggests fixes.
+//!
+//! The command queries a broker and evaluates the responses ([`findings`]). If no broker responds, it checks what may
+//! prevent a broker from starting on this host. Exit codes: 0 if there is no problem, 1 if there is one.
+
+mod findings;
+mod readiness;
+
+use std::net::{TcpStream, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_app::settings::state_dir;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::login;
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_common::clock::{Clock as _, SystemClock};
+use clap::Args;
+use nix::unistd::{AccessFlags, access};
+use serde_json::{Value, json};
+
+use self::findings::{Diagnostics, Finding, Severity, examine, is_consumer_starting};
+
+/// How long the command waits for a connection to a port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
+/// reports its status every four seconds.
+const CONSUMER_START_SECONDS: u32 = 12;
+
+/// The arguments of `aklight doctor`.
+#[derive(Debug, Args)]
+pub struct DoctorArgs {
+    /// The directory of `aklight serve`, checked if no broker responds [default: /var/lib/aklight for root,
+    /// ~/.local/state/aklight for others]
+    #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
+          value_name = "DIR")]
+    dir: PathBuf,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Runs the checks and prints the findings.
+pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
+    let findings = block_on(async {
+        let mut http = args.http.any()?;
+        Ok(match collect(&mut http).await {
+            Ok(diagnostics) => {
+                let refusals = readiness::findings(&diagnostics.cluster, http.address()).await;
+                [refusals, examine(&diagnostics, env!("CARGO_PKG_VERSION"))].concat()
+            }
+            Err(error) if login::is_login_error(&error) => {
+                vec![
+                    Finding::problem("login", format!("{error:#}")),
+                    Finding::problem("login", login::LOGIN_HINT.to_owned()),
+                ]
+            }
+            Err(error) => without_broker(args, &error),
+        })
+    })?;
+    let is_success = findings.iter().all(|finding| finding.level != Severity::Problem);
+    let mut output = Output::new(&args.output);
+    match output.format() {
+        Format::Json => output.line(&format!("{:#}", json!(findings)))?,
+        Format::Table => {
+            for Finding { level, subject, text } in &findings {
+                output.line(&format!("{:<8} {subject:<10} {text}", level.label()))?;
+            }
+        }
+    }
+    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn collect(http: &mut AdminClient) -> anyhow::Result<Diagnostics> {
+    let cluster = http.get("/cluster").await?;
+    let me = http.get("/auth/me").await.unwrap_or_default();
+    for _ in 0..CONSUMER_START_SECONDS {
+        if !is_consumer_starting(&http.get("/api/last?match=consumers/%2B").await?) {
+            break;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let requested_ms = SystemClock::new().wall_ms();
+    let mut last = async |pattern: &str| -> anyhow::Result<Value> {
+        http.get(&format!("/api/last?match={pattern}")).await
+    };
+    Ok(Diagnostics {
+        cluster,
+        me,
+        requested_ms,
+        costs: last("metrics/docker/%2B/cost").await?,
+        infos: last("info/docker/%2B").await?,
+        disks: last("metrics/docker/%2B/disk|metrics/docker/%2B/disk/fs/%2B").await?,
+        consumers: last("consumers/%2B").await?,
+        deliveries: last("deliveries/%2B/%2B").await?,
+    })
+}
+
+/// Returns findings about why no broker responds.
+fn without_broker(args: &DoctorArgs, error: &anyhow::Error) -> Vec<Finding> {
+    let mut findings = vec![Finding::problem("broker", format!("{error:#}"))];
+    let lines = args.http.brokers.line_addresses();
+    let in_use = lines.iter().find(|address| {
+        let mut addresses = address.to_socket_addrs().into_iter().flatten();
+        addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+    });
+    findings.push(match in_use {
+        Some(address) => Finding::problem(
+            "port",
+            format!(
+                "a program listens at {address}. If it is a broker, name its HTTP port with --http; if it is \
+                 another program, start AKLight with another --listen"
+            ),
+        ),
+        None => Finding::problem("port", "nothing listens there: start `aklight serve`".into()),
+    });
+    findings.extend(check_writable(&args.dir));
+    findings
+}
+
+fn check_writable(dir: &Path) -> Option<Finding> {
+    // If the directory does not exist yet, it will be created in the nearest parent that exists.
+    let existing = dir.ancestors().find(|dir| dir.exists())?;
+    let error = access(existing, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
+    let text = format!(
+        "this user cannot write to {}: {}; name another directory with --dir",
+        existing.display(),
+        error.desc()
+    );
+    Some(Finding::problem("folder", text))
+}

@@ -1,0 +1,50 @@
+//! Checks whether each broker accepts writes. Only a broker itself knows whether its disk is full.
+
+use std::time::Duration;
+
+use aklight_cli_support::output::printable;
+use reqwest::{Client, StatusCode};
+use serde_json::Value;
+
+use super::findings::Finding;
+
+/// How long a broker may take to respond. A healthy one responds at once.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns a finding for each reason why a live broker of `cluster` is not ready. `address` is the HTTP address at
+/// which `cluster` was received. The other brokers are contacted at the addresses that they advertise.
+pub async fn findings(cluster: &Value, address: &str) -> Vec<Finding> {
+    let brokers = cluster["brokers"].as_array().into_iter().flatten();
+    let mut findings = Vec::new();
+    for broker in brokers.filter(|broker| broker["state"] == "alive") {
+        let id = &broker["id"];
+        let advertised = broker["http"].as_str().unwrap_or_default();
+        let address = if *id == cluster["answered_by"] { address } else { advertised };
+        match reasons(address).await {
+            Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
+                Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))
+            })),
+            Err(_) => findings.push(Finding::note(
+                "writes",
+                format!(
+                    "broker {id} is not checked, because {} cannot be reached from here: run `aklight doctor` on its host",
+                    printable(address.as_bytes())
+                ),
+            )),
+        }
+    }
+    findings
+}
+
+/// Returns the reasons why a broker is not ready. The route needs neither a key nor TLS. Alerting is excluded, because
+/// the consumers' own records give a more precise finding.
+async fn reasons(address: &str) -> reqwest::Result<Vec<String>> {
+    let client = Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
+    let response = client.get(format!("http://{address}/readyz?exclude=alerting")).send().await?;
+    if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+        return response.error_for_status().map(|_| Vec::new());
+    }
+    let text = response.text().await?;
+    let reasons = text.lines().filter(|line| !line.starts_with("insecure:"));
+    Ok(reasons.map(|line| printable(line.as_bytes())).collect())
+}

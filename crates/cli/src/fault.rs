@@ -1,0 +1,61 @@
+//! `aklight fault`: injects a fault into a broker, to see how the cluster reacts.
+//!
+//! The request may be sent to any broker, and it names the broker that is to fail. That broker simulates
+//! the fault only if it was started with `--allow-faults`. A broker that simulates its death still
+//! accepts such requests, so that the simulation can be stopped.
+
+use std::process::ExitCode;
+
+use aklight_app::settings::EXIT_USAGE;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::HttpArgs;
+use clap::{Args, ValueEnum};
+use serde_json::json;
+
+use crate::cluster::broker_id;
+
+/// The arguments of `aklight fault`.
+#[derive(Debug, Args)]
+pub struct FaultArgs {
+    /// The number of the broker: 2, or broker2
+    #[arg(value_parser = broker_id)]
+    broker: u64,
+    /// The fault to cause
+    #[arg(value_enum)]
+    fault: Fault,
+    /// With slow: the delay, in milliseconds
+    #[arg(required_if_eq("fault", "slow"), value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    ms: Option<u64>,
+    #[command(flatten)]
+    http: HttpArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Fault {
+    /// The broker responds to neither brokers nor clients, as if its host were down.
+    Dead,
+    /// All faults of the broker end.
+    Alive,
+    /// The broker is cut off from other brokers; clients still reach it.
+    Isolate,
+    /// Everything that the broker sends to other brokers is delayed by the given time.
+    Slow,
+}
+
+/// Instructs the broker to simulate the fault, or to end the simulation.
+pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
+    let mut request = match args.fault {
+        Fault::Dead => json!({ "fault": "dead" }),
+        Fault::Alive => json!({ "fault": "alive" }),
+        Fault::Isolate => json!({ "fault": "isolate" }),
+        Fault::Slow => json!({ "fault": "slow", "ms": args.ms }),
+    };
+    if args.fault != Fault::Slow && args.ms.is_some() {
+        anstream::eprintln!("aklight: only the fault 'slow' takes milliseconds: leave them out");
+        return Ok(ExitCode::from(EXIT_USAGE));
+    }
+    request["broker"] = args.broker.into();
+    let result = block_on(async { args.http.any()?.post("/fault", &request).await })?;
+    anstream::println!("{result}");
+    Ok(ExitCode::SUCCESS)
+}

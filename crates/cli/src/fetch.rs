@@ -1,0 +1,129 @@
+//! `aklight fetch`: prints stored records. The user selects them by a start offset or a time span, or
+//! asks for the newest records.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::merge_reader::{
+    EndTime, MergeReader, StartPosition, parse_end, parse_time,
+};
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_client::{Client, FetchRequest};
+use aklight_common::limits::{FETCH_RECORDS_DEFAULT, FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
+use aklight_common::{Offset, PartitionId, Pattern};
+use anyhow::Context;
+use clap::Args;
+
+/// The flags that choose records by their time.
+const TIME_RANGE_FLAGS: [&str; 3] = ["from", "to", "last"];
+
+/// The arguments of `aklight fetch`.
+#[derive(Debug, Args)]
+pub struct FetchArgs {
+    /// Which topics: + stands for one level, # for all below
+    #[arg(value_parser = Pattern::new)]
+    pattern: Pattern,
+    /// Begin at a time (2026-12-17T22:00, 22:00), or this long ago (2h); prints all records of that time span
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    from: Option<u64>,
+    /// End at a time, written as for --from [default: now]
+    #[arg(long, value_name = "TIME", value_parser = parse_end)]
+    to: Option<EndTime>,
+    /// Show only the newest N records
+    #[arg(long, value_name = "N", conflicts_with_all = ["from", "to"],
+          value_parser = clap::value_parser!(u64).range(1..=FETCH_RECORDS_MAX))]
+    last: Option<u64>,
+    /// The first offset to show, in each partition
+    #[arg(long, default_value_t = 0, conflicts_with_all = TIME_RANGE_FLAGS)]
+    offset: u64,
+    /// Show only this partition [default: all]
+    #[arg(long, conflicts_with_all = TIME_RANGE_FLAGS)]
+    partition: Option<u32>,
+    /// Maximum number of records
+    #[arg(long, default_value_t = FETCH_RECORDS_DEFAULT, conflicts_with_all = TIME_RANGE_FLAGS,
+          value_parser = clap::value_parser!(u64).range(1..=FETCH_RECORDS_MAX))]
+    max: u64,
+    /// How long to wait for a first record if nothing matches yet, as in 500ms or 10s
+    #[arg(long, default_value = "0s", value_parser = parse_wait, conflicts_with_all = TIME_RANGE_FLAGS)]
+    wait: Duration,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Parses the flag `--wait`, which says how long a request waits for its first record or message.
+pub fn parse_wait(text: &str) -> Result<Duration, String> {
+    let longest = Duration::from_millis(FETCH_WAIT_MS_MAX);
+    match humantime::parse_duration(text) {
+        Ok(wait) if wait <= longest => Ok(wait),
+        Ok(_) => Err(format!("at most {}", humantime::format_duration(longest))),
+        Err(error) => Err(format!("{error}: write 500ms or 10s")),
+    }
+}
+
+/// Fetches and prints the records.
+pub fn run(args: &FetchArgs) -> anyhow::Result<ExitCode> {
+    match (args.last, args.from, args.to) {
+        (Some(last), ..) => block_on(print_range(args, StartPosition::Newest(last))),
+        (None, Some(from), _) => block_on(print_range(args, StartPosition::Time(from))),
+        (None, None, Some(_)) => block_on(print_range(args, StartPosition::Offset(0))),
+        (None, None, None) => fetch_once(args),
+    }
+}
+
+/// Prints the records that were stored in a span of time, the oldest first.
+async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<ExitCode> {
+    let to =
+        match (from, args.to) {
+            (StartPosition::Time(from), Some(end)) => Some(end.after(from).context(
+                "--to is before --from: give both with their day, as in 2026-12-17T22:00",
+            )?),
+            (_, end) => end.and_then(|end| end.after(0)),
+        };
+    let client = Client::connect(args.brokers.config_with_headers().await?).await?;
+    let mut reader = MergeReader::open(client, &args.pattern, from, &[]).await?;
+    let mut output = Output::new(&args.output);
+    let mut records = 0_u64;
+    while let Some((at_ms, message)) = reader.next().await? {
+        if to.is_some_and(|to| at_ms > to) {
+            break;
+        }
+        output.message(&message)?;
+        records += 1;
+    }
+    if output.format() == Format::Table {
+        anstream::eprintln!("{records} records");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn fetch_once(args: &FetchArgs) -> anyhow::Result<ExitCode> {
+    let request = FetchRequest {
+        pattern: args.pattern.clone(),
+        offset: Offset(args.offset),
+        partition: args.partition.map(PartitionId),
+        max: args.max,
+        wait_ms: u64::try_from(args.wait.as_millis()).unwrap_or(FETCH_WAIT_MS_MAX),
+    };
+    let response = block_on(async {
+        let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
+        let response = client.fetch(&request).await?;
+        client.quit().await?;
+        Ok(response)
+    })?;
+    let mut output = Output::new(&args.output);
+    for message in &response.messages {
+        output.message(message)?;
+    }
+    if output.format() == Format::Table {
+        let next: Vec<_> = response.next.iter().map(|(p, next)| format!("{p}:{next}")).collect();
+        anstream::eprintln!(
+            "{} records; next offsets: {}",
+            response.messages.len(),
+            next.join(", ")
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}

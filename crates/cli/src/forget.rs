@@ -1,0 +1,103 @@
+//! `aklight forget`: hides a host or a consumer in all views, and ends its alerts. It is meant for
+//! hosts and consumers that no longer exist.
+//!
+//! The command writes a record: `info/docker/{producer}` with the value 0, or `consumers/{id}` with the state
+//! `forgotten`. Every program that shows or checks hosts reads these records. Such a record applies until the
+//! host or consumer sends records again.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::consumer_status::fetch_consumers;
+use aklight_cli_support::output::printable;
+use aklight_client::{Client, ClientError};
+use aklight_common::Pattern;
+use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_consumer::rules::container::host_of;
+use aklight_protocol::wire::ErrorCode;
+use anyhow::bail;
+use clap::Args;
+use serde_json::json;
+
+/// The arguments of `aklight forget`.
+#[derive(Debug, Args)]
+pub struct ForgetArgs {
+    /// The name of the host's producer, or of the consumer
+    name: String,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+}
+
+/// Marks the host with the given name as forgotten. If there is no such host, marks the consumer
+/// with that name instead.
+pub fn run(args: &ForgetArgs) -> anyhow::Result<ExitCode> {
+    let name = &args.name;
+    let kind = block_on(async {
+        let mut client = args.brokers.connect().await?;
+        let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
+        let hosts: BTreeSet<_> =
+            topics.iter().filter_map(|topic| host_of(topic.topic.as_str())).collect();
+        let consumers = fetch_consumers(&mut client).await?;
+        let kind = if hosts.contains(name.as_str()) {
+            forget_host(&mut client, name).await?;
+            "host"
+        } else if let Some(consumer) = consumers.iter().find(|it| it.id == *name) {
+            if consumer.is_active {
+                bail!("the consumer '{name}' is running: stop it first");
+            }
+            delete_offsets(&mut client, name).await?;
+            forget_consumer(&mut client, name).await?;
+            "consumer"
+        } else if delete_offsets(&mut client, name).await? {
+            "consumer"
+        } else {
+            let list_names = |names: Vec<&str>| printable(names.join(", ").as_bytes());
+            bail!(
+                "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
+                list_names(hosts.into_iter().collect()),
+                list_names(consumers.iter().map(|it| it.id.as_str()).collect())
+            );
+        };
+        client.quit().await?;
+        Ok(kind)
+    })?;
+    anstream::println!("The {kind} {name} is forgotten. It is shown again when it is back.");
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {
+    let samples = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
+    // The record produced below marks the host as forgotten. It gets the same key as the host's samples (`samples`).
+    // Later samples then go to the same partition and are stored after this record.
+    let key = samples.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
+    let key = key.unwrap_or(producer.as_bytes());
+    let tombstone = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
+    let topic = format!("info/docker/{producer}");
+    client.produce(&topic, key, tombstone.to_string().as_bytes()).await?;
+    Ok(())
+}
+
+/// Deletes the offsets that the broker stores for a consumer. Returns whether there were any.
+async fn delete_offsets(client: &mut Client, id: &str) -> anyhow::Result<bool> {
+    match client.forget_consumer(id).await {
+        Ok(()) => Ok(true),
+        // No consumer has this name, or the broker's release does not support this command.
+        Err(ClientError::Rejected(error))
+            if matches!(error.code, ErrorCode::NotRegistered | ErrorCode::BadCommand) =>
+        {
+            Ok(false)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
+    let now_ms = SystemClock::new().wall_ms();
+    let tombstone = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
+    let topic = format!("consumers/{id}");
+    // The consumer writes its status records to this topic. The `forgotten` record uses the same key as they do, so
+    // that it is stored in the same partition, after them.
+    client.produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes()).await?;
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! Submits a command for a job (such as run or stop), and follows the job's status until the job has a result.
+//!
+//! A jobs server executes the command. If no server is running, a child process ([`LocalRunner`]) does so instead. Both
+//! may safely work at the same time, because only one commit of a run takes effect.
+//!
+//! The child process has the user's files, programs and login. So it runs only a job that the user has described, and
+//! never a definition from the log, which another account may have written.
+
+use std::process::Stdio;
+
+use aklight_cli_support::jobs_program::{LocalRunner, ProgramArgs};
+use aklight_cli_support::output::printable;
+use aklight_client::journal::{Journal, LocalJobInput};
+use aklight_client::{ClientConfig, ConnectionPool};
+use aklight_protocol::jobs::{Job, JobAction, JobState, Status};
+use anyhow::{bail, ensure};
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// A client for jobs. It connects to the brokers, and starts `aklight-jobs` itself if no jobs server is running.
+pub struct JobsClient<'a> {
+    /// Reads and writes the records about jobs, such as commands and statuses.
+    pub journal: Journal,
+    /// Whether the job's definition was read from the log. Only a jobs server may then run it.
+    pub needs_server: bool,
+    config: ClientConfig,
+    program: &'a ProgramArgs,
+}
+
+impl<'a> JobsClient<'a> {
+    /// Creates the client. Connections are opened when they are first needed.
+    pub fn new(config: ClientConfig, program: &'a ProgramArgs) -> Self {
+        let journal = Journal { pool: ConnectionPool::new(config.clone()) };
+        Self { journal, needs_server: false, config, program }
+    }
+
+    /// Starts a child process that runs a job. `command` is the log offset and action of the command to execute. It is
+    /// `None` for a query, whose result the process writes to `output`.
+    pub fn spawn_local(
+        &self,
+        job: &Job,
+        command: Option<(u64, JobAction)>,
+        output: Stdio,
+    ) -> anyhow::Result<LocalRunner> {
+        let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
+        LocalRunner::start(
+            self.program,
+            &LocalJobInput { brokers, login, job: job.clone(), command },
+            output,
+        )
+    }
+
+    /// Submits the command, and returns the job's final status. If a server runs a continuous job, the function returns
+    /// after the job's next result. Returns `None` after Ctrl-C, which stops the job.
+    pub async fn execute(&self, action: JobAction, job: &Job) -> anyhow::Result<Option<Status>> {
+        if self.journal.server().await?.is_none() {
+            ensure!(
+                !self.needs_server,
+                "no jobs server is running, and the job's definition in the log may come from another account. To run the \
+                 job with your own programs and files, name its file: aklight job retry FILE.toml"
+            );
+            self.program.find()?;
+        }
+        let bar = ProgressBar::new(0).with_style(ProgressStyle::with_template(
+            "{spinner} {bar:30} {pos}/{len} tasks  {elapsed}  {wide_msg}",
+        )?);
+        let followed = tokio::select! {
+            status = self.follow(action, job, &bar) => status.map(Some),
+            _ = tokio::signal::ctrl_c() => Ok(None),
+        };
+        bar.finish_and_clear();
+        if matches!(followed, Ok(None)) {
+            self.stop(job).await?;
+        }
+        followed
+    }
+
+    /// Stops a job. If no server is running, this function writes the job's new status itself.
+    pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
+        let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
+        if self.journal.server().await?.is_none() {
+            let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
+            let current = current.unwrap_or_else(|| Status::new(job.clone(), command_offset));
+            let ts = self.journal.pool.time_ms().await?;
+            let stopped = Status { ts, command_offset, state: JobState::Stopped, ..current };
+            self.journal.write(&job.status_topic(), &stopped).await?;
+        }
+        Ok(())
+    }
+
+    async fn follow(
+        &self,
+        action: JobAction,
+        job: &Job,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<Status> {
+        let submitted_ms = self.journal.pool.time_ms().await?;
+        let position @ (_, command_offset) = self.journal.submit_command(action, job).await?;
+        let mut feed = self.journal.feed(&job.status_topic(), position);
+        let mut runner: Option<LocalRunner> = None;
+        loop {
+            if let Some(exit_status) = runner.as_mut().and_then(|it| it.0.try_wait().ok()?)
+                && !exit_status.success()
+            {
+                bail!("aklight-jobs has ended before the job: {exit_status}");
+            }
+            if runner.is_none() && self.journal.server().await?.is_none() {
+                runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
+            }
+            for (_, status) in feed.next::<Status>().await? {
+                if status.command_offset < command_offset
+                    || (status.job.id != job.id && job.name.is_none())
+                {
+                    continue;
+                }
+                if status.job.id != job.id {
+                    bail!("another job of the same name has replaced this one");
+                }
+                let has_result = !status.is_retrying && status.result_ts >= Some(submitted_ms);
+                let continues_on_server = job.every_ms.is_some() && runner.is_none() && has_result;
+                if status.state != JobState::Running || continues_on_server {
+                    return Ok(status);
+                }
+                show(bar, &status);
+            }
+            bar.tick();
+        }
+    }
+
+    /// Starts a child process that runs the job, because no jobs server is running. Returns `None` if the job needs a
+    /// server or `aklight-jobs` is not found; the job then waits.
+    fn fall_back_to_local(
+        &self,
+        job: &Job,
+        command: (u64, JobAction),
+        bar: &ProgressBar,
+    ) -> anyhow::Result<Option<LocalRunner>> {
+        if self.needs_server || self.program.find().is_err() {
+            bar.set_message("waiting for a jobs server");
+            return Ok(None);
+        }
+        if job.every_ms.is_some() {
+            bar.suspend(|| {
+                anstream::eprintln!(
+                    "No jobs server is running, so this command runs the job until Ctrl-C."
+                );
+            });
+        }
+        self.spawn_local(job, Some(command), Stdio::null()).map(Some)
+    }
+}
+
+fn show(bar: &ProgressBar, status: &Status) {
+    let (done, tasks) = status.progress();
+    bar.set_length(tasks);
+    bar.set_position(done);
+    bar.set_message(match &status.error {
+        Some(error) => format!("trying again: {}", printable(error.as_bytes())),
+        None if status.job.every_ms.is_some() => format!("{} runs", status.runs),
+        None => String::new(),
+    });
+}
+
+/// Returns an error if the job has failed or was stopped. The error keeps the line breaks of the server's message.
+pub fn check(status: &Status) -> anyhow::Result<()> {
+    let lines = status.error.iter().flat_map(|error| error.lines());
+    let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
+    match status.state {
+        JobState::Failed => bail!("{}", error.join("\n")),
+        JobState::Stopped => bail!("the job was stopped"),
+        JobState::Running | JobState::Done => Ok(()),
+    }
+}

@@ -1,0 +1,269 @@
+//! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
+//!
+//! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL engine.
+//! `file` reads the description of a job, `follow` waits for its result, and `program` runs the job in a child process
+//! if no jobs server is running.
+
+mod file;
+mod follow;
+pub mod sql;
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use aklight_app::settings::EXIT_INTERRUPTED;
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::jobs_program::ProgramArgs;
+use aklight_cli_support::merge_reader::zoned;
+use aklight_cli_support::output::{Format, Output, OutputArgs, OutputError, printable};
+use aklight_client::journal::JournalError;
+use aklight_protocol::jobs::{Job, JobAction, JobState, Status, Target, check_name, unretried};
+use anyhow::{Context, ensure};
+use clap::{Args, Subcommand};
+use follow::{JobsClient, check};
+use serde_json::json;
+
+/// The arguments of `aklight job`.
+#[derive(Debug, Args)]
+pub struct JobArgs {
+    #[command(subcommand)]
+    command: JobSubcommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum JobSubcommand {
+    /// Run the job that a TOML file describes, and wait for its result
+    Run {
+        /// The file
+        file: PathBuf,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Show the jobs, the unfinished queries and the workers
+    Status {
+        /// Show only this job
+        name: Option<String>,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// List the records for which a job's programs have failed
+    Dead {
+        /// The job [default: all]
+        name: Option<String>,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Process a job's dead letters again, or continue a job that has failed or was stopped
+    Retry {
+        /// The job's name, or its TOML file; without a jobs server, only the file is accepted
+        #[arg(value_name = "NAME|FILE")]
+        name: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Stop a job
+    Stop {
+        /// The job
+        name: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+struct CommonArgs {
+    #[command(flatten)]
+    program: ProgramArgs,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Runs a subcommand.
+pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
+    use JobSubcommand::{Dead, Retry, Run, Status, Stop};
+    let (Run { common, .. }
+    | Status { common, .. }
+    | Dead { common, .. }
+    | Retry { common, .. }
+    | Stop { common, .. }) = &args.command;
+    block_on(async {
+        let mut jobs = JobsClient::new(common.brokers.config().await?, &common.program);
+        let output = &mut Output::new(&common.output);
+        match &args.command {
+            Run { file, .. } => {
+                let job = prepare(&jobs, file::read(file)?).await?;
+                return submit(&jobs, JobAction::Run, &job, output).await;
+            }
+            Retry { name, .. } => {
+                jobs.needs_server = check_name(name).is_ok();
+                let status = match jobs.needs_server {
+                    true => find_by_name(&jobs, name).await?,
+                    false => status_from_file(&jobs, Path::new(name)).await?,
+                };
+                let is_unfinished = matches!(status.state, JobState::Failed | JobState::Stopped);
+                ensure!(status.dead > 0 || is_unfinished, "the job {name} has no dead letters");
+                return submit(&jobs, JobAction::Retry, &status.job, output).await;
+            }
+            Status { name, .. } => show(&jobs, name.as_deref(), output).await?,
+            Dead { name, .. } => list_dead_letters(&jobs, name.as_deref(), output).await?,
+            Stop { name, .. } => {
+                let status = find_by_name(&jobs, name).await?;
+                ensure!(status.state == JobState::Running, "the job {name} is not running");
+                jobs.stop(&status.job).await?;
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// Sets the end of the job's input to the current end of the log.
+///
+/// If an earlier job has the same description, it is resumed in two cases: it is continuous, or it was interrupted
+/// while it published its output. Starting it from the beginning would write rows to the target twice.
+async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
+    let journal = &jobs.journal;
+    let old = journal.jobs().await?.into_iter().find(|old| is_same(&old.job, &job));
+    let ends = journal.ends().await?;
+    if let Some(old) = old
+        && let Some(commit) = journal.last_commit(&old.job).await?
+        && (job.every_ms.is_some() || commit.run > old.runs)
+    {
+        match journal.staged(&[commit.output, commit.retained].concat()).await {
+            Err(JournalError::Gone(_)) => {}
+            read => return Ok(read.map(|_| Job { id: old.job.id, ends, ..job })?),
+        }
+    }
+    Ok(Job { ends, ..job })
+}
+
+/// Whether two jobs compute the same output for the same target.
+fn is_same(old: &Job, job: &Job) -> bool {
+    (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())
+        == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
+}
+
+/// Returns the status of the job that a file describes. Of the job's definition, only the id and the end of the input
+/// are taken from the log.
+async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<Status> {
+    let job = file::read(path)?;
+    let status = find_by_name(jobs, job.name.as_deref().unwrap_or_default()).await?;
+    ensure!(
+        is_same(&status.job, &job),
+        "the job in the log differs from {0}: start it again with `aklight job run {0}`",
+        path.display()
+    );
+    let job = Job { id: status.job.id.clone(), ends: status.job.ends.clone(), ..job };
+    Ok(Status { job, ..status })
+}
+
+async fn submit(
+    jobs: &JobsClient<'_>,
+    action: JobAction,
+    job: &Job,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    let Some(status) = jobs.execute(action, job).await? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
+    };
+    check(&status)?;
+    let name = job.name.as_deref().unwrap_or_default();
+    match (&job.into, output.format()) {
+        (Target::Client, _) => {
+            let rows = jobs.journal.staged(&status.output).await?;
+            std::io::stdout().write_all(&rows).map_err(OutputError::from)?;
+        }
+        (_, Format::Json) => output.line(&json!(status).to_string())?,
+        (Target::Topic(target) | Target::File(target), Format::Table) => {
+            let state = if status.state == JobState::Done { "is done" } else { "keeps running" };
+            output
+                .line(&format!("{name} {state}: {} rows were written to {target}", status.rows))?;
+        }
+    }
+    if status.dead > 0 {
+        anstream::eprintln!("Dead letters: {}. `aklight job dead {name}` lists them.", status.dead);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn find_by_name(jobs: &JobsClient<'_>, name: &str) -> anyhow::Result<Status> {
+    let mut all = jobs.journal.jobs().await?.into_iter();
+    let status = all.find(|status| status.job.name.as_deref() == Some(name));
+    status.with_context(|| format!("no job is called {name}: `aklight job status` lists the jobs"))
+}
+
+async fn select(jobs: &JobsClient<'_>, name: Option<&str>) -> anyhow::Result<Vec<Status>> {
+    match name {
+        Some(name) => Ok(vec![find_by_name(jobs, name).await?]),
+        None => Ok(jobs.journal.jobs().await?),
+    }
+}
+
+async fn show(
+    jobs: &JobsClient<'_>,
+    name: Option<&str>,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let (all, server) = (select(jobs, name).await?, jobs.journal.server().await?);
+    let mut queries = if name.is_none() { jobs.journal.queries().await? } else { Vec::new() };
+    queries.retain(|query| {
+        let has_crashed =
+            query.error.as_ref().is_some_and(|it| it.starts_with(Status::SERVERS_DIED));
+        query.state == JobState::Running || has_crashed
+    });
+    let row = |status: &Status| {
+        let (done, tasks) = status.progress();
+        let completed_at =
+            status.result_ts.and_then(zoned).map(|it| it.strftime("%F %T").to_string());
+        let counts = [status.runs, status.rows, status.retries, status.dead].map(|n| n.to_string());
+        let name = status.job.name.as_ref().unwrap_or(&status.job.id).clone();
+        let cells = [name, status.state.as_str().to_owned(), format!("{done}/{tasks}")];
+        let last_cells = [completed_at, status.error.clone()].map(Option::unwrap_or_default);
+        cells.iter().chain(&counts).chain(&last_cells).map(|it| printable(it.as_bytes())).collect()
+    };
+    let header = ["JOB", "STATE", "TASKS", "RUNS", "ROWS", "RETRIES", "DEAD", "COMPLETED", "ERROR"];
+    let json = json!({"jobs": all, "queries": queries, "server": server});
+    output.table(&header, &all.iter().chain(&queries).map(row).collect::<Vec<_>>(), &json)?;
+    if output.format() == Format::Json {
+        return Ok(());
+    }
+    let Some(server) = server else {
+        return Ok(output.line("\nNo jobs server is running. `aklight-jobs server` starts one.")?);
+    };
+    let (name, workers) = (printable(server.server.as_bytes()), server.workers);
+    output.line(&format!("\nServer: {name}. Workers: {}.", workers.len()))?;
+    let rows = workers.iter().map(|it| {
+        let (name, busy) = (printable(it.name.as_bytes()), format!("{}/{}", it.busy, it.slots));
+        vec![name, it.score.to_string(), busy, it.done.to_string(), it.failed.to_string()]
+    });
+    if !workers.is_empty() {
+        let header = ["WORKER", "SCORE", "BUSY", "DONE", "FAILED"];
+        output.table(&header, &rows.collect::<Vec<_>>(), &json)?;
+    }
+    Ok(())
+}
+
+async fn list_dead_letters(
+    jobs: &JobsClient<'_>,
+    name: Option<&str>,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
+    for Status { job, .. } in select(jobs, name).await?.into_iter().filter(|it| it.dead > 0) {
+        let commits = unretried(jobs.journal.commits(&job).await?);
+        for dead_letter in commits.into_iter().flat_map(|commit| commit.dead) {
+            let name = job.name.clone().unwrap_or_default();
+            let code =
+                dead_letter.exit_code.map_or_else(|| "-".to_owned(), |code| code.to_string());
+            let cells =
+                [&name, &dead_letter.command, &code, &dead_letter.error, &dead_letter.record];
+            rows.push(cells.map(|cell| printable(cell.as_bytes())).into());
+            let mut dead_letter = json!(dead_letter);
+            dead_letter["job"] = name.into();
+            dead_letters.push(dead_letter);
+        }
+    }
+    Ok(output.table(&["JOB", "COMMAND", "EXIT", "ERROR", "RECORD"], &rows, &dead_letters.into())?)
+}

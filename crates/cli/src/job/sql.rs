@@ -1,0 +1,145 @@
+//! `aklight sql`: runs a query.
+//!
+//! A jobs server runs the query if one is present and the user may submit commands to it. Otherwise a child process
+//! runs it, with the user's own permissions and files. A query over files then needs no broker.
+
+use std::fs::File;
+use std::io::{IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
+
+use aklight_app::settings::EXIT_INTERRUPTED;
+use aklight_cli_support::connect::{BrokerListArgs, block_on};
+use aklight_cli_support::jobs_program::{ProgramArgs, current_dir};
+use aklight_cli_support::output::OutputError;
+use aklight_client::ClientError;
+use aklight_client::journal::JournalError;
+use aklight_protocol::jobs::{Format, Job, JobAction, Target, Work};
+use aklight_protocol::wire::ErrorCode;
+use anyhow::{Context, ensure};
+use clap::Args;
+
+use super::follow::{JobsClient, check};
+
+/// The arguments of `aklight sql`.
+#[derive(Debug, Args)]
+pub struct SqlArgs {
+    /// The statements, separated by semicolons; the result of the last one is printed [default: standard input]
+    sql: Option<String>,
+    /// Read the statements from a file
+    #[arg(long, short, value_name = "FILE", conflicts_with = "sql")]
+    file: Option<PathBuf>,
+    /// Print CSV, which is the default in a pipe
+    #[arg(long, group = "format")]
+    csv: bool,
+    /// Print one JSON object a row
+    #[arg(long, group = "format")]
+    json: bool,
+    /// Write the result to a Parquet file
+    #[arg(long, group = "format", value_name = "FILE")]
+    parquet: Option<PathBuf>,
+    /// Compute the result again in one process, and fail if it differs
+    #[arg(long)]
+    verify: bool,
+    /// Do not use a jobs server: run on this host, with your own permissions and files
+    #[arg(long)]
+    local: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
+    #[command(flatten)]
+    brokers: BrokerListArgs,
+}
+
+/// Runs the query.
+pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
+    let job = Job {
+        id: Job::new_id(None),
+        name: None,
+        work: Work::Sql { sql: args.text()?, from: None, last: None, verify: args.verify },
+        into: Target::Client,
+        format: args.format(),
+        every_ms: None,
+        ends: Vec::new(),
+        dir: current_dir()?,
+    };
+    let code = match &args.parquet {
+        Some(path) => into_file(path, |file| block_on(execute(args, job, Some(file))))?,
+        None => block_on(execute(args, job, None))?,
+    };
+    if args.verify && code == ExitCode::SUCCESS {
+        anstream::eprintln!("Verified: a second run in one process has the same result.");
+    }
+    Ok(code)
+}
+
+/// Replaces the file `path` with the output of the function `write`. After a failure, the old file is kept.
+fn into_file(
+    path: &Path,
+    write: impl FnOnce(File) -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
+    let partial = path.with_added_extension("partial");
+    let write_error = || format!("{} cannot be written", path.display());
+    let written = write(File::create(&partial).with_context(write_error)?);
+    match written {
+        Ok(code) if code == ExitCode::SUCCESS => std::fs::rename(&partial, path),
+        _ => std::fs::remove_file(&partial),
+    }
+    .with_context(write_error)?;
+    written
+}
+
+async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Result<ExitCode> {
+    let jobs = JobsClient::new(args.brokers.config().await?, &args.program);
+    if !args.local && matches!(jobs.journal.server().await, Ok(Some(_))) {
+        job.ends = jobs.journal.ends().await?;
+        match jobs.execute(JobAction::Run, &job).await {
+            Ok(None) => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
+            Ok(Some(status)) => {
+                check(&status)?;
+                let output = jobs.journal.staged(&status.output).await?;
+                match file {
+                    Some(mut file) => file.write_all(&output),
+                    None => std::io::stdout().write_all(&output),
+                }
+                .map_err(OutputError::from)?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            Err(error) if is_forbidden(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let exit_status =
+        jobs.spawn_local(&job, None, file.map_or_else(Stdio::inherit, Stdio::from))?.0.wait()?;
+    // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
+    ensure!(exit_status.code().is_some(), "aklight-jobs has ended before the query: {exit_status}");
+    Ok(if exit_status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(),
+        Some(JournalError::Client(ClientError::Rejected(error))) if error.code == ErrorCode::Forbidden)
+}
+
+impl SqlArgs {
+    fn text(&self) -> anyhow::Result<String> {
+        if let Some(sql) = &self.sql {
+            return Ok(sql.clone());
+        }
+        if let Some(file) = &self.file {
+            return std::fs::read_to_string(file).with_context(|| file.display().to_string());
+        }
+        let (mut input, mut sql) = (std::io::stdin(), String::new());
+        ensure!(!input.is_terminal(), "give a query, as in: aklight sql \"show tables\"");
+        input.read_to_string(&mut sql).context("standard input cannot be read")?;
+        Ok(sql)
+    }
+
+    fn format(&self) -> Format {
+        match self {
+            Self { parquet: Some(_), .. } => Format::Parquet,
+            Self { json: true, .. } => Format::Json,
+            Self { csv: false, .. } if std::io::stdout().is_terminal() => Format::Table,
+            _ => Format::Csv,
+        }
+    }
+}

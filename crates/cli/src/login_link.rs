@@ -1,0 +1,141 @@
+//! `aklight login-link`: prints a link that logs a browser in. The link works once, and expires after an hour.
+//!
+//! A link for `root` can be signed with the cluster's secret alone, so it needs no broker. But only a broker knows the
+//! address of its web UI and the current state of a user, so the command requests the link from a broker. It signs the
+//! link itself only if the secret is given, and either the address is given too or the broker does not respond.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_auth::ROOT;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::login::is_login_error;
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_common::clock::{Clock as _, SystemClock};
+use anyhow::Context;
+use clap::Args;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::accounts;
+
+/// States how long a link is valid.
+pub const VALIDITY_NOTE: &str = "The link works once, within an hour.";
+
+/// How long `--wait` waits, in milliseconds. A broker with a large log needs minutes to start.
+const WAIT_MS_MAX: u64 = 600_000;
+
+/// The pause between two requests while `--wait` waits for the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight login-link                    on a broker's host, as its user or as root
+  aklight login-link --user ada
+  aklight login-link --cluster-secret-file cluster.secret --public-url https://mon.example.com
+  docker-compose exec broker1 aklight login-link";
+
+/// The arguments of `aklight login-link`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct LoginLinkArgs {
+    /// The user whom the link logs in [default: root, who may do everything]
+    #[arg(long, value_name = "NAME", value_parser = accounts::parse_name)]
+    user: Option<String>,
+    #[command(flatten)]
+    page: PublicUrlArgs,
+    /// Wait until the cluster is ready, for at most ten minutes
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The flag that sets the address of the web UI in a link.
+#[derive(Debug, Args)]
+pub struct PublicUrlArgs {
+    /// The public address of the web UI, for the link [default: the broker's --public-url, or else the address used to
+    /// reach the broker]
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL", value_parser = url)]
+    public_url: Option<String>,
+}
+
+fn url(text: &str) -> Result<String, &'static str> {
+    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    let is_valid = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['#', '?', ' ']));
+    let url = is_valid.then(|| text.trim_end_matches('/').to_owned());
+    url.ok_or("write http:// or https:// and a host, as in http://192.168.1.10:7070")
+}
+
+/// Prints a link.
+pub fn run(args: &LoginLinkArgs) -> anyhow::Result<ExitCode> {
+    let conn = block_on(link(args))?;
+    let mut output = Output::new(&args.output);
+    match output.format() {
+        Format::Json => output.line(&format!("{:#}", json!({ "link": conn })))?,
+        Format::Table => output.line(&conn)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
+    let mut http = args.http.any()?;
+    if args.wait {
+        wait_until_ready(&mut http).await?;
+    }
+    let user = args.user.as_deref().unwrap_or(ROOT);
+    let secrets = args.http.brokers.login.secrets()?.filter(|_| user == ROOT);
+    let now = SystemClock::new().wall_ms() / 1000;
+    match (secrets, &args.page.public_url) {
+        (None, _) => from_broker(&http, user, &args.page).await,
+        (Some(secrets), Some(url)) => Ok(secrets.login_link(url, now)),
+        (Some(secrets), None) => match from_broker(&http, user, &args.page).await {
+            Err(error) if !is_login_error(&error) => {
+                anstream::eprintln!(
+                    "{error:#}\nSo the link may have the wrong address: --public-url names another one."
+                );
+                let address = args.http.addresses().into_iter().next().unwrap_or_default();
+                Ok(secrets.login_link(&format!("http://{address}"), now))
+            }
+            result => result,
+        },
+    }
+}
+
+/// Requests a login link for `user` from a broker.
+pub async fn from_broker(
+    http: &AdminClient,
+    user: &str,
+    public_url_args: &PublicUrlArgs,
+) -> anyhow::Result<String> {
+    let result =
+        http.mutate(Method::POST, "/auth/links", Some(&json!({ "username": user }))).await?;
+    let conn = result["link"].as_str().and_then(|conn| conn.split_once("/#"));
+    let (url, token) = conn.context("the broker's response contains no link")?;
+    let url = public_url_args.public_url.as_deref().unwrap_or(url);
+    Ok(printable(format!("{url}/#{token}").as_bytes()))
+}
+
+/// Waits until a broker knows a leader of the metadata and of every partition.
+async fn wait_until_ready(http: &mut AdminClient) -> anyhow::Result<()> {
+    let clock = SystemClock::new();
+    let is_ready = |cluster: &Value| {
+        let groups = cluster["groups"].as_array().filter(|groups| !groups.is_empty());
+        groups.is_some_and(|groups| groups.iter().all(|group| !group["leader"].is_null()))
+    };
+    loop {
+        let error = match http.get("/cluster").await {
+            Ok(cluster) if is_ready(&cluster) => return Ok(()),
+            Ok(_) => anyhow::anyhow!("a leader is missing: see `aklight cluster status`"),
+            Err(error) if is_login_error(&error) => return Err(error),
+            Err(error) => error,
+        };
+        if clock.monotonic_ms() >= WAIT_MS_MAX {
+            return Err(error.context("the cluster is not ready after ten minutes"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,210 @@
+//! `aklight queue`: sends and receives the messages of queues, and manages queues.
+//!
+//! Messages travel over the line protocol ([`send`], [`receive`]). Queues are managed over HTTP. The broker checks all
+//! limits and permissions, so nothing here repeats them.
+
+mod receive;
+mod send;
+
+use std::process::ExitCode;
+
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_common::queue::{QueueCounts, QueueName, QueueView};
+use anyhow::{Context, bail};
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight queue send jobs 'resize 17.png'
+  ls *.png | aklight queue send jobs
+  aklight queue receive jobs --wait 10s
+  aklight queue stats
+  aklight queue redrive jobs.dead";
+
+const QUEUES: &str = "/messages/queues";
+
+/// The arguments of `aklight queue`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct QueueArgs {
+    #[command(subcommand)]
+    what: QueueCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum QueueCommand {
+    /// Create a queue with settings of its own; other queues are created by their first message
+    Create(CreateArgs),
+    /// Send a message, or one for each line of standard input
+    Send(send::SendArgs),
+    /// Print the next messages, and acknowledge them
+    Receive(receive::ReceiveArgs),
+    /// Show how many messages are ready, in flight and done
+    Stats(StatsArgs),
+    /// Move dead letters back to the queues that they came from
+    Redrive(RedriveArgs),
+    /// Delete all messages of a queue
+    Purge(NameArgs),
+    /// Delete a queue with its messages and settings
+    Delete(NameArgs),
+}
+
+/// The arguments of a subcommand that needs only the name of a queue.
+#[derive(Debug, Args)]
+struct NameArgs {
+    /// The name of the queue
+    queue: QueueName,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+struct CreateArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
+    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    hold: Option<u64>,
+    /// How long each message waits before it is delivered
+    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    delay: Option<u64>,
+    /// The time after which a message is deleted, unless it is in flight; never by default
+    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    ttl: Option<u64>,
+    /// The number of attempts before a message becomes a dead letter; 5 by default, 0 for no limit
+    #[arg(long, value_name = "N")]
+    attempts: Option<u32>,
+    /// The queue for dead letters; by default the name with .dead
+    #[arg(long, value_name = "QUEUE")]
+    dead: Option<QueueName>,
+}
+
+#[derive(Debug, Args)]
+struct StatsArgs {
+    /// The name of the queue; all queues if it is left out
+    queue: Option<QueueName>,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+struct RedriveArgs {
+    #[command(flatten)]
+    name: NameArgs,
+    /// Move the messages to this queue instead
+    #[arg(long, value_name = "QUEUE")]
+    to: Option<QueueName>,
+}
+
+fn milliseconds(text: &str) -> Result<u64, String> {
+    let time =
+        humantime::parse_duration(text).map_err(|error| format!("{error}: write 500ms or 10s"))?;
+    u64::try_from(time.as_millis()).map_err(|_| "this time is too long".to_owned())
+}
+
+/// Runs the subcommand.
+pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match &args.what {
+            QueueCommand::Create(args) => create(args).await,
+            QueueCommand::Send(args) => send::run(args).await,
+            QueueCommand::Receive(args) => receive::run(args).await,
+            QueueCommand::Stats(args) => stats(args).await,
+            QueueCommand::Redrive(args) => redrive(args).await,
+            QueueCommand::Purge(name) => {
+                let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
+                name.print(&response, &format!("The messages of {} are deleted.", name.queue))
+            }
+            QueueCommand::Delete(name) => {
+                let response = name.request(Method::DELETE, "", None).await?;
+                name.print(&response, &format!("The queue {} is deleted.", name.queue))
+            }
+        }
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl NameArgs {
+    async fn request(
+        &self,
+        method: Method,
+        action: &str,
+        body: Option<&Value>,
+    ) -> anyhow::Result<Value> {
+        self.http.any()?.mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
+    }
+
+    /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
+    fn print(&self, response: &Value, line: &str) -> anyhow::Result<()> {
+        let mut output = Output::new(&self.output);
+        match output.format() {
+            Format::Json => Ok(output.line(&format!("{response:#}"))?),
+            Format::Table => Ok(output.line(line)?),
+        }
+    }
+}
+
+async fn create(args: &CreateArgs) -> anyhow::Result<()> {
+    let CreateArgs { name, hold, delay, ttl, attempts, dead } = args;
+    let fields = [
+        ("name", Some(json!(name.queue))),
+        ("hold_ms", hold.map(Value::from)),
+        ("delay_ms", delay.map(Value::from)),
+        ("ttl_ms", ttl.map(Value::from)),
+        ("attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
+        ("dead", dead.as_ref().map(|dead| json!(dead))),
+    ];
+    let fields: Map<_, _> =
+        fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
+    let response = name.http.any()?.mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
+    name.print(&response, &format!("The queue {} is created.", name.queue))
+}
+
+async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
+    let queue = &name.queue;
+    let response = name.request(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
+    let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
+    // An error in reading the counts is ignored, because the redrive has already succeeded.
+    let view = name.http.any()?.get(&format!("{QUEUES}/{queue}")).await;
+    let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
+    if let Some(QueueView { counts, settings, .. }) = view {
+        if counts.in_flight > 0 {
+            text += &format!("\nNot moved, because they are in flight: {}", counts.in_flight);
+        } else if response["moved"] == 0
+            && let Some(dead) = settings.dead_letter_queue_for(queue)
+        {
+            text += &format!("\nThe dead letters of {queue} are in {dead}: redrive that queue.");
+        }
+    }
+    name.print(&response, &text)
+}
+
+async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
+    let response = args.http.any()?.get(QUEUES).await?;
+    let mut views = Vec::<QueueView>::deserialize(&response["queues"])
+        .context("the broker's response contains no list of queues")?;
+    if let Some(queue) = &args.queue {
+        views.retain(|view| view.name == *queue);
+        if views.is_empty() {
+            bail!("there is no queue {queue}: `aklight queue stats` lists all queues");
+        }
+    }
+    let row = |view: &QueueView| {
+        let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
+        let counts =
+            [waiting, delayed, in_flight, moving, done, sent].map(|count| count.to_string());
+        [view.name.to_string()].into_iter().chain(counts).collect()
+    };
+    let rows: Vec<_> = views.iter().map(row).collect();
+    let header = ["QUEUE", "READY", "DELAYED", "IN FLIGHT", "MOVING", "DONE", "SENT"];
+    Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
+}

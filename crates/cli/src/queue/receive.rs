@@ -1,0 +1,95 @@
+//! `aklight queue receive`: prints the next messages of a queue, and acknowledges them.
+//!
+//! The messages are acknowledged after all of them are printed. If printing fails, the connection closes, and the
+//! broker returns them to the queue. With `--keep`, the messages must stay in flight after the command ends, so they
+//! are received over HTTP instead of the line protocol.
+
+use std::time::Duration;
+
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
+use aklight_client::QueueMessage;
+use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
+use anyhow::Context;
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::milliseconds;
+use crate::fetch;
+
+/// The arguments of `aklight queue receive`.
+#[derive(Debug, Args)]
+pub(super) struct ReceiveArgs {
+    /// The name of the queue
+    queue: QueueName,
+    /// The maximum number of messages
+    #[arg(long, value_name = "N", default_value_t = 1,
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(RECEIVE_MAX)))]
+    max: u32,
+    /// How long to wait for the first message
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::parse_wait)]
+    wait: Duration,
+    /// Do not acknowledge the messages; they come back after the visibility timeout, which counts as a failed attempt
+    #[arg(long)]
+    keep: bool,
+    /// The visibility timeout for --keep; that of the queue by default
+    #[arg(long, value_name = "TIME", requires = "keep", value_parser = milliseconds)]
+    hold: Option<u64>,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Receives and prints the messages. It prints nothing if no message arrives.
+pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
+    let (queue, max, wait_ms) =
+        (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
+    let mut output = Output::new(&args.output);
+    if args.keep {
+        let timeout_param = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+        let path =
+            format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
+        let response = args.http.any()?.receive(&path, args.wait).await?;
+        let messages = response["messages"]
+            .as_array()
+            .context("the broker's response contains no messages")?;
+        return messages.iter().try_for_each(|message| print(&mut output, message));
+    }
+    let mut client = args.http.brokers.connect().await?;
+    let tasks = client.receive(queue, max, wait_ms, None).await?;
+    tasks.iter().try_for_each(|task| print(&mut output, &message_json(task)))?;
+    let receipts: Vec<_> = tasks.iter().map(|task| task.receipt).collect();
+    client.ack(queue, &receipts).await.context("the messages may be redelivered")?;
+    Ok(client.quit().await?)
+}
+
+/// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
+fn message_json(task: &QueueMessage) -> Value {
+    let attributes = task.attributes.get().headers();
+    let attributes: Map<_, _> =
+        attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
+    json!({
+        "id": task.receipt.id,
+        "receipt": task.receipt,
+        "attempt": task.receipt.attempt,
+        "group": bytes_json(&task.group),
+        "data": bytes_json(&task.payload),
+        "attributes": attributes,
+    })
+}
+
+fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
+    if output.format() == Format::Json {
+        return Ok(output.line(&message.to_string())?);
+    }
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let mut cells = ["receipt", "group", "data"].map(|field| text(&message[field])).to_vec();
+    cells.extend(message.get("encoding").map(|encoding| format!("({})", text(encoding))));
+    // The history attribute is left out, because it is too long for one line. The JSON output includes it.
+    let attributes = message["attributes"].as_object().into_iter().flatten();
+    let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);
+    cells.extend(attributes.map(|(name, value)| format!("{name}={}", text(value))));
+    cells.retain(|cell| !cell.is_empty());
+    Ok(output.line(&printable(cells.join("  ").as_bytes()))?)
+}

@@ -1,0 +1,245 @@
+//! `aklight secret`: creates and replaces the file of the cluster's secret, and prints what is derived from it.
+//! No broker is contacted.
+//!
+//! A secret is replaced in three steps, so that every broker accepts the new one before any broker uses it:
+//!
+//! ```text
+//! [old] ─ add ─▶ [old, new] ─ use new ─▶ [new, old] ─ remove old ─▶ [new]
+//! ```
+//!
+//! The file does not show which of two secrets is the newer one. So the later steps name a secret by its public id, and
+//! a step that is repeated or left out cannot remove the secret in use.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use aklight_auth::{ROOT, Secrets};
+use aklight_cli_support::login::find_secrets;
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+
+use crate::client_keys::{self, ClientKeys};
+
+const EXAMPLES: &str = "\
+Examples:
+  aklight secret new cluster.secret     then copy the file to every broker
+  aklight secret ca > ca.pem            for the --ca of clients
+  aklight secret add                    begins to replace the secret, and prints the next steps";
+
+/// The instructions that are printed after each change of the secret's file.
+const COPY_INSTRUCTIONS: &str =
+    "Copy the file to every other broker. Brokers read it within two seconds, without a restart.";
+
+/// The arguments of `aklight secret`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct SecretArgs {
+    #[command(subcommand)]
+    what: SecretCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SecretCommand {
+    /// Create a file with a new secret; an existing file is never replaced
+    New {
+        /// The file to create
+        file: PathBuf,
+    },
+    /// Print the certificates by which clients recognize the brokers, for --ca; they are not secret
+    Ca(FileArgs),
+    /// Print the key root, which may do everything
+    RootKey(FileArgs),
+    /// Replace the secret, step 1 of 3: add a new secret, which brokers accept but do not use yet
+    Add(FileArgs),
+    /// Replace the secret, step 2 of 3: use the new secret; the old one is still accepted
+    Use(IdArgs),
+    /// Replace the secret, step 3 of 3: remove the old secret
+    Remove(IdArgs),
+    /// Create the secret if it is missing, and write the keys producer and consumer and the certificates for clients
+    ///
+    /// The files are DIR/producer/producer.key, DIR/consumer/consumer.key, and a ca.pem next to each. Run the command
+    /// again after each change of the secret. It never replaces a key that it has not written itself. After `aklight
+    /// keys renew producer`, a broker with --client-keys-dir writes the new key into the file; without that flag, do it
+    /// yourself.
+    ClientKeys {
+        /// The directory for the clients' files
+        dir: PathBuf,
+        /// The file of the secret
+        #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
+        cluster_secret_file: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct FileArgs {
+    /// The file of the secret [default: that of a broker on this host]
+    #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE")]
+    cluster_secret_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+struct IdArgs {
+    /// The id of the secret, as the step before has printed it
+    #[arg(allow_hyphen_values = true)]
+    id: String,
+    #[command(flatten)]
+    file: FileArgs,
+}
+
+/// Runs the subcommand.
+pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
+    let output = match &args.what {
+        SecretCommand::New { file } => new(file)?,
+        SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
+        SecretCommand::RootKey(file) => file.read()?.1.key(ROOT, 0),
+        SecretCommand::Add(file) => add(file)?,
+        SecretCommand::Use(args) => activate(args)?,
+        SecretCommand::Remove(args) => remove(args)?,
+        SecretCommand::ClientKeys { dir, cluster_secret_file } => {
+            let secrets = Secrets::read_or_create(cluster_secret_file)?;
+            let mut lines = ClientKeys(dir.clone()).write(&secrets, &[])?;
+            lines.push(format!("The keys of the clients are in {}.", dir.display()));
+            lines.join("\n")
+        }
+    };
+    Output::new(&OutputArgs { output: Format::Table }).line(output.trim_end())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl FileArgs {
+    fn read(&self) -> anyhow::Result<(PathBuf, Secrets)> {
+        if let Some(file) = &self.cluster_secret_file {
+            let missing =
+                || format!("{} does not exist: `aklight secret new` creates it", file.display());
+            return Ok((file.clone(), Secrets::read(file)?.with_context(missing)?));
+        }
+        match <[_; 1]>::try_from(find_secrets()?) {
+            Ok([found]) => {
+                // The path is printed, because the file may belong to a different cluster than the user expects.
+                eprintln!("using the secret in {}", found.0.display());
+                Ok(found)
+            }
+            Err(found) => {
+                let files: Vec<_> = found.iter().map(|(file, _)| file.to_string_lossy()).collect();
+                bail!(
+                    "there are several secrets ({}): name one with --cluster-secret-file",
+                    files.join(", ")
+                )
+            }
+        }
+    }
+
+    /// Returns the command that the user must type for the given step in replacing the secret.
+    fn step(&self, step: &str, id: &str) -> String {
+        let flag = |file: &PathBuf| format!(" --cluster-secret-file {}", file.display());
+        let flag = self.cluster_secret_file.as_ref().map(flag).unwrap_or_default();
+        format!("aklight secret {step} {id}{flag}")
+    }
+}
+
+/// One secret, with its id and its line in the secret's file. This type has no `Debug`, so that a secret cannot reach a
+/// log by accident.
+struct SecretLine {
+    id: String,
+    text: String,
+}
+
+fn lines(secrets: &Secrets) -> Vec<SecretLine> {
+    let line =
+        |(id, text): (&str, &str)| SecretLine { id: id.to_owned(), text: format!("{text}\n") };
+    secrets.ids().zip(secrets.text().lines()).map(line).collect()
+}
+
+fn write(file: &Path, lines: &[SecretLine]) -> anyhow::Result<()> {
+    let text: String = lines.iter().map(|line| line.text.as_str()).collect();
+    client_keys::replace(file, &text)
+        .with_context(|| format!("{} cannot be written", file.display()))
+}
+
+/// Returns the index of the secret `id` in `lines`. The error does not repeat `id`, which may be a secret that was
+/// pasted by mistake.
+fn position(file: &Path, lines: &[SecretLine], id: &str) -> anyhow::Result<usize> {
+    lines.iter().position(|line| line.id == id).with_context(|| {
+        let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();
+        format!("{} has no secret with this id: it has {}", file.display(), ids.join(" and "))
+    })
+}
+
+fn new(file: &Path) -> anyhow::Result<String> {
+    ensure!(
+        !file.exists(),
+        "{} exists, and is not replaced: `aklight secret add` replaces the secret of a cluster",
+        file.display()
+    );
+    Secrets::read_or_create(file)?;
+    Ok(format!(
+        "{} is created. Copy it to every broker with its mode 0600, and name it with --cluster-secret-file. Whoever \
+         can read it may do everything. Backups do not contain it, so keep a copy.",
+        file.display()
+    ))
+}
+
+fn add(args: &FileArgs) -> anyhow::Result<String> {
+    let (file, secrets) = args.read()?;
+    let mut all = lines(&secrets);
+    if let [used, other] = &all[..] {
+        bail!(
+            "{} already has two secrets, and {} is in use. Continue with `{}` if the other one is newer, \
+             or else with `{}`",
+            file.display(),
+            used.id,
+            args.step("use", &other.id),
+            args.step("remove", &other.id)
+        );
+    }
+    all.extend(lines(&Secrets::random()));
+    write(&file, &all)?;
+    Ok(format!(
+        "Step 1 of 3 is done: {} has a new secret, which is accepted but not used.\n\
+         1. {COPY_INSTRUCTIONS}\n\
+         2. Give every client with --ca the new output of `aklight secret ca`.\n\
+         3. Run: {}",
+        file.display(),
+        args.step("use", &all[1].id)
+    ))
+}
+
+fn activate(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
+    let (file, secrets) = args.read()?;
+    let mut all = lines(&secrets);
+    ensure!(
+        all.len() == 2,
+        "{} has only one secret: `aklight secret add` adds one",
+        file.display()
+    );
+    let at = position(&file, &all, id)?;
+    all.swap(0, at);
+    write(&file, &all)?;
+    Ok(format!(
+        "Step 2 of 3 is done: the secret {id} in {} is used, and the other one is still accepted.\n\
+         1. {COPY_INSTRUCTIONS}\n\
+         2. Every key now has a new secret: give every client the output of `aklight keys show ID`.\n\
+         3. Run: {}",
+        file.display(),
+        args.step("remove", &all[1].id)
+    ))
+}
+
+fn remove(IdArgs { id, file: args }: &IdArgs) -> anyhow::Result<String> {
+    let (file, secrets) = args.read()?;
+    let all = lines(&secrets);
+    ensure!(
+        position(&file, &all, id)? != 0,
+        "the secret {id} is in use, and is not removed: `aklight secret use` must take another one into use first"
+    );
+    write(&file, &all[..1])?;
+    Ok(format!(
+        "Step 3 of 3 is done: the secret {id} is removed from {}. Its keys, links and sessions are refused. Passwords \
+         stay valid.\n\
+         1. {COPY_INSTRUCTIONS}\n\
+         2. Give every client with --ca the new output of `aklight secret ca`, which lacks the old certificate.\n\
+         3. Replace the copy of the file that you keep.",
+        file.display()
+    ))
+}

@@ -1,0 +1,191 @@
+//! `aklight serve`: runs a broker, a producer and a consumer for one host, in one process tree.
+//!
+//! It is meant to be started by an init system or a container engine. It ends with exit code 0 on SIGTERM, restarts
+//! processes that die, and keeps all its data in one directory. The three processes inherit the environment, and each
+//! reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer).
+//! `aklight serve` therefore needs no options for these settings.
+//!
+//! The broker decides whether it requires a login, creates the secret and prints the login link. If a login is
+//! required, the producer and the consumer get their keys in files ([`KeyProvisioner`]), and use TLS.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use aklight_app::file_mode;
+use aklight_app::logging::LogArgs;
+use aklight_app::settings::state_dir;
+use aklight_auth::SECRET_FILE;
+use aklight_broker::config::{ListenerArgs, SecurityArgs, TlsMode};
+use aklight_common::clock::SystemClock;
+use aklight_consumer::notify::ChannelArgs;
+use clap::{Args, FromArgMatches as _};
+
+use super::key_provisioner::KeyProvisioner;
+use super::layout::ClusterLayout;
+use super::service::Service;
+use super::supervisor::Supervisor;
+use super::{
+    STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS, add_auth_flags, add_log_flags, path_arg,
+};
+
+/// The arguments of `aklight serve`.
+#[derive(Debug, Args)]
+pub struct ServeArgs {
+    /// The directory for all data [default: /var/lib/aklight for root, ~/.local/state/aklight for others]
+    #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
+          value_name = "DIR")]
+    dir: PathBuf,
+    /// Where clients, and producers on other hosts, connect. With 0.0.0.0:7000, other hosts can connect, and all
+    /// clients need a key or a login
+    #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "IP:PORT")]
+    listen: SocketAddr,
+    /// Where the web UI is served
+    #[arg(
+        long,
+        env = "AKLIGHT_LISTEN_HTTP",
+        default_value = "127.0.0.1:7070",
+        value_name = "IP:PORT"
+    )]
+    listen_http: SocketAddr,
+    #[command(flatten)]
+    doors: ListenerArgs,
+    #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
+    security: SecurityArgs,
+}
+
+impl ServeArgs {
+    /// Returns an `KeyProvisioner`, which writes the clients' key files, if the broker will require a login or TLS.
+    /// `doors` are the addresses at which the broker listens for Kafka and MQTT.
+    fn key_provisioner(&self, listeners: &[SocketAddr]) -> Option<KeyProvisioner> {
+        let SecurityArgs { cluster_secret_file, closed, insecure, tls, .. } = &self.security;
+        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        let is_reachable =
+            ![self.listen, self.listen_http].iter().chain(listeners).copied().all(is_loopback);
+        let requires_auth = !insecure && (*closed || is_reachable);
+        (requires_auth || *tls == TlsMode::Required).then(|| {
+            let default = || self.dir.join("data").join(SECRET_FILE);
+            KeyProvisioner::new(cluster_secret_file.clone().unwrap_or_else(default), &self.dir)
+        })
+    }
+
+    /// Returns the broker's flags for Kafka and MQTT.
+    fn listener_flags(&self) -> impl Iterator<Item = String> {
+        let ListenerArgs { kafka_listen, kafka_advertise, mqtt_listen, mqtt_max_keepalive } =
+            &self.doors;
+        let flag =
+            |name: &str, value: &Option<String>| Some(format!("--{name}={}", value.as_ref()?));
+        let flags = [
+            flag("kafka-listen", kafka_listen),
+            flag("kafka-advertise", kafka_advertise),
+            flag("mqtt-listen", mqtt_listen),
+            Some(format!("--mqtt-max-keepalive={mqtt_max_keepalive}")),
+        ];
+        flags.into_iter().flatten()
+    }
+
+    /// Returns the broker's flags for security. If `has_provisioner` is set, [`KeyProvisioner`] supplies the flag for
+    /// the secret.
+    fn security_flags(&self, has_provisioner: bool) -> impl Iterator<Item = String> {
+        let SecurityArgs {
+            cluster_secret_file,
+            closed,
+            insecure,
+            tls,
+            tls_cert,
+            tls_key,
+            public_url,
+            max_logins,
+        } = &self.security;
+        let file =
+            |flag: &str, path: Option<&PathBuf>| Some(format!("--{flag}={}", path_arg(path?)));
+        let tls = if *tls == TlsMode::Required { "required" } else { "optional" };
+        let flags = [
+            file("cluster-secret-file", cluster_secret_file.as_ref().filter(|_| !has_provisioner)),
+            closed.then(|| "--closed".to_owned()),
+            insecure.then(|| "--insecure".to_owned()),
+            Some(format!("--tls={tls}")),
+            file("tls-cert", tls_cert.as_ref()),
+            file("tls-key", tls_key.as_ref()),
+            public_url.as_ref().map(|url| format!("--public-url={url}")),
+            Some(format!("--max-logins={max_logins}")),
+        ];
+        flags.into_iter().flatten()
+    }
+}
+
+/// Runs the three processes until the program is ended.
+pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
+    let in_dir = |name: &str| path_arg(&args.dir.join(name));
+    let layout = ClusterLayout::single_broker(
+        local_address(args.listen),
+        local_address(args.listen_http),
+        args.dir.join("data"),
+    );
+    let layout = ClusterLayout { public_url: args.security.public_url.clone(), ..layout };
+    file_mode::set_private_umask();
+    let brokers = format!("--brokers={}", layout.client_addresses());
+    let command = |words: &[String]| words.to_vec();
+    let mut services = vec![
+        Service::new(
+            "broker",
+            STAGE_BROKERS,
+            command(&[
+                "broker".to_owned(),
+                "--expect-consumer".to_owned(),
+                format!("--data-dir={}", in_dir("data")),
+                format!("--listen={}", args.listen),
+                format!("--listen-http={}", args.listen_http),
+            ]),
+        ),
+        Service::new(
+            "producer",
+            STAGE_PRODUCERS,
+            command(&[
+                "producer".to_owned(),
+                format!("--spool-dir={}", in_dir("spool")),
+                brokers.clone(),
+            ]),
+        ),
+        Service::new(
+            "consumer",
+            STAGE_CONSUMERS,
+            command(&[
+                "consumer".to_owned(),
+                "--id=consumer1".to_owned(),
+                format!("--offsets-dir={}", in_dir("offsets")),
+                brokers,
+            ]),
+        ),
+    ];
+    let mut errors = Vec::new();
+    let listeners = args.doors.resolve(&mut errors);
+    anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
+    services[0].add_args(args.listener_flags());
+    services[0].add_args(args.security_flags(keys.is_some()));
+    services[2].add_args(args.security.public_url.iter().map(|url| format!("--public-url={url}")));
+    add_auth_flags(&mut services, keys.as_ref());
+    add_log_flags(&mut services, log);
+    let mut supervisor = Supervisor::new(services, layout, keys, &args.dir, SystemClock::new())?;
+    supervisor.keeps_consumer = has_channel();
+    supervisor.run()
+}
+
+/// Whether the environment, which the consumer inherits, sets a notification channel.
+fn has_channel() -> bool {
+    let command = ChannelArgs::augment_args(clap::Command::new("consumer"));
+    let matches = command.try_get_matches_from(["consumer"]);
+    matches.and_then(|it| ChannelArgs::from_arg_matches(&it)).is_ok_and(|it| it.is_any_set())
+}
+
+/// Returns the address that local processes must connect to in order to reach a server that listens on
+/// `listen`.
+fn local_address(listen: SocketAddr) -> SocketAddr {
+    let ip = match listen.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    SocketAddr::new(ip, listen.port())
+}

@@ -1,0 +1,268 @@
+//! Manages one child process of `aklight up`: starts it, reads its output, ends it, and plans its restart.
+//!
+//! The child is in a process group of its own. Ctrl-C in the terminal therefore reaches only `up`, which ends the
+//! processes in order. If `up` dies unexpectedly, the kernel ends the child.
+
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::{Child, ChildStderr, ChildStdout, ExitStatus, Stdio};
+use std::time::Duration;
+
+use aklight_cli_support::child;
+use aklight_client::Backoff;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::console::LineSplitter;
+
+/// How long to wait before a dead process is restarted. The wait is half a second at first, so that a single failure is
+/// hardly noticed. It is ten seconds at most, so that the process is back soon after a lasting problem is solved.
+const BACKOFF: Backoff =
+    Backoff { initial: Duration::from_millis(500), max: Duration::from_secs(10) };
+
+/// How long a process must run to count as healthy again. Its count of failures and its restart delay
+/// are then reset.
+const HEALTHY_AFTER_MS: u64 = 30_000;
+
+/// The number of bytes that are read from a pipe at once.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// A process and its state.
+pub struct Service {
+    /// The name that identifies the process.
+    pub name: String,
+    /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
+    pub stage: u8,
+    /// The program that the process runs. `None` stands for `aklight` itself.
+    pub program: Option<PathBuf>,
+    /// Changes to the inherited environment. A variable without a value is removed.
+    pub env: Vec<(&'static str, Option<String>)>,
+    /// The standard input, if it is not `/dev/null`.
+    pub stdin: Option<OwnedFd>,
+    args: Vec<String>,
+    running: Option<RunningProcess>,
+    due_ms: Option<u64>,
+    failures: u32,
+}
+
+struct RunningProcess {
+    child: Child,
+    since_ms: u64,
+    stdout: Pipe<ChildStdout>,
+    stderr: Pipe<ChildStderr>,
+}
+
+/// Standard output or standard error of a child. `reader` is `None` once the output has ended.
+struct Pipe<R> {
+    reader: Option<R>,
+    lines: LineSplitter,
+}
+
+impl Service {
+    /// Creates a process that is not started yet.
+    pub fn new(name: &str, stage: u8, args: Vec<String>) -> Self {
+        let name = name.to_owned();
+        Self {
+            name,
+            stage,
+            program: None,
+            env: Vec::new(),
+            stdin: None,
+            args,
+            running: None,
+            due_ms: None,
+            failures: 0,
+        }
+    }
+
+    /// Adds arguments to the command line.
+    pub fn add_args(&mut self, args: impl IntoIterator<Item = String>) {
+        self.args.extend(args);
+    }
+
+    /// Returns the command line, without the program.
+    pub fn args(&self) -> &[String] {
+        &self.args
+    }
+
+    /// Schedules the process to start at `now_ms`.
+    pub fn schedule_start(&mut self, now_ms: u64) {
+        self.due_ms = Some(now_ms);
+    }
+
+    /// Returns when the process is to be started, if a start is planned.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.due_ms
+    }
+
+    /// Whether the process runs.
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Returns for how long the current process has run, or 0 if none runs.
+    pub fn uptime_ms(&self, now_ms: u64) -> u64 {
+        self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.since_ms))
+    }
+
+    /// Starts the process.
+    pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
+        self.due_ms = None;
+        let mut command = match &self.program {
+            // The jobs server and its workers pass their environment to the programs of users.
+            Some(program) => {
+                child::without_secrets(child::command_for(program, &self.args, Signal::SIGTERM))
+            }
+            None => child::command(&self.args, Signal::SIGTERM),
+        };
+        for (name, value) in &self.env {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        if let Some(stdin) = &self.stdin {
+            command.stdin(stdin.try_clone()?);
+        }
+        let mut child = command
+            // These variables are removed, because the user may have set them for another cluster.
+            .env_remove("AKLIGHT_PEERS")
+            .env_remove("AKLIGHT_LISTEN_PEER")
+            .env_remove("AKLIGHT_KEY")
+            .env_remove("AKLIGHT_KEY_FILE")
+            .env_remove("AKLIGHT_CA")
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        let stdout = Pipe::new(child.stdout.take())?;
+        let stderr = Pipe::new(child.stderr.take())?;
+        self.running = Some(RunningProcess { child, since_ms: now_ms, stdout, stderr });
+        Ok(())
+    }
+
+    /// Calls `line` for each line that the process has written and that has not been passed on yet.
+    pub fn drain_output(&mut self, mut line: impl FnMut(&[u8])) {
+        if let Some(running) = &mut self.running {
+            running.stdout.drain(&mut line);
+            running.stderr.drain(&mut line);
+        }
+    }
+
+    /// Returns the file descriptors that become readable when the process writes.
+    pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let (stdout, stderr) = self.running.as_ref().map_or((None, None), |running| {
+            (running.stdout.reader.as_ref(), running.stderr.reader.as_ref())
+        });
+        stdout.map(AsFd::as_fd).into_iter().chain(stderr.map(AsFd::as_fd))
+    }
+
+    /// Returns how the process ended, if it has ended. Its last lines are passed to `line` first.
+    pub fn reap(&mut self, mut line: impl FnMut(&[u8])) -> Option<ExitReason> {
+        let running = self.running.as_mut()?;
+        let status = running.child.try_wait().ok()??;
+        self.drain_output(&mut line);
+        let mut running = self.running.take()?;
+        running.stdout.lines.finish(&mut line);
+        running.stderr.lines.finish(&mut line);
+        Some(ExitReason { status, since_ms: running.since_ms })
+    }
+
+    /// Schedules a restart after the process has ended. Returns the delay until the restart.
+    pub fn plan_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
+        if now_ms.saturating_sub(exit_reason.since_ms) >= HEALTHY_AFTER_MS {
+            self.failures = 0;
+        }
+        let wait = BACKOFF.ceiling(self.failures);
+        self.failures = self.failures.saturating_add(1);
+        self.due_ms = Some(now_ms + u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
+        wait
+    }
+
+    /// Sends a signal to the process, and cancels its restart if one is scheduled.
+    pub fn signal_stop(&mut self, signal: Signal) {
+        self.due_ms = None;
+        if let Some(running) = &self.running
+            && let Ok(pid) = i32::try_from(running.child.id())
+        {
+            // The process may have ended already, so an error does not matter.
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+}
+
+/// How a process ended.
+pub struct ExitReason {
+    status: ExitStatus,
+    since_ms: u64,
+}
+
+impl ExitReason {
+    /// The exit code, if the process was not killed by a signal.
+    pub fn code(&self) -> Option<i32> {
+        self.status.code()
+    }
+}
+
+impl std::fmt::Display for ExitReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.status.code(), self.status.signal()) {
+            (Some(code), _) => write!(f, "ended with exit code {code}"),
+            (None, Some(signal)) => match Signal::try_from(signal) {
+                Ok(signal) => write!(f, "was killed by {signal}"),
+                Err(_) => write!(f, "was killed by signal {signal}"),
+            },
+            (None, None) => write!(f, "ended"),
+        }
+    }
+}
+
+impl<R: Read + AsFd> Pipe<R> {
+    fn new(reader: Option<R>) -> io::Result<Self> {
+        if let Some(reader) = &reader {
+            let flags = OFlag::from_bits_retain(fcntl(reader, FcntlArg::F_GETFL)?);
+            fcntl(reader, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
+        }
+        Ok(Self { reader, lines: LineSplitter::default() })
+    }
+
+    /// Reads the bytes that are available, without waiting for more.
+    fn drain(&mut self, line: &mut impl FnMut(&[u8])) {
+        let mut chunk = [0_u8; CHUNK_BYTES];
+        while let Some(reader) = &mut self.reader {
+            match reader.read(&mut chunk) {
+                Ok(0) => self.reader = None,
+                Ok(read) => self.lines.push(&chunk[..read], &mut *line),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(_) => self.reader = None,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_and_resets_after_a_healthy_run() {
+        let mut service = Service::new("x", 0, Vec::new());
+        let exit_reason = ExitReason { status: ExitStatus::from_raw(9), since_ms: 0 };
+        let waits: Vec<u128> =
+            (0..6).map(|_| service.plan_restart(&exit_reason, 100).as_millis()).collect();
+        assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 10_000]);
+        assert_eq!(service.plan_restart(&exit_reason, HEALTHY_AFTER_MS).as_millis(), 500);
+        assert_eq!(service.due_ms(), Some(HEALTHY_AFTER_MS + 500));
+    }
+
+    #[test]
+    fn an_exit_reason_is_displayed_as_text() {
+        let display =
+            |raw| ExitReason { status: ExitStatus::from_raw(raw), since_ms: 0 }.to_string();
+        assert_eq!(display(9), "was killed by SIGKILL");
+        assert_eq!(display(1 << 8), "ended with exit code 1");
+    }
+}

@@ -1,0 +1,445 @@
+//! The loop that keeps all processes running, in one thread with one `poll`.
+//!
+//! ```text
+//! Starting ──a majority of the brokers responds─► Running
+//!     │                                              │
+//!     └──────────────────────┬───────────────────────┘
+//!                            ▼
+//! Stopping: the consumer, then the producers, then the brokers ──► end
+//! ```
+//!
+//! A broker responds once its cluster is ready. If a broker dies before that, `up` restarts it, as long as the brokers
+//! that have never died are still a majority. If they are not, `up` stops with a failure, because restarted brokers
+//! would probably die again.
+//!
+//! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
+//! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_MS`].
+//!
+//! The consumer's watchdog runs in this process, so that it also reports a consumer that is suspended or killed.
+//! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker, the producer or the
+//! output does not stop it, and the consumer is started even if the broker never responds, so that it finds the cause.
+//!
+//! Signals are read from a file descriptor, so no code runs in a signal handler. The loop must stay in one thread. Each
+//! child gets a signal from the kernel when its parent dies (`PR_SET_PDEATHSIG`), and for the kernel, the parent is the
+//! *thread* that started the child.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_app::logging::LogArgs;
+use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_consumer::ConsumerArgs;
+use aklight_consumer::watchdog::SupervisorWatchdog;
+use anyhow::Context;
+use clap::{Args as _, FromArgMatches as _};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+
+use super::console::Console;
+use super::key_provisioner::KeyProvisioner;
+use super::layout::ClusterLayout;
+use super::service::{ExitReason, Service};
+use super::{STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS};
+
+/// The name that is printed with the messages of `up` itself.
+const OWN_NAME: &str = "up";
+
+/// The part of a login link that precedes its token.
+const LOGIN_MARK: &[u8] = b"#login=";
+
+/// How long a process may take to end after SIGTERM. `docker stop` allows the same time.
+const GRACE_MS: u64 = 10_000;
+
+/// How long further signals are ignored after the first one. One press of Ctrl-C can arrive twice, from the terminal
+/// and from the program that runs `up`.
+const SIGNAL_DEBOUNCE_MS: u64 = 1_000;
+
+/// How often the starting brokers are probed for readiness.
+const PROBE_EVERY_MS: u64 = 100;
+
+/// How long a broker may take to respond to a probe. On loopback, a reply comes at once or not at all.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The interval between messages that `up` is still waiting for the brokers. The wait
+/// can be long, because a broker with a large log takes time to read it.
+const STILL_WAITING_MS: u64 = 10_000;
+
+/// A producer that has run for this long has accepted its settings and its spool.
+const STARTED_AFTER_MS: u64 = 5_000;
+
+/// The maximum time that the loop sleeps.
+const SLEEP_MS_MAX: u64 = 1_000;
+
+enum Phase {
+    Starting { next_probe_ms: u64, next_log_ms: u64 },
+    Running,
+    Stopping { stage: u8, deadline_ms: u64 },
+}
+
+pub struct Supervisor {
+    services: Vec<Service>,
+    layout: ClusterLayout,
+    /// The keys of the clients, if the brokers require authentication or TLS.
+    keys: Option<KeyProvisioner>,
+    /// The directory of all data, as it is shown to the user.
+    dir: String,
+    /// The brokers that died before the cluster was ready.
+    failed_brokers: BTreeSet<usize>,
+    clock: SystemClock,
+    signals: SignalFd,
+    console: Console,
+    phase: Phase,
+    /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
+    force_kill_from_ms: u64,
+    exit: u8,
+    /// The index of the consumer in `services`, and its watchdog.
+    watchdog: Option<(usize, SupervisorWatchdog)>,
+    /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
+    pub keeps_consumer: bool,
+}
+
+impl Supervisor {
+    /// Creates a supervisor for these services. `layout` describes the brokers among them.
+    pub fn new(
+        mut services: Vec<Service>,
+        layout: ClusterLayout,
+        keys: Option<KeyProvisioner>,
+        dir: &Path,
+        clock: SystemClock,
+    ) -> anyhow::Result<Self> {
+        let handled = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGCHLD];
+        let mask: SigSet = handled.into_iter().collect();
+        mask.thread_block().context("signals cannot be blocked")?;
+        let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+            .context("signals cannot be waited for")?;
+        // Its threads must inherit the blocked signals.
+        let watchdog = start_watchdog(&mut services).context("the watchdog cannot be started")?;
+        let width = services.iter().map(|service| service.name.len()).max().unwrap_or(0);
+        Ok(Self {
+            services,
+            layout,
+            keys,
+            dir: dir.display().to_string(),
+            failed_brokers: BTreeSet::new(),
+            clock,
+            signals,
+            console: Console::new(width),
+            phase: Phase::Starting { next_probe_ms: 0, next_log_ms: STILL_WAITING_MS },
+            force_kill_from_ms: 0,
+            exit: EXIT_SUCCESS,
+            watchdog,
+            keeps_consumer: false,
+        })
+    }
+
+    /// Runs until all processes have ended.
+    pub fn run(mut self) -> anyhow::Result<ExitCode> {
+        if let Some(note) = self.layout.note.take() {
+            self.log(&note);
+        }
+        let now_ms = self.clock.monotonic_ms();
+        self.in_stage(STAGE_BROKERS).for_each(|broker| broker.schedule_start(now_ms));
+        loop {
+            let now_ms = self.clock.monotonic_ms();
+            self.handle_signals(now_ms);
+            self.forward_output();
+            self.reap(now_ms);
+            self.start_due(now_ms);
+            if self.console.is_closed() && !self.keeps_consumer && !self.is_stopping() {
+                self.stop(EXIT_SUCCESS, now_ms);
+            }
+            if self.advance(now_ms) {
+                return Ok(ExitCode::from(self.exit));
+            }
+            self.sleep(now_ms);
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        matches!(self.phase, Phase::Stopping { .. })
+    }
+
+    fn log(&mut self, text: &str) {
+        self.console.line(self.services.len(), OWN_NAME, text.as_bytes());
+    }
+
+    fn handle_signals(&mut self, now_ms: u64) {
+        while let Ok(Some(info)) = self.signals.read_signal() {
+            let signal = i32::try_from(info.ssi_signo).ok().and_then(|n| Signal::try_from(n).ok());
+            let exit = match signal {
+                Some(Signal::SIGINT) => EXIT_INTERRUPTED,
+                Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_SUCCESS,
+                // The signal is SIGCHLD, so a child has ended. Nothing is done here, because `reap` checks all
+                // children.
+                _ => continue,
+            };
+            if self.is_stopping() && now_ms < self.force_kill_from_ms {
+                continue;
+            }
+            if self.is_stopping() {
+                self.log("second signal: killing all processes now");
+                self.services.iter_mut().for_each(|service| service.signal_stop(Signal::SIGKILL));
+            } else {
+                self.log("stopping the consumer, the producers, the brokers (second signal: kill)");
+                self.stop(exit, now_ms);
+            }
+        }
+    }
+
+    fn forward_output(&mut self) {
+        for (n, service) in self.services.iter_mut().enumerate() {
+            let name = service.name.clone();
+            service.drain_output(|line| {
+                // An empty line is printed before and after a login link, so that it stands out among the startup
+                // messages.
+                let has_link = line.windows(LOGIN_MARK.len()).any(|part| part == LOGIN_MARK);
+                let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
+                for line in lines {
+                    self.console.line(n, &name, line);
+                }
+            });
+        }
+    }
+
+    fn reap(&mut self, now_ms: u64) {
+        for n in 0..self.services.len() {
+            let name = self.services[n].name.clone();
+            let console = &mut self.console;
+            let Some(exit_reason) = self.services[n].reap(|line| console.line(n, &name, line))
+            else {
+                continue;
+            };
+            self.on_exit(n, &name, &exit_reason, now_ms);
+        }
+    }
+
+    /// Decides what to do after a service has ended.
+    fn on_exit(&mut self, n: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
+        let is_starting = matches!(self.phase, Phase::Starting { .. });
+        let may_stop = !self.keeps_consumer || self.services[n].stage == STAGE_CONSUMERS;
+        if self.is_stopping() {
+            self.log(&format!("{name} {exit_reason}"));
+        } else if is_starting && !self.keeps_consumer && !self.can_start_without(n) {
+            self.log(&format!("{name} {exit_reason} before it was ready: see its last lines"));
+            self.stop(EXIT_FAILED, now_ms);
+        } else if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
+            // The settings of the process are wrong, so it would fail again after a restart.
+            self.log(&format!("{name} {exit_reason}: its settings are wrong, see its last lines"));
+            self.stop(EXIT_FAILED, now_ms);
+        } else {
+            if let Some((_, watchdog)) = &self.watchdog
+                && self.services[n].stage == STAGE_PRODUCERS
+                && exit_reason.code().is_some()
+            {
+                let error = format!(
+                    "nothing measures this host, because {name} {exit_reason}: see the log"
+                );
+                watchdog.set_producer_error(Some(error));
+            }
+            let wait = self.services[n].plan_restart(exit_reason, now_ms);
+            self.report_failure(
+                n,
+                &format!("{name} {exit_reason}; it is started again in {wait:?}"),
+            );
+        }
+    }
+
+    /// Prints why service `n` does not run, and passes that to the watchdog if the service is the consumer.
+    fn report_failure(&mut self, n: usize, text: &str) {
+        if let Some((_, watchdog)) = self.watchdog.as_ref().filter(|(consumer, _)| *consumer == n) {
+            watchdog.set_process_error(text.to_owned());
+        }
+        self.log(text);
+    }
+
+    /// Records that broker `n` has died. Returns whether the brokers that have not died yet still form a majority.
+    fn can_start_without(&mut self, n: usize) -> bool {
+        self.failed_brokers.insert(n);
+        self.layout.brokers.len() - self.failed_brokers.len() >= self.majority()
+    }
+
+    fn majority(&self) -> usize {
+        self.layout.brokers.len() / 2 + 1
+    }
+
+    fn start_due(&mut self, now_ms: u64) {
+        for n in 0..self.services.len() {
+            let service = &mut self.services[n];
+            if service.due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+                && let Err(error) = service.start(now_ms)
+            {
+                let name = service.name.clone();
+                service.schedule_start(now_ms + SLEEP_MS_MAX);
+                self.report_failure(
+                    n,
+                    &format!("{name} cannot be started ({error}); trying again"),
+                );
+            }
+        }
+    }
+
+    /// Starts the shutdown of all processes. The consumer is ended first, so that the brokers still receive its
+    /// acknowledgements.
+    fn stop(&mut self, exit: u8, now_ms: u64) {
+        self.exit = exit;
+        self.force_kill_from_ms = now_ms + SIGNAL_DEBOUNCE_MS;
+        self.services.iter_mut().for_each(|service| {
+            if !service.is_running() {
+                service.signal_stop(Signal::SIGTERM);
+            }
+        });
+        self.begin_stage(0, now_ms);
+    }
+
+    fn begin_stage(&mut self, stage: u8, now_ms: u64) {
+        self.phase = Phase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+        self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGTERM));
+    }
+
+    fn in_stage(&mut self, stage: u8) -> impl Iterator<Item = &mut Service> {
+        self.services.iter_mut().filter(move |service| service.stage == stage)
+    }
+
+    /// Goes on to the next phase when the current one is finished. Returns true when all processes have ended.
+    fn advance(&mut self, now_ms: u64) -> bool {
+        match self.phase {
+            Phase::Starting { next_probe_ms, next_log_ms } => {
+                if now_ms >= next_probe_ms {
+                    self.probe(now_ms, next_log_ms);
+                }
+                false
+            }
+            Phase::Running => {
+                self.refresh_keys();
+                if self.in_stage(STAGE_PRODUCERS).all(|it| it.uptime_ms(now_ms) >= STARTED_AFTER_MS)
+                    && let Some((_, watchdog)) = &self.watchdog
+                {
+                    watchdog.set_producer_error(None);
+                }
+                false
+            }
+            Phase::Stopping { stage, deadline_ms } => {
+                if self.services.iter().all(|service| !service.is_running()) {
+                    return true;
+                }
+                if self.in_stage(stage).all(|service| !service.is_running()) {
+                    self.begin_stage(stage + 1, now_ms);
+                } else if now_ms >= deadline_ms {
+                    self.log("some processes did not stop in time: killing them");
+                    self.phase = Phase::Stopping { stage, deadline_ms: now_ms + GRACE_MS };
+                    self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGKILL));
+                }
+                false
+            }
+        }
+    }
+
+    /// Probes the brokers for readiness. Starts the other processes if a majority of the brokers is ready.
+    fn probe(&mut self, now_ms: u64, mut next_log_ms: u64) {
+        let auth_disabled = self.keys.is_none();
+        let responding = self
+            .layout
+            .brokers
+            .iter()
+            .filter(|broker| broker_responds(broker.line, auth_disabled))
+            .count();
+        if responding >= self.majority() {
+            self.phase = Phase::Running;
+            let (web_url, dir) = (self.layout.web_url(), std::mem::take(&mut self.dir));
+            self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
+            let brokers = self.layout.client_addresses();
+            let secret = self.keys.as_ref().map(|keys| format!(" {}", keys.secret_flag()));
+            let secret = secret.unwrap_or_default();
+            self.log(&format!("in another terminal: aklight top --brokers {brokers}{secret}"));
+            for note in std::mem::take(&mut self.layout.listener_notes) {
+                self.log(&note);
+            }
+            self.refresh_keys();
+            self.services
+                .iter_mut()
+                .filter(|service| service.stage != STAGE_BROKERS && !service.is_running())
+                .for_each(|service| service.schedule_start(now_ms));
+            return;
+        }
+        if now_ms >= next_log_ms {
+            self.log("still waiting for the brokers");
+            next_log_ms = now_ms + STILL_WAITING_MS;
+            if self.keeps_consumer {
+                self.refresh_keys();
+                let stopped = self.in_stage(STAGE_CONSUMERS).filter(|it| !it.is_running());
+                stopped.for_each(|consumer| consumer.schedule_start(now_ms));
+            }
+        }
+        self.phase = Phase::Starting { next_probe_ms: now_ms + PROBE_EVERY_MS, next_log_ms };
+    }
+
+    fn refresh_keys(&mut self) {
+        for note in self.keys.as_mut().map(KeyProvisioner::refresh).unwrap_or_default() {
+            self.log(&note);
+        }
+    }
+
+    /// Sleeps until a process writes or ends, a signal arrives, or something is due.
+    fn sleep(&self, now_ms: u64) {
+        let phase_ms = match self.phase {
+            Phase::Starting { next_probe_ms, .. } => Some(next_probe_ms),
+            Phase::Running => Some(now_ms + SLEEP_MS_MAX),
+            Phase::Stopping { deadline_ms, .. } => Some(deadline_ms),
+        };
+        let due = self.services.iter().filter_map(Service::due_ms).chain(phase_ms).min();
+        let sleep_ms =
+            due.map_or(SLEEP_MS_MAX, |due_ms| due_ms.saturating_sub(now_ms)).min(SLEEP_MS_MAX);
+        let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
+        fds.extend(
+            self.services
+                .iter()
+                .flat_map(Service::fds)
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
+        );
+        let timeout = u16::try_from(sleep_ms).map_or(PollTimeout::ZERO, PollTimeout::from);
+        // It does not matter if `poll` is interrupted, because the loop checks all processes and signals anyway.
+        let _ = poll(&mut fds, timeout);
+    }
+}
+
+/// Starts the watchdog for the consumer among `services`. Returns `None` if the consumer's settings cannot be parsed:
+/// the consumer then reports that itself.
+fn start_watchdog(
+    services: &mut [Service],
+) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
+    let parse = |service: &Service| {
+        let args = Some(service.args()).filter(|args| args[0] == "consumer")?;
+        let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
+        let matches = LogArgs::augment_args(command).try_get_matches_from(args).ok()?;
+        ConsumerArgs::from_arg_matches(&matches).ok()
+    };
+    let consumer = services.iter().enumerate().find_map(|(n, it)| Some((n, parse(it)?)));
+    let Some((n, args)) = consumer else { return Ok(None) };
+    let watchdog = SupervisorWatchdog::start(&args)?;
+    services[n].stdin = Some(watchdog.consumer_stdin()?);
+    services[n].add_args(["--supervised".to_owned()]);
+    Ok(Some((n, watchdog)))
+}
+
+/// Whether a broker responds at this address. A broker that requires authentication would refuse a PING and record that
+/// in its audit log, so it is sent QUIT, which needs no key. A broker that accepts only TLS responds with an error.
+fn broker_responds(broker: SocketAddr, auth_disabled: bool) -> bool {
+    let (request, expected): (&str, &[&str]) =
+        if auth_disabled { ("PING|up\n", &["PONG|up\n"]) } else { ("QUIT\n", &["BYE\n", "ERR|"]) };
+    let probe = || -> std::io::Result<bool> {
+        let mut stream = TcpStream::connect_timeout(&broker, PROBE_TIMEOUT)?;
+        stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        stream.write_all(request.as_bytes())?;
+        let mut response = vec![0_u8; expected[0].len()];
+        stream.read_exact(&mut response)?;
+        Ok(expected.iter().any(|reply| response == reply.as_bytes()))
+    };
+    probe().unwrap_or(false)
+}

@@ -1,0 +1,241 @@
+//! Compares the records that running brokers serve, offset by offset.
+//!
+//! Each broker is read with FETCH on a connection of its own, one page at a time. All brokers are read at the same
+//! pace, so that memory stays small. In each partition, only the range of offsets that all brokers have is compared.
+//! Records that one broker has not received yet, or has already deleted, are therefore not reported as differences.
+//! Records at the same offset must be equal in topic, key and payload. Within the compared range, a record that only
+//! some of the brokers have is an error too.
+//!
+//! Two kinds of data are not compared. The first kind is entries that brokers do not serve to readers, such as votes
+//! and blank entries; the module `dirs` compares those in the data directories. The second kind is topics that begin
+//! with `$`, because the pattern for all topics does not match them.
+
+use std::collections::VecDeque;
+
+use aklight_cli_support::findings::Findings;
+use aklight_client::{
+    Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message, PartitionInfo,
+};
+use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::wire::ErrorCode;
+use anyhow::Context;
+
+/// The amount of data that was compared.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct CompareStats {
+    /// The number of partitions.
+    pub partitions: u64,
+    /// The number of records. All replicas of a record count as one.
+    pub records: u64,
+    /// The total size of the keys and payloads, in bytes. All replicas of a record count as one.
+    pub bytes: u64,
+}
+
+/// Compares the records that these brokers serve. `config` lists all of them.
+///
+/// # Errors
+/// Returns an error if a request to a broker fails. It is then unknown whether the records are equal.
+pub async fn compare(
+    config: &ClientConfig,
+    findings: &mut Findings,
+) -> anyhow::Result<CompareStats> {
+    let mut clients = Vec::new();
+    for broker in &config.brokers {
+        let config = ClientConfig { brokers: vec![broker.clone()], ..config.clone() };
+        let mut client = Client::connect(config).await?;
+        let cluster = client.cluster().await.with_context(|| broker.clone())?;
+        clients.push((client, cluster));
+    }
+    let mut stats = CompareStats::default();
+    let mut all: Vec<PartitionId> =
+        clients.iter().flat_map(|(_, cluster)| &cluster.partitions).map(|p| p.id).collect();
+    all.sort_unstable();
+    all.dedup();
+    for partition in all {
+        let mut readers = Vec::new();
+        for (client, cluster) in &mut clients {
+            match partition_info(cluster, partition) {
+                Some(info) => readers.push((info, PartitionReader::new(client, partition))),
+                None => {
+                    findings.add(format!("{} has no partition {partition}", client.broker()));
+                }
+            }
+        }
+        stats.partitions += 1;
+        compare_partition(readers, findings, &mut stats).await?;
+    }
+    for (client, _) in clients {
+        // The comparison is finished, so an error while closing the connection does not matter.
+        let _ = client.quit().await;
+    }
+    Ok(stats)
+}
+
+fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<PartitionInfo> {
+    cluster.partitions.iter().find(|found| found.id == partition).copied()
+}
+
+async fn compare_partition(
+    readers: Vec<(PartitionInfo, PartitionReader<'_>)>,
+    findings: &mut Findings,
+    stats: &mut CompareStats,
+) -> anyhow::Result<()> {
+    let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else { return Ok(()) };
+    let until = readers.iter().map(|(info, _)| info.end).min().unwrap_or(from);
+    let mut readers: Vec<_> = readers.into_iter().map(|(_, reader)| reader).collect();
+    while from < until {
+        let before = from;
+        for reader in &mut readers {
+            from = from.max(reader.advance_to(from, until, findings).await?);
+        }
+        if from > before {
+            // Retention deleted records during the comparison. All readers continue after the deleted records.
+            continue;
+        }
+        let at =
+            readers.iter().filter_map(PartitionReader::first).map(|message| message.offset).min();
+        let at = at.unwrap_or(until);
+        if at < until {
+            compare_at(at, &readers, findings, stats);
+        }
+        from = at.next();
+    }
+    Ok(())
+}
+
+/// Compares the replicas of the record at the offset `at`.
+fn compare_at(
+    at: Offset,
+    readers: &[PartitionReader<'_>],
+    findings: &mut Findings,
+    stats: &mut CompareStats,
+) {
+    let records: Vec<_> =
+        readers.iter().map(|r| (r, r.first().filter(|m| m.offset == at))).collect();
+    let Some((one, first)) = records.iter().find_map(|(r, message)| Some((r, (*message)?))) else {
+        return;
+    };
+    stats.records += 1;
+    stats.bytes += (first.key.len() + first.payload.len()) as u64;
+    for (other, message) in &records {
+        let position = format!("offset {at} of partition {}", first.partition);
+        match message {
+            None if other.is_corrupt_at(at) => {}
+            None => {
+                findings.add(format!(
+                    "{position}: {} has a record, {} has none",
+                    one.name(),
+                    other.name()
+                ));
+            }
+            Some(message) if *message != first => {
+                let (one, other) = (one.name(), other.name());
+                findings.add(format!(
+                    "{position}: {one} and {other} hold different records: {} and {}",
+                    describe(first),
+                    describe(message)
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+/// Describes a record in one line: its topic, size and checksum.
+fn describe(message: &Message) -> String {
+    let (topic, bytes) = (message.topic.as_str(), message.payload.len());
+    let digest = crc32c::crc32c(&message.payload);
+    format!("'{topic}' with {bytes} bytes (crc32c {digest:08x})")
+}
+
+/// Reads one partition of one broker.
+struct PartitionReader<'a> {
+    client: &'a mut Client,
+    partition: PartitionId,
+    page: VecDeque<Message>,
+    /// The offset up to which records have been requested.
+    requested: Offset,
+    /// The range of offsets that the broker most recently reported as corrupt. The end is exclusive.
+    corrupt_range: Option<(Offset, Offset)>,
+}
+
+impl<'a> PartitionReader<'a> {
+    fn new(client: &'a mut Client, partition: PartitionId) -> Self {
+        Self { client, partition, page: VecDeque::new(), requested: Offset(0), corrupt_range: None }
+    }
+
+    fn name(&self) -> &str {
+        self.client.broker()
+    }
+
+    fn first(&self) -> Option<&Message> {
+        self.page.front()
+    }
+
+    fn is_corrupt_at(&self, at: Offset) -> bool {
+        self.corrupt_range.is_some_and(|(from, resume)| (from..resume).contains(&at))
+    }
+
+    /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
+    /// one, or the offset `until` is reached. Returns the offset at which the comparison continues. This is
+    /// normally `from`. If retention has deleted records in the meantime, it is the new first offset of the
+    /// partition.
+    async fn advance_to(
+        &mut self,
+        from: Offset,
+        until: Offset,
+        findings: &mut Findings,
+    ) -> anyhow::Result<Offset> {
+        while self.first().is_some_and(|message| message.offset < from) {
+            self.page.pop_front();
+        }
+        self.requested = self.requested.max(from);
+        while self.page.is_empty() && self.requested < until {
+            let request = FetchRequest {
+                pattern: Pattern::all(),
+                offset: self.requested,
+                partition: Some(self.partition),
+                max: FETCH_RECORDS_DEFAULT,
+                wait_ms: 0,
+            };
+            let response = match self.client.fetch(&request).await {
+                Ok(response) => response,
+                Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
+                    let start = self.start().await?;
+                    if start > self.requested {
+                        self.requested = start;
+                        return Ok(start);
+                    }
+                    self.skip_corruption(&error.text, until, findings);
+                    continue;
+                }
+                Err(error) => return Err(error).context(self.name().to_owned()),
+            };
+            self.page.extend(response.messages);
+            let next = response.next.iter().find(|(partition, _)| *partition == self.partition);
+            self.requested = next
+                .map(|(_, next)| *next)
+                .filter(|next| *next > self.requested)
+                .with_context(|| format!("{} does not report the next offset", self.name()))?;
+        }
+        Ok(from)
+    }
+
+    async fn start(&mut self) -> anyhow::Result<Offset> {
+        let cluster = self.client.cluster().await.context(self.client.broker().to_owned())?;
+        Ok(partition_info(&cluster, self.partition).map_or(Offset(0), |info| info.start))
+    }
+
+    /// Skips a range of offsets that the broker reports as corrupt. The protocol guarantees that the error
+    /// text contains the first offset after the range. AKLight's brokers put this offset at the end of the
+    /// text.
+    fn skip_corruption(&mut self, text: &str, until: Offset, findings: &mut Findings) {
+        findings.add(format!("{}: partition {}: {text}", self.name(), self.partition));
+        let last = text.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.requested);
+        let resume = resume.unwrap_or(until);
+        self.corrupt_range = Some((self.requested, resume));
+        self.requested = resume;
+    }
+}

@@ -1,0 +1,107 @@
+//! `aklight verify`: checks whether the stored data is intact, and the same on all brokers.
+//!
+//! [`dirs`] reads data directories and compares the replicas in them, and [`brokers`] compares what running brokers
+//! serve. The exit code is 0 if nothing is wrong, 1 if something is wrong or the check failed (standard error then has
+//! a message), and 2 if the arguments are invalid.
+
+mod brokers;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use aklight_cli_support::connect::block_on;
+pub use aklight_cli_support::findings::Findings;
+use aklight_cli_support::login::CommandLoginArgs;
+use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_cli_support::{connect, log_check};
+use aklight_client::parse_brokers;
+use aklight_common::clock::{Clock, SystemClock};
+use clap::Args;
+use serde_json::{Value, json};
+
+/// The arguments of `aklight verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The data directories of brokers, running or not; each is checked, and several are compared with each other
+    #[arg(value_name = "DIR", required_unless_present = "brokers")]
+    dirs: Vec<PathBuf>,
+    /// Compare the records that these running brokers serve: host:port, separated by commas
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses, conflicts_with = "dirs")]
+    brokers: Option<Addresses>,
+    #[command(flatten)]
+    login: CommandLoginArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// A list of broker addresses whose format has been checked.
+#[derive(Debug, Clone)]
+struct Addresses(Vec<String>);
+
+fn addresses(list: &str) -> Result<Addresses, String> {
+    parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
+}
+
+/// Runs the check and prints the findings.
+pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
+    let clock = SystemClock::new();
+    let mut findings = Findings::default();
+    let (counts, summary) = match &args.brokers {
+        Some(Addresses(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
+        None => verify_dirs(&args.dirs, &mut findings)?,
+    };
+    let seconds = clock.monotonic_ms() as f64 / 1000.0;
+    let mut output = Output::new(&args.output);
+    match output.format() {
+        Format::Json => {
+            let mut report = findings.json();
+            report["checked"] = counts;
+            report["seconds"] = json!(seconds);
+            output.line(&format!("{report:#}"))?;
+        }
+        Format::Table => {
+            for line in findings.lines() {
+                output.line(&line)?;
+            }
+            output.line(&format!("{summary} in {seconds:.1} s: {} findings", findings.count()))?;
+        }
+    }
+    Ok(if findings.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// A summary of how much data was checked, once as JSON and once as text.
+type CheckSummary = (Value, String);
+
+fn verify_brokers(
+    brokers: &[String],
+    login: &CommandLoginArgs,
+    findings: &mut Findings,
+) -> anyhow::Result<CheckSummary> {
+    let brokers::CompareStats { partitions, records, bytes } = block_on(async {
+        brokers::compare(&connect::config(brokers, login).await?, findings).await
+    })?;
+    let count = brokers.len();
+    let summary = format!(
+        "{count} brokers, {partitions} partitions, {records} records \
+         ({bytes} bytes of keys and payloads) compared"
+    );
+    let counts = json!({
+        "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes,
+    });
+    Ok((counts, summary))
+}
+
+fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckSummary> {
+    let log_check::CheckStats { logs, batches, records, bytes, compared } =
+        log_check::check(dirs, findings)?;
+    let count = dirs.len();
+    let summary = format!(
+        "{count} directories, {logs} logs, {batches} batches, {records} records ({bytes} bytes) \
+         checked, {compared} entries compared"
+    );
+    let counts = json!({
+        "directories": count, "logs": logs, "batches": batches, "records": records,
+        "bytes": bytes, "compared": compared,
+    });
+    Ok((counts, summary))
+}

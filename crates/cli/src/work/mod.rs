@@ -1,0 +1,131 @@
+//! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
+//!
+//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`connection`) and at most
+//! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
+//! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
+//! commands if the worker dies.
+//!
+//! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
+//! messages are returned. A message is never lost, but a command may run more than once for it.
+
+mod args;
+mod backoff;
+mod breaker;
+mod connection;
+mod environment;
+mod guard;
+mod job;
+mod process;
+mod reports;
+mod state;
+
+use std::cell::{Cell, RefCell};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
+use aklight_cli_support::connect::block_on;
+use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_common::clock::SystemClock;
+use anyhow::{Context, anyhow};
+pub use args::WorkArgs;
+use breaker::CircuitBreaker;
+use connection::FailoverConnection;
+use futures_util::future::join_all;
+use guard::ProcessGuard;
+use job::WorkerJob;
+use nix::unistd::gethostname;
+use reports::StatusReporter;
+use state::{Phase, WorkerState};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+/// After killing its commands, the worker tries for this long to return their messages to the queue. The brokers return
+/// any remaining messages when the connections close.
+const RETURN_WAIT: Duration = Duration::from_secs(3);
+
+/// Runs `aklight work`: processes the queue's messages until a signal arrives.
+pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
+    if args.guard {
+        guard::run()?;
+        return Ok(ExitCode::from(EXIT_SUCCESS));
+    }
+    environment::check_program(args.command.first().context("name a command after --")?)?;
+    let name = match &args.name {
+        Some(name) => name.clone(),
+        None => gethostname()?.to_string_lossy().into_owned(),
+    };
+    let reports = StatusReporter::claim(&args.queue, &name)?;
+    let guard =
+        ProcessGuard::start(&args.queue).context("the guard of the commands cannot be started")?;
+    block_on(async {
+        let config = args.brokers.config().await?;
+        // A test connection reports a wrong address or key at once. After this point, the worker retries failed
+        // connections.
+        Client::connect(config.clone()).await?.quit().await?;
+        work(args, &config, &guard, &reports).await.map(ExitCode::from)
+    })
+}
+
+/// Runs the jobs and sends the reports. Returns the exit code.
+async fn work(
+    args: &WorkArgs,
+    config: &ClientConfig,
+    guard: &ProcessGuard,
+    reports: &StatusReporter,
+) -> anyhow::Result<u8> {
+    let breaker = CircuitBreaker::new(args.breaker_failures, args.breaker_pause_ms.into());
+    let state = WorkerState::new(SystemClock::shared(), breaker, args.jobs);
+    let job = WorkerJob { args, state: &state, guard };
+    let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
+    let signals = handle_signals(&state, &code)?;
+    tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
+    let jobs = (0..args.jobs).map(|_| async {
+        if let Err(error) = job.work(FailoverConnection::new(config.clone())).await {
+            state.enter(Phase::Finishing);
+            // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
+            // printed twice.
+            let error = if error.is::<ClientError>() { anyhow!("{error}") } else { error };
+            failure.borrow_mut().get_or_insert(error);
+        }
+    });
+    let working = async {
+        tokio::select! {
+            _ = join_all(jobs) => {}
+            () = signals => {}
+        }
+        state.enter(Phase::Ended);
+    };
+    tokio::join!(working, reports.send(FailoverConnection::new(config.clone()), &state));
+    let report = state.report();
+    tracing::info!(done = report.done, failed = report.failed, "the worker has stopped");
+    failure.take().map_or(Ok(code.get()), Err)
+}
+
+/// Returns a future that handles SIGINT and SIGTERM. The first signal sets the exit code and lets the running commands
+/// finish. The second signal kills them, and the future completes `RETURN_WAIT` later.
+fn handle_signals(
+    state: &WorkerState,
+    code: &Cell<u8>,
+) -> std::io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        let mut next = async || {
+            tokio::select! {
+                _ = interrupt.recv() => EXIT_INTERRUPTED,
+                _ = terminate.recv() => EXIT_SUCCESS,
+            }
+        };
+        code.set(next().await);
+        state.enter(Phase::Finishing);
+        let running = state.report().running;
+        tracing::info!(
+            running,
+            "stopping when the running commands have ended; a second signal kills them"
+        );
+        next().await;
+        state.enter(Phase::Killing);
+        sleep(RETURN_WAIT).await;
+    })
+}

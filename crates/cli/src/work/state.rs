@@ -1,0 +1,130 @@
+//! The state that the jobs of a worker share: the circuit breaker, the counts, and whether the worker is stopping.
+//!
+//! All jobs run on one thread. Changes that an operator should know of are logged here, once for all jobs.
+
+use std::cell::{Cell, RefCell};
+
+use aklight_client::ClientError;
+use aklight_common::clock::SharedClock;
+use aklight_protocol::worker::{BreakerState, WorkerReport};
+use tokio::sync::{Notify, watch};
+
+use super::breaker::{CircuitBreaker, Outcome, Permit, SUCCESSES_TO_CLOSE};
+
+/// The stages of a worker's life, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// The jobs take messages.
+    Working,
+    /// The running commands may finish.
+    Finishing,
+    /// The running commands are killed.
+    Killing,
+    /// All jobs have ended.
+    Ended,
+}
+
+/// The state of a worker.
+pub struct WorkerState {
+    clock: SharedClock,
+    breaker: RefCell<CircuitBreaker>,
+    report: RefCell<WorkerReport>,
+    phase: watch::Sender<Phase>,
+    is_disconnected: Cell<bool>,
+    /// Signalled when the worker's report has changed. It wakes the task that sends the reports to the broker.
+    pub changed: Notify,
+}
+
+impl WorkerState {
+    /// Returns the state of a worker that has done nothing yet.
+    pub fn new(clock: SharedClock, breaker: CircuitBreaker, jobs: u32) -> Self {
+        let report = WorkerReport {
+            ts: 0,
+            breaker: breaker.state(),
+            jobs,
+            running: 0,
+            done: 0,
+            failed: 0,
+            reason: None,
+            ended: false,
+        };
+        Self {
+            clock,
+            breaker: RefCell::new(breaker),
+            report: RefCell::new(report),
+            phase: watch::Sender::new(Phase::Working),
+            is_disconnected: Cell::new(false),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Returns a report of the worker's current state.
+    pub fn report(&self) -> WorkerReport {
+        let ended = self.phase() == Phase::Ended;
+        WorkerReport { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
+    }
+
+    /// Returns the present phase.
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// Advances to a phase. Does nothing if the worker is already in a later phase.
+    pub fn enter(&self, phase: Phase) {
+        self.phase.send_modify(|now| *now = phase.max(*now));
+    }
+
+    /// Waits until this phase or a later one is reached.
+    pub async fn reached(&self, phase: Phase) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// Returns a permit if the breaker allows taking a message.
+    pub fn try_acquire(&self) -> Option<Permit> {
+        let permit = self.breaker.borrow_mut().try_acquire(self.clock.monotonic_ms());
+        self.note_breaker();
+        permit
+    }
+
+    /// Returns a permit to the circuit breaker, with the outcome of the command.
+    pub fn record(&self, permit: Permit, outcome: Outcome) {
+        self.breaker.borrow_mut().record(permit, outcome, self.clock.monotonic_ms());
+        self.note_breaker();
+    }
+
+    /// Applies `change` to the worker's report, and wakes the task that sends the reports.
+    pub fn update_report(&self, change: impl FnOnce(&mut WorkerReport)) {
+        change(&mut self.report.borrow_mut());
+        self.changed.notify_one();
+    }
+
+    /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the temporary
+    /// error of the latest request, if it had one.
+    pub fn note_broker(&self, transient_error: Option<&ClientError>) {
+        match (self.is_disconnected.replace(transient_error.is_some()), transient_error) {
+            (false, Some(error)) => {
+                tracing::warn!(%error, "a request failed, and is retried until a broker responds");
+            }
+            (true, None) => tracing::info!("a broker responds again"),
+            _ => {}
+        }
+    }
+
+    fn note_breaker(&self) {
+        let state = self.breaker.borrow().state();
+        if state == self.report.borrow().breaker {
+            return;
+        }
+        self.update_report(|report| report.breaker = state);
+        match state {
+            BreakerState::Open => tracing::warn!(
+                "the breaker is open: the command keeps failing, so no message is taken during --breaker-pause"
+            ),
+            BreakerState::HalfOpen => tracing::info!(
+                "the breaker is half-open: one message is taken at a time, until {SUCCESSES_TO_CLOSE} have succeeded"
+            ),
+            BreakerState::Closed => tracing::info!("the breaker is closed: all jobs take messages"),
+        }
+    }
+}

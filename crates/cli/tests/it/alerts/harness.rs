@@ -1,0 +1,97 @@
+//! The consumer's rule engine with an injected clock. Its notifications are collected and count as delivered.
+
+use std::path::Path;
+
+use aklight_client::Message;
+use aklight_common::{Offset, PartitionId, Topic};
+use aklight_consumer::alerts::dead_letter::DeadLetterFile;
+use aklight_consumer::alerts::{AlertEvent, ConsumerState, Destination, PendingNotification};
+use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
+use aklight_consumer::notify::console::{Console, OutputFormat};
+use aklight_consumer::notify::message::lines;
+use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
+use aklight_consumer::rules::{Channel, RuleEvaluator, file};
+use tokio::sync::mpsc;
+
+/// The time at which each test begins, in Unix milliseconds.
+pub const START_MS: u64 = 1_795_229_527_000;
+pub const SECOND: u64 = 1_000;
+pub const MINUTE: u64 = 60 * SECOND;
+
+pub struct Harness {
+    pub engine: Engine,
+    /// Each notification with the time at which it was sent, in milliseconds after `START_MS`.
+    pub sent: Vec<(u64, PendingNotification)>,
+    commands: mpsc::Receiver<SendRequest>,
+    alert_events: mpsc::Receiver<AlertEvent>,
+    offset: u64,
+}
+
+impl Harness {
+    pub fn new(rules: &str, group_wait_ms: u64) -> Self {
+        let (commands_tx, commands) = mpsc::channel(256);
+        let (alert_events_tx, alert_events) = mpsc::channel(256);
+        let destinations = vec![Destination::Email { to: "anna@example.org".to_owned() }];
+        let parts = EngineParts {
+            evaluator: RuleEvaluator::new(file::parse(Path::new("test"), rules).expect(rules).list),
+            quiet_hours: None,
+            group_wait_ms,
+            state: ConsumerState::new("c1", START_MS),
+            store: None,
+            dead_letter_file: DeadLetterFile::new(Path::new("/nonexistent")),
+            console: Console::new(Box::new(std::io::sink()), OutputFormat::Text, false),
+            notifiers: vec![NotifierHandle {
+                channel: Channel::Email,
+                destinations,
+                requests: commands_tx,
+            }],
+            alert_events: alert_events_tx,
+        };
+        let mut engine = Engine::new(parts, START_MS);
+        engine.activate(START_MS);
+        engine.set_receiving_since(Some(START_MS));
+        Self { engine, sent: Vec::new(), commands, alert_events, offset: 0 }
+    }
+
+    /// Delivers a record `at_ms` after the start.
+    pub fn record(&mut self, at_ms: u64, topic: &str, payload: &[u8]) {
+        self.offset += 1;
+        let message = Message {
+            attributes: Default::default(),
+            topic: Topic::new(topic).expect(topic),
+            offset: Offset(self.offset),
+            partition: PartitionId(0),
+            key: Vec::new().into(),
+            payload: payload.to_vec().into(),
+        };
+        self.engine.on_message(&message, START_MS + at_ms);
+    }
+
+    /// Advances the clock to `at_ms` after the start, and sends the notifications that are due.
+    pub fn tick(&mut self, at_ms: u64) {
+        let now_ms = START_MS + at_ms;
+        self.engine.on_tick(now_ms);
+        if !self.engine.is_urgent() && !self.engine.has_due(now_ms) {
+            return;
+        }
+        self.engine.commit(now_ms);
+        while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
+            self.engine.on_event(
+                DeliveryEvent::Delivered { id: notification.id, confirmed: true },
+                now_ms,
+            );
+            self.sent.push((at_ms, notification));
+        }
+        while let Ok(alert_event) = self.alert_events.try_recv() {
+            self.engine.on_published(alert_event.sequence);
+        }
+    }
+
+    /// Returns the notifications as text, each with its time in seconds.
+    pub fn transcript(&self) -> String {
+        let line = |(ms, notification): &(u64, PendingNotification)| {
+            format!("{} s: {}\n", ms / SECOND, lines(notification))
+        };
+        self.sent.iter().map(line).collect()
+    }
+}

@@ -1,0 +1,186 @@
+//! Rules fire for records that arrive at `aklight serve` through each real protocol.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::{Arc, Mutex};
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::now_ms;
+use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+
+const RULES: &str = r#"rule = [
+  { name = "mqtt-json", match = "home/+", field = "temperature", fire = "> 8" },
+  { name = "mqtt-number", match = "cellar/level", fire = "> 8" },
+  { name = "mqtt-word", match = "cellar/door", fire = "== OPEN" },
+  { name = "http", match = "metrics/shop/orders", fire = "> 8" },
+  { name = "kafka", match = "shop/orders", field = "amount", fire = "> 8" },
+  { name = "statsd", match = "metrics/series/+/+/errors_total/+", increase = "5m", fire = "== 3" },
+  { name = "otlp", match = "metrics/series/+/+/faults_total/+", increase = "5m", fire = "== 3" },
+  { name = "scrape", match = "metrics/series/+/+/depth/+", fire = "> 8", for = "1s" },
+  { name = "old-total", match = "metrics/series/+/+/old_total/+", increase = "5m", fire = "> 0" },
+  { name = "misspelt", match = "home/+", field = "temprature", fire = "> 8" },
+]"#;
+
+/// Starts an HTTP server that responds to every request with `body`. Returns its URL and the bodies of the requests.
+fn http_server(body: &'static str) -> (String, Arc<Mutex<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}/", listener.local_addr().expect("an address"));
+    let received = Arc::new(Mutex::new(String::new()));
+    let bodies = Arc::clone(&received);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let head = (&mut reader).lines().map_while(Result::ok).take_while(|it| !it.is_empty());
+            let lengths =
+                head.filter_map(|it| it.strip_prefix("content-length: ")?.parse::<u64>().ok());
+            let length: u64 = lengths.sum();
+            let _ = reader.take(length).read_to_string(&mut bodies.lock().expect("a lock"));
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+        }
+    });
+    (url, received)
+}
+
+fn post(port: u16, path: &str, content_type: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    let head = format!("POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: {content_type}");
+    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
+    assert!(head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')), "{response}");
+    body.to_owned()
+}
+
+/// Prefixes a text with its length, as MQTT and Kafka do.
+fn string(text: &str) -> Vec<u8> {
+    [&u16::try_from(text.len()).expect("short").to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Publishes one message with MQTT 3.1.1 at QoS 1, and waits for the acknowledgement.
+fn publish(port: u16, topic: &str, payload: &str) {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    let connect = [string("MQTT"), vec![4, 2, 0, 60], string("")].concat();
+    let publish = [string(topic), vec![0, 1], payload.into()].concat();
+    for (kind, body) in [(0x10, connect), (0x32, publish)] {
+        let head = vec![kind, u8::try_from(body.len()).expect("short")];
+        stream.write_all(&[head, body].concat()).expect("sent");
+        stream.read_exact(&mut [0; 4]).expect("acknowledged");
+    }
+}
+
+/// Sends one record in a Kafka Produce request of version 3, and waits for the response.
+fn produce(port: u16, topic: &str, value: &str) {
+    let sized = |bytes: Vec<u8>| {
+        [u32::try_from(bytes.len()).expect("short").to_be_bytes().to_vec(), bytes].concat()
+    };
+    let varint = |length: usize| u8::try_from(2 * length).expect("short");
+    let record = [&[0, 0, 0, 1, varint(value.len())], value.as_bytes(), &[0]].concat();
+    let ts = u64::try_from(now_ms()).expect("a time").to_be_bytes();
+    let count = [0, 0, 0, 1, varint(record.len())];
+    let checked = [&[0; 6][..], &ts, &ts, &[0xff; 14], &count, &record].concat();
+    let crc = crc32c::crc32c(&checked).to_be_bytes();
+    let batch = [vec![0; 8], sized([&[0, 0, 0, 0, 2][..], &crc, &checked].concat())].concat();
+    let request = [
+        vec![0, 0, 0, 3, 0, 0, 0, 1],
+        string("test"),
+        vec![0xff, 0xff, 0, 1, 0, 0, 0x75, 0x30, 0, 0, 0, 1],
+        string(topic),
+        vec![0, 0, 0, 1, 0, 0, 0, 0],
+        sized(batch),
+    ];
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    stream.write_all(&sized(request.concat())).expect("sent");
+    let mut response = vec![0; 24 + topic.len()];
+    stream.read_exact(&mut response).expect("a response");
+    assert!(response.ends_with(&[0, 0]), "an error code: {response:?}");
+}
+
+#[test]
+fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (rules, line) = (dir.path().join("rules.toml"), free_port());
+    let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
+        { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
+    std::fs::write(&rules, text).expect("written");
+    let mut serve = aklight(&["serve", "--closed", &format!("--dir={}", dir.path().display())]);
+    serve.env("AKLIGHT_LISTEN", format!("127.0.0.1:{line}")).env("AKLIGHT_RULES", &rules);
+    serve.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", line + 70));
+    serve.env("AKLIGHT_DOCKER", "off");
+    let mut serve = RunningProcess::start(serve);
+    serve.wait_for(&["THRESHOLD", "any-memory"]);
+    wait_until("doctor names the rule", || {
+        let mut doctor = aklight(&["doctor", &format!("--http=127.0.0.1:{}", line + 70)]);
+        doctor.env("AKLIGHT_CLUSTER_SECRET_FILE", dir.path().join("data/cluster.secret"));
+        let output = doctor.output().expect("ran");
+        String::from_utf8_lossy(&output.stdout).contains("may not read $SYS/audit")
+    });
+}
+
+#[test]
+fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rules = dir.path().join("rules.toml");
+    std::fs::write(&rules, RULES).expect("written");
+    let [line, mqtt, kafka, statsd] = [(); 4].map(|()| free_port());
+    let http = line + 70;
+    let (webhook, notifications) = http_server("");
+    let (exporter, _) = http_server("# TYPE old_total counter\nold_total 900\ndepth 21\n");
+    let mut serve = aklight(&[
+        "serve",
+        &format!("--dir={}", dir.path().display()),
+        &format!("--listen=127.0.0.1:{line}"),
+        &format!("--listen-http=127.0.0.1:{http}"),
+        &format!("--mqtt-listen=127.0.0.1:{mqtt}"),
+        &format!("--kafka-listen=127.0.0.1:{kafka}"),
+        "--public-url=http://mon.lan:8080",
+    ]);
+    serve.env("AKLIGHT_RULES", &rules).env("AKLIGHT_WEBHOOK_URL", webhook);
+    serve.env("AKLIGHT_GROUP_WAIT", "0s").env("AKLIGHT_DOCKER", "off");
+    serve.env("AKLIGHT_SCRAPE", exporter).env("AKLIGHT_SCRAPE_INTERVAL", "1s");
+    serve.env("AKLIGHT_STATSD", format!("127.0.0.1:{statsd}"));
+    let mut serve = RunningProcess::start(serve);
+    let has = |text: &str| notifications.lock().expect("a lock").contains(text);
+    // This alert shows that the consumer has subscribed and that the collector of applications runs.
+    wait_until("the scraped gauge fires", || has("] scrape: "));
+
+    publish(mqtt, "home/fridge", r#"{"temperature":14.5,"battery":90}"#);
+    publish(mqtt, "cellar/level", "21");
+    publish(mqtt, "cellar/door", "OPEN");
+    post(http, "/metrics/shop/orders", "text/plain", "21");
+    produce(kafka, "shop.orders", r#"{"amount":21}"#);
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    socket.send_to(b"errors:3|c", ("127.0.0.1", statsd)).expect("sent");
+    let point = json!({"timeUnixNano": format!("{}000000", now_ms()), "asInt": "3"});
+    let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [point]});
+    let scope = json!({"metrics": [{"name": "faults", "sum": sum}]});
+    let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
+    post(http, "/v1/metrics", "application/json", &request.to_string());
+    for rule in ["mqtt-json", "mqtt-number", "mqtt-word", "http", "kafka", "statsd", "otlp"] {
+        wait_until(rule, || has(&format!("] {rule}: ")));
+    }
+    assert!(has("home/fridge: temperature is 14.5") && !has("old-total"));
+    assert!(has(r#""link": "http://mon.lan:8080/#/alerts""#), "{notifications:?}");
+
+    // As in Prometheus, `increase` extrapolates beyond the last sample by up to 1.1 intervals.
+    for (counter, expected) in [("errors", 3.0..=6.3), ("faults", 3.0..=6.3), ("old", 0.0..=0.0)] {
+        let query = format!("query=increase({counter}_total[5m])");
+        let response = post(http, "/api/v1/query", "application/x-www-form-urlencoded", &query);
+        let response: Value = serde_json::from_str(&response).expect("JSON");
+        let value = response["data"]["result"][0]["value"][1].as_str();
+        let value = value.and_then(|text| text.parse::<f64>().ok());
+        assert!(value.is_some_and(|value| expected.contains(&value)), "{counter}: {response}");
+    }
+    wait_until("doctor names the misspelt field", || {
+        let output = run(&["doctor", &format!("--http=127.0.0.1:{http}")]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        text.lines().any(|line| line.contains("PROBLEM") && line.contains("\"temprature\""))
+    });
+    let brokers = format!("--brokers=127.0.0.1:{line}");
+    let replayed = stdout_of(&["rules", "test", rules.to_str().expect("text"), &brokers]);
+    assert!(replayed.contains("] mqtt-json: ") && replayed.contains("] statsd: "), "{replayed}");
+    serve.signal(Signal::SIGTERM);
+    serve.wait();
+}

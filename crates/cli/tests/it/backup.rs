@@ -1,0 +1,243 @@
+//! Tests of `aklight backup` and `aklight restore` with running brokers, and with the directories of
+//! earlier versions.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nix::sys::signal::Signal;
+
+use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+
+/// A broker whose data directory has the layout that `aklight serve` uses.
+struct TestBroker {
+    process: RunningProcess,
+    brokers: String,
+}
+
+impl TestBroker {
+    fn start(dir: &Path) -> Self {
+        let listen = format!("127.0.0.1:{}", free_port());
+        let data = format!("--data-dir={}", dir.join("data").display());
+        let process =
+            RunningProcess::start(aklight(&["broker", &data, &format!("--listen={listen}")]));
+        let brokers = format!("--brokers={listen}");
+        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+        Self { process, brokers }
+    }
+
+    fn stop(mut self) {
+        self.process.signal(Signal::SIGTERM);
+        assert_eq!(self.process.wait().code(), Some(0));
+    }
+
+    fn produce(&self, lines: &str) {
+        produce(&self.brokers, lines);
+    }
+
+    fn fetch_all(&self) -> Vec<String> {
+        let output =
+            stdout_of(&["fetch", "a/b", "--from=2020-01-01T00:00", "--output=json", &self.brokers]);
+        output.lines().map(str::to_owned).collect()
+    }
+}
+
+/// Appends these lines, and waits until they are stored.
+fn produce(brokers: &str, lines: &str) {
+    let mut child = aklight(&["produce", "a/b", "k", "-", brokers])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("started");
+    child.stdin.take().expect("piped").write_all(lines.as_bytes()).expect("written");
+    assert!(child.wait().expect("ran").success());
+}
+
+fn dir_flag(dir: &Path) -> String {
+    format!("--dir={}", dir.display())
+}
+
+fn stderr_of(args: &[&str]) -> String {
+    let output = run(args);
+    assert!(!output.status.success(), "{args:?} succeeded");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// A restore brings back all records that were stored before the backup began, with the same
+/// offsets and times. More records are stored during the backup.
+#[test]
+fn an_online_backup_restores_all_earlier_records() {
+    let (from, to) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    fs::create_dir(from.path().join("offsets")).expect("made");
+    fs::write(from.path().join("offsets/consumer1.offsets"), "as it was").expect("written");
+    let broker = TestBroker::start(from.path());
+    let lines: String = (0..2_000).map(|n| format!("record {n}\n")).collect();
+    broker.produce(&lines);
+    let before = broker.fetch_all();
+    assert_eq!(before.len(), 2_000);
+
+    let file = to.path().join("backup.tar.gz");
+    let (brokers, is_done) = (broker.brokers.clone(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                produce(&brokers, &lines);
+            }
+        });
+        for _ in 0..3 {
+            stdout_of(&["backup", &file.display().to_string(), &dir_flag(from.path())]);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+
+    let target = to.path().join("new");
+    let restored = stdout_of(&["restore", &file.display().to_string(), &dir_flag(&target)]);
+    assert!(restored.contains("records in 3 logs"), "{restored}");
+    assert_eq!(
+        fs::read_to_string(target.join("offsets/consumer1.offsets")).expect("back"),
+        "as it was"
+    );
+    broker.stop();
+    let broker = TestBroker::start(&target);
+    let after = broker.fetch_all();
+    assert_eq!(after[..2_000], before[..]);
+    broker.produce("one more");
+    assert_eq!(broker.fetch_all().len(), after.len() + 1);
+    let in_use = ["restore", &file.display().to_string(), &dir_flag(&target), "--replace"];
+    assert!(stderr_of(&in_use).contains("stop AKLight first"));
+    broker.stop();
+}
+
+#[test]
+fn a_refused_restore_changes_nothing() {
+    let home = tempfile::tempdir().expect("a directory");
+    let (one, other) = (home.path().join("one"), home.path().join("other"));
+    let file = home.path().join("backup.tar.gz");
+    let (name, flag) = (file.display().to_string(), dir_flag(&other));
+    assert!(
+        stderr_of(&["backup", &name, &dir_flag(&one)]).contains("name with --dir the directory")
+    );
+    for (dir, line) in [(&one, "first"), (&other, "second")] {
+        let broker = TestBroker::start(dir);
+        broker.produce(line);
+        broker.stop();
+    }
+    stdout_of(&["backup", &name, &dir_flag(&one)]);
+    assert!(stderr_of(&["restore", &name, &flag]).contains("--replace"));
+
+    let whole = fs::read(&file).expect("read");
+    fs::write(&file, &whole[..whole.len() / 2]).expect("cut");
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
+    fs::write(&file, "no archive").expect("written");
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
+    let broker = TestBroker::start(&other);
+    assert!(broker.fetch_all()[0].contains("second"));
+    broker.stop();
+
+    // The user mistakenly names the subdirectory `other/data` as the target, instead of `other`. The restore must
+    // refuse this. Otherwise the records in `other/data` would be lost, and the restored records would end up in
+    // `other/data/data`.
+    fs::write(&file, &whole).expect("written");
+    let deeper = dir_flag(&other.join("data"));
+    let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);
+    assert!(refused.contains("another layout"), "{refused}");
+    fs::write(other.join("data/letters"), "somebody else's").expect("written");
+    let broker = TestBroker::start(&other);
+    assert!(broker.fetch_all()[0].contains("second"));
+    broker.stop();
+
+    stdout_of(&["restore", &name, &flag, "--replace"]);
+    assert_eq!(fs::read(other.join("data/letters")).expect("kept"), b"somebody else's");
+    assert!(!other.join("replaced").exists() && !other.join("restoring").exists());
+    let broker = TestBroker::start(&other);
+    assert!(broker.fetch_all()[0].contains("first"));
+    broker.stop();
+}
+
+/// `fixtures/` contains backups of data directories from earlier builds. The current brokers and consumers must
+/// be able to read each directory and keep using it. Every backup has 100 records (`record 0` to
+/// `record 99`) in the topic `a/b`. It also has a mute in the state of `consumer1`, which lasts for
+/// years.
+#[test]
+fn data_directories_of_earlier_versions_stay_usable() {
+    let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    let mut files: Vec<_> = fs::read_dir(fixtures)
+        .expect("listed")
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
+    files.sort();
+    assert!(!files.is_empty());
+    for file in files {
+        let home = tempfile::tempdir().expect("a directory");
+        stdout_of(&["restore", &file.display().to_string(), &dir_flag(home.path())]);
+        let broker = TestBroker::start(home.path());
+        let before = broker.fetch_all();
+        assert_eq!(before.len(), 100, "{}", file.display());
+        assert!(before[0].contains("record 0") && before[99].contains("record 99"), "{before:?}");
+        broker.produce("one more");
+        assert_eq!(broker.fetch_all().len(), 101);
+        // Checks that the consumer can read its old state file, which holds its alerts and mutes. If it could
+        // not, it would set the file aside and print a message.
+        let offsets = format!("--offsets-dir={}", home.path().join("offsets").display());
+        let mut consumer = aklight(&["consumer", "--id=consumer1", &offsets, &broker.brokers]);
+        consumer.stderr(Stdio::piped());
+        let consumer = RunningProcess::start(consumer);
+        let state_file = home.path().join("offsets/consumer1.offsets");
+        let muted = fs::read_to_string(&state_file).expect("read");
+        assert!(muted.contains("mute|"), "{muted}");
+        wait_until("the consumer has updated its file", || {
+            fs::read_to_string(&state_file)
+                .is_ok_and(|text| text != muted && text.contains("mute|"))
+        });
+        drop(consumer);
+        broker.stop();
+    }
+}
+
+#[test]
+fn a_corrupt_record_is_reported_and_all_others_are_restored() {
+    let home = tempfile::tempdir().expect("a directory");
+    let (dir, file) = (home.path().join("one"), home.path().join("backup.tar.gz"));
+    let (name, flag) = (file.display().to_string(), dir_flag(&dir));
+    let broker = TestBroker::start(&dir);
+    ["first", "second", "third"].iter().for_each(|line| broker.produce(line));
+    broker.stop();
+    for partition in ["partition_0.log", "partition_1.log"] {
+        let segment = dir.join("data").join(partition).join("00000000000000000000.log");
+        let mut bytes = fs::read(&segment).expect("read");
+        if let Some(at) = bytes.windows(6).position(|bytes| bytes == b"second") {
+            bytes[at] ^= 1;
+            fs::write(&segment, bytes).expect("written");
+        }
+    }
+    for command in [&["backup", &name, &flag][..], &["restore", &name, &flag, "--replace"]] {
+        let output = run(command);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{errors}");
+        assert!(errors.contains("is corrupt at byte") && errors.contains("offset 1 "), "{errors}");
+    }
+    let broker = TestBroker::start(&dir);
+    for (offset, value) in [("--offset=0", "first"), ("--offset=2", "third")] {
+        let output = stdout_of(&["fetch", "a/b", "--partition=0", offset, &broker.brokers]);
+        assert!(output.contains(value), "{output}");
+    }
+    broker.stop();
+
+    // A corrupt archive is still refused. The checksum of gzip begins eight bytes before its end.
+    let mut bytes = fs::read(&file).expect("read");
+    let checksum = bytes.len() - 8;
+    bytes[checksum] ^= 1;
+    fs::write(&file, bytes).expect("written");
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
+
+    // A backup from which no broker starts replaces no data.
+    fs::write(dir.join("data/metadata.log/vote"), "damaged").expect("written");
+    assert!(stderr_of(&["backup", &name, &flag]).contains("vote is missing or corrupt"));
+    assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("into an empty directory"));
+    assert!(stderr_of(&["backup", &name, &flag]).contains("only into an empty directory"));
+    fs::write(dir.join("data/broker.json"), "damaged").expect("written");
+    assert!(stderr_of(&["backup", &name, &flag]).contains("a restore would refuse it"));
+}

@@ -1,0 +1,224 @@
+//! Tests of the commands that connect to a broker, with a real broker.
+
+use std::io::Write;
+use std::process::Stdio;
+
+use nix::sys::signal::Signal;
+
+use crate::support::{
+    RunningProcess, aklight, free_port, run, stdout_of, wait_for_end, wait_until,
+};
+
+struct TestBroker {
+    process: RunningProcess,
+    port: u16,
+    brokers: String,
+    _dir: tempfile::TempDir,
+}
+
+/// Starts a broker and waits until it responds.
+fn broker() -> TestBroker {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_port();
+    let data = format!("--data-dir={}", dir.path().display());
+    let listen = format!("--listen=127.0.0.1:{port}");
+    let process = RunningProcess::start(aklight(&["broker", &data, &listen]));
+    let brokers = format!("--brokers=127.0.0.1:{port}");
+    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+    TestBroker { process, port, brokers, _dir: dir }
+}
+
+fn produce_lines(broker: &TestBroker, topic: &str, lines: &str) -> String {
+    let mut child = aklight(&["produce", topic, "k", "-", "--output=json", &broker.brokers])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("started");
+    child.stdin.take().expect("piped").write_all(lines.as_bytes()).expect("written");
+    let output = child.wait_with_output().expect("ran");
+    assert!(output.status.success());
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[test]
+fn produced_records_can_be_fetched_and_listed() {
+    let mut broker = broker();
+    let to = broker.brokers.clone();
+    assert_eq!(stdout_of(&["produce", "a/b", "key", "one|1", &to]).trim_end(), "p0@0  a/b");
+    let stored = produce_lines(&broker, "a/c", "two\nthree");
+    assert_eq!(stored.lines().count(), 2, "{stored}");
+
+    let output = stdout_of(&["fetch", "a/+", "--output=json", &to]);
+    let payloads: Vec<serde_json::Value> = output
+        .lines()
+        .map(|line| {
+            serde_json::from_str::<serde_json::Value>(line).expect("json")["payload"].take()
+        })
+        .collect();
+    assert_eq!(payloads.len(), 3, "{output}");
+    for payload in ["one|1", "two", "three"] {
+        assert!(payloads.iter().any(|p| p == payload), "{output}");
+    }
+    let one = stdout_of(&["fetch", "a/b", "--max=1", &to]);
+    assert!(one.starts_with("p0@0") && one.contains("one|1"), "{one}");
+
+    let topics = stdout_of(&["topics", "a/#", &to]);
+    assert!(topics.starts_with("TOPIC  RECORDS\n") && topics.contains("a/c    2"), "{topics}");
+    let status = stdout_of(&["cluster", "status", &to]);
+    assert!(status.contains("alive"), "{status}");
+    let http = format!("--http=127.0.0.1:{}", broker.port + 70);
+    let events = stdout_of(&["debug", "events", &http]);
+    assert!(events.starts_with("AT") && events.lines().count() > 1, "{events}");
+
+    broker.process.signal(Signal::SIGTERM);
+    assert_eq!(broker.process.wait().code(), Some(0));
+}
+
+#[test]
+fn a_span_of_time_and_the_newest_records_come_in_the_order_of_time() {
+    let broker = broker();
+    let to = broker.brokers.as_str();
+    let start: jiff::Timestamp = "2024-12-17T22:00:00Z".parse().expect("a time");
+    for n in 0..12 {
+        let ts = start.as_millisecond() + n * 60_000;
+        // The two keys are chosen to map to different partitions, so that `fetch` has to merge the records by time.
+        let key = ["a", "b"][usize::try_from(n % 2).expect("0 or 1")];
+        stdout_of(&["produce", "shop/orders", key, &format!("{{\"ts\":{ts},\"value\":{n}}}"), to]);
+    }
+    let printed = |args: &[&str]| {
+        let output = aklight(&[args, &["--output=table", to]].concat()).env("TZ", "CET-1").output();
+        String::from_utf8(output.expect("ran").stdout).expect("text")
+    };
+    let values = |text: &str| {
+        let values = text.lines().map(|line| line.rsplit_once(':').expect("a value").1);
+        values
+            .map(|value| value.trim_end_matches('}').parse().expect("a number"))
+            .collect::<Vec<u32>>()
+    };
+    let span = ["fetch", "shop/#", "--from=2024-12-17T23:03", "--to=2024-12-17T23:06"];
+    let text = printed(&span);
+    assert_eq!(values(&text), [3, 4, 5, 6], "{text}");
+    assert!(text.starts_with("2024-12-17 23:03:00  p"), "{text}");
+    assert_eq!(values(&printed(&["fetch", "shop/#", "--to=2024-12-17T22:01:00Z"])), [0, 1]);
+    assert_eq!(values(&printed(&["fetch", "shop/#", "--last=3"])), [9, 10, 11]);
+    assert_eq!(values(&printed(&["fetch", "shop/#", "--last=50"])), (0..12).collect::<Vec<_>>());
+    assert_eq!(printed(&["fetch", "shop/#", "--from=1h"]), "");
+
+    let mut tail = RunningProcess::start(aklight(&["tail", "shop/#", "--last=2", to]));
+    tail.wait_for(&["\"value\":11"]);
+    produce_lines(&broker, "shop/new", "fresh\n");
+    tail.wait_for(&["fresh"]);
+    assert_eq!(tail.seen.len(), 3, "{:?}", tail.seen);
+}
+
+#[test]
+fn tail_joins_stored_and_live_records_without_gaps() {
+    let broker = broker();
+    let to = broker.brokers.as_str();
+    produce_lines(&broker, "a/b", &(0..1500).map(|n| format!("{n}\n")).collect::<String>());
+    let mut tail =
+        RunningProcess::start(aklight(&["tail", "a/#", "--from-start", "--output=json", to]));
+    tail.wait_for(&["\"payload\":\"1499\""]);
+    produce_lines(&broker, "a/b", "fresh\n");
+    tail.wait_for(&["\"payload\":\"fresh\""]);
+    tail.signal(Signal::SIGINT);
+    assert_eq!(tail.wait().code(), Some(130));
+    assert_eq!(tail.seen.len(), 1501, "each record once");
+}
+
+#[test]
+fn tail_starts_at_the_end_and_exits_with_its_reader() {
+    let broker = broker();
+    let to = broker.brokers.as_str();
+    produce_lines(&broker, "a/b", "old\n");
+    let mut tail = RunningProcess::start(aklight(&["tail", "a/b", "--output=json", to]));
+    let mut n = 0;
+    // The test stores records until one is shown, because the command misses those that are stored before it
+    // has subscribed.
+    wait_until("a fresh record is shown", || {
+        n += 1;
+        produce_lines(&broker, "a/b", &format!("fresh {n}\n"));
+        tail.poll().is_some()
+    });
+    assert!(tail.seen.iter().all(|line| line.contains("fresh")), "{:?}", tail.seen);
+    drop(tail);
+
+    let mut child = aklight(&["tail", "a/b", to]).stdout(Stdio::piped()).spawn().expect("started");
+    drop(child.stdout.take());
+    assert_eq!(wait_for_end(&mut child).code(), Some(0));
+}
+
+#[test]
+fn a_refused_request_is_reported_with_exit_code_1() {
+    let broker = broker();
+    let output = run(&["fetch", "a", "--partition", "99", &broker.brokers]);
+    assert_eq!(output.status.code(), Some(1));
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains("bad_number") || text.contains("no partition"), "{text}");
+}
+
+#[test]
+fn headers_are_shown_in_their_order_and_names_may_repeat() {
+    let broker = broker();
+    let to = &broker.brokers;
+    stdout_of(&["produce", "t", "k", "v", "--header=b=1", "--header=a=x|y", "--header=b=2", to]);
+    let output = stdout_of(&["fetch", "t", "--output=json", to]);
+    let record: serde_json::Value = serde_json::from_str(&output).expect("json");
+    assert_eq!(record["headers"], serde_json::json!([["b", "1"], ["a", "x|y"], ["b", "2"]]));
+}
+
+#[test]
+fn messages_are_sent_received_counted_and_moved() {
+    let broker = broker();
+    let to = broker.brokers.as_str();
+    let queue = |args: &[&str]| stdout_of(&[&["queue"], args, &[to]].concat());
+    let json = |args: &[&str]| -> serde_json::Value {
+        serde_json::from_str(&queue(&[args, &["--output=json"]].concat())).expect("JSON")
+    };
+    queue(&["create", "jobs", "--attempts=1", "--hold=1h"]);
+    assert_eq!(run(&["queue", "create", "jobs", to]).status.code(), Some(1));
+    let first = ["send", "jobs", "a|b", "--group=g", "--dedup=1", "--ttl=1h", "--header=by=me"];
+    queue(&first);
+    queue(&first);
+    queue(&["send", "jobs", "later", "--delay=1h"]);
+    let mut child = aklight(&["queue", "send", "jobs", to])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("started");
+    child.stdin.take().expect("piped").write_all(b"one\ntwo\n").expect("written");
+    assert!(wait_for_end(&mut child).success());
+
+    // The only attempt of the first message times out, so it becomes a dead letter.
+    assert_eq!(json(&["receive", "jobs", "--keep", "--hold=1ms"])["data"], "a|b");
+    let dead = json(&["receive", "jobs.dead", "--keep", "--hold=1ms", "--wait=60s"]);
+    assert_eq!(dead["attributes"]["$from"], "jobs");
+    let received = queue(&["receive", "jobs", "--max=10"]);
+    assert!(received.contains(".1  one\n") && received.ends_with(".1  two\n"), "{received}");
+    wait_until("the dead letter is moved", || json(&["redrive", "jobs.dead"])["moved"] == 1);
+    let back = json(&["receive", "jobs", "--wait=60s"]);
+    assert_eq!([&back["group"], &back["data"]], ["g", "a|b"]);
+    assert_eq!(back["attributes"], serde_json::json!({ "by": "me" }));
+    assert_eq!(queue(&["receive", "jobs"]), "");
+
+    let counts =
+        || queue(&["stats", "jobs"]).split_whitespace().skip(8).collect::<Vec<_>>().join(" ");
+    wait_until("all but the delayed message are done", || counts() == "jobs 0 1 0 0 4 5");
+    queue(&["purge", "jobs"]);
+    assert_eq!(counts(), "jobs 0 0 0 0 5 5");
+    queue(&["delete", "jobs"]);
+    assert_eq!(run(&["queue", "stats", "jobs", to]).status.code(), Some(1));
+}
+
+#[test]
+fn a_single_argument_of_produce_is_the_value() {
+    let broker = broker();
+    stdout_of(&["produce", "notes/a", "hello", &broker.brokers]);
+    let mut piped = aklight(&["produce", "notes/a", "key", &broker.brokers]);
+    let piped = piped.stdin(Stdio::piped()).output().expect("ran");
+    assert!(!piped.status.success());
+    assert!(String::from_utf8_lossy(&piped.stderr).contains("produce notes/a KEY -"));
+    let output = stdout_of(&["fetch", "notes/a", "--output=json", &broker.brokers]);
+    let record: serde_json::Value = serde_json::from_str(&output).expect("one record");
+    assert_eq!(record["payload"], "hello");
+}

@@ -1,0 +1,205 @@
+//! Tests of the command line: help, usage errors, exit codes, completions and manual pages.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use assert_cmd::cargo::cargo_bin;
+
+const COMMANDS: [&str; 26] = [
+    "up",
+    "broker",
+    "producer",
+    "consumer",
+    "stress",
+    "top",
+    "tail",
+    "produce",
+    "fetch",
+    "queue",
+    "sql",
+    "job",
+    "topics",
+    "cluster",
+    "login-link",
+    "users",
+    "keys",
+    "secret",
+    "fault",
+    "debug",
+    "rules",
+    "check-rules",
+    "alerts",
+    "serve",
+    "completions",
+    "man",
+];
+
+fn aklight(args: &[&str]) -> Output {
+    Command::new(cargo_bin("aklight"))
+        .args(args)
+        .env_remove("AKLIGHT_BROKERS")
+        .stdin(Stdio::null())
+        .output()
+        .expect("ran")
+}
+
+fn check(args: &[&str], code: i32, expected: &[&str]) {
+    let output = aklight(args);
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    assert_eq!(output.status.code(), Some(code), "{args:?}: {text}");
+    for part in expected {
+        assert!(text.contains(part), "{args:?} does not print {part:?}:\n{text}");
+    }
+}
+
+/// Returns an address on which no server listens now.
+fn unused_address() -> String {
+    aklight_app::ports::reserve(0).expect("a port").to_string()
+}
+
+#[test]
+fn every_command_has_help_and_knows_the_common_flags() {
+    check(&["--help"], 0, &COMMANDS);
+    for command in COMMANDS {
+        check(&[command, "--help"], 0, &["Usage:", "--config", "--log-level", "--log-format"]);
+    }
+}
+
+#[test]
+fn a_daemon_has_the_same_flags_with_and_without_the_shortcut_of_the_parser() {
+    let help = |args: &[&str]| aklight(args).stdout;
+    for daemon in ["broker", "producer", "consumer"] {
+        assert_eq!(help(&[daemon, "--help"]), help(&["--log-level=info", daemon, "--help"]));
+    }
+}
+
+#[test]
+fn usage_errors_exit_with_code_2() {
+    check(&[], 2, &["Usage:"]);
+    check(&["invalid"], 2, &["unrecognized subcommand"]);
+    check(&["tail"], 2, &["PATTERN"]);
+    check(&["tail", "a#"], 2, &["stand for whole levels"]);
+    check(&["tail", "a", "--from-start", "--offset", "3"], 2, &["cannot be used with"]);
+    check(&["top", "--match", "a#"], 2, &["stand for whole levels"]);
+    check(&["top", "--interval", "1ms"], 2, &["from 100ms to 60s"]);
+    check(&["produce", "a/+"], 2, &["a topic must not contain '+'"]);
+    check(&["tail", "a", "--from", "soon"], 2, &["write a time"]);
+    check(&["fetch", "a", "--max", "0"], 2, &["1..=100000"]);
+    check(&["fetch", "a", "--last", "3", "--from", "2h"], 2, &["cannot be used with"]);
+    check(&["fetch", "a", "--wait", "soon"], 2, &["write 500ms or 10s"]);
+    check(&["topics", "--brokers", "a:b"], 2, &["write host:port"]);
+    check(&["topics", "--output", "xml"], 2, &["table", "json"]);
+    check(&["topics", "--log-level", "deubg"], 2, &["write off, error, warn"]);
+    check(&["up", "--port", "0"], 2, &["1..=65441"]);
+    check(&["up", "--brokers", "2"], 2, &["write 1, 3 or 5"]);
+    check(&["cluster", "add", "broker4:7090"], 2, &["4@broker4:7090"]);
+    check(&["cluster", "remove", "two"], 2, &["write 2 or broker2"]);
+    check(&["cluster", "transfer-leader", "data", "2"], 2, &["write metadata"]);
+    check(&["cluster", "--http", "7070"], 2, &["write host:port"]);
+    check(&["fault", "broker2", "die"], 2, &["dead", "alive", "isolate", "slow"]);
+    check(&["fault", "broker2", "slow"], 2, &["<MS>"]);
+    check(&["fault", "broker2", "dead", "5"], 2, &["only the fault 'slow' takes milliseconds"]);
+    check(&["debug"], 2, &["events"]);
+    check(&["stress", "cpu", "0"], 2, &["1..=86400"]);
+}
+
+#[test]
+fn an_unreachable_broker_is_reported_with_a_hint() {
+    let address = unused_address();
+    let line = (format!("--brokers={address}"), "is one running");
+    let http = (format!("--http={address}"), "HTTP port");
+    // The commands run in parallel, because most of them wait a few seconds for the broker to start.
+    std::thread::scope(|scope| {
+        for (command, (flag, hint)) in [
+            (&["topics"][..], &line),
+            (&["top", "--once"], &line),
+            (&["tail", "a"], &line),
+            (&["fetch", "a"], &line),
+            (&["produce", "a", "", "x"], &line),
+            (&["debug", "events"], &http),
+            (&["cluster"], &http),
+            (&["fault", "2", "dead"], &http),
+        ] {
+            let (args, address) = ([command, &[flag]].concat(), &address);
+            scope.spawn(move || check(&args, 1, &["no broker responds", address, hint]));
+        }
+    });
+}
+
+#[test]
+fn a_config_file_is_read_and_all_errors_are_reported_at_once() {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let file = temp_dir.path().join("broker.toml");
+    fs::write(&file, "data-dri = 'x'\nmax_connections = 'many'\n").expect("written");
+    let path = file.to_str().expect("text");
+    check(
+        &["broker", "--config", path],
+        2,
+        &["broker.toml:1:", "'data-dir'", "broker.toml:2: max-connections: invalid value 'many'"],
+    );
+    fs::write(&file, "max_connections = 17\n").expect("written");
+    check(&["broker", "--config", path, "--help"], 0, &["[default: 17]"]);
+}
+
+/// The sample files in `config/` contain every setting, commented out. If the comment signs are
+/// removed, every setting must be known, and the value shown must be accepted.
+#[test]
+fn the_sample_config_files_are_valid_and_complete() {
+    for command in ["broker", "producer", "consumer"] {
+        let sample =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../config/{command}.toml"));
+        let text = fs::read_to_string(&sample).expect("a sample");
+        let settings: Vec<&str> = text
+            .lines()
+            .filter_map(|line| line.strip_prefix('#'))
+            .filter(|line| !line.starts_with(' ') && line.contains(" = "))
+            .collect();
+        let mut file = tempfile::NamedTempFile::new().expect("a file");
+        file.write_all(settings.join("\n").as_bytes()).expect("written");
+        let path = file.path().to_str().expect("text");
+        let output = aklight(&[command, "--config", path, "--help"]);
+        let help = String::from_utf8_lossy(&output.stdout);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(0), "{command}: {errors}");
+        // Flags are indented by six blanks, and their explanations by more.
+        let flags = help.lines().filter_map(|line| line.strip_prefix("      --"));
+        for flag in flags.filter_map(|line| line.split([' ', '=']).next()) {
+            if flag == "config" {
+                continue;
+            }
+            assert!(
+                settings.iter().any(|line| line.starts_with(&format!("{flag} = "))),
+                "config/{command}.toml does not contain {flag}"
+            );
+        }
+    }
+}
+
+#[test]
+fn completions_and_manual_pages_know_every_command() {
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        check(&["completions", shell], 0, &["aklight", "check-rules", "from-start"]);
+    }
+    check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().to_str().expect("text");
+    check(&["man", dir], 0, &[]);
+    for command in COMMANDS {
+        assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+    }
+    check(&["man", "/no/such/directory"], 1, &["/no/such/directory", "does this directory exist?"]);
+}
+
+#[test]
+fn a_closed_pipe_is_not_a_failure() {
+    let mut child = Command::new(cargo_bin("aklight"))
+        .args(["completions", "bash"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("started");
+    drop(child.stdout.take());
+    assert_eq!(child.wait().expect("ended").code(), Some(0));
+}

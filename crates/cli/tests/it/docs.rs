@@ -1,0 +1,119 @@
+//! Tests of the documentation: the target of every link exists, and every command that is shown is
+//! valid.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use assert_cmd::cargo::cargo_bin;
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// Returns the path and the text of each Markdown file in the repository's root and in `docs/`.
+fn pages() -> Vec<(PathBuf, String)> {
+    let markdown = |dir: PathBuf| {
+        let entries = fs::read_dir(dir).expect("a directory");
+        let paths = entries.map(|entry| entry.expect("listed").path());
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+    };
+    let paths = markdown(root()).chain(markdown(root().join("docs")));
+    paths.map(|path| (path.clone(), fs::read_to_string(path).expect("text"))).collect()
+}
+
+/// Returns the headings of a page, in the form that links use.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let heading =
+        |line: &str| Some(line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase());
+    let anchor = |heading: String| {
+        let allowed =
+            heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+        allowed.collect::<String>().replace(' ', "-")
+    };
+    text.lines().filter_map(heading).map(anchor).collect()
+}
+
+#[test]
+fn every_link_resolves() {
+    let mut broken = Vec::new();
+    for (page, text) in pages() {
+        for part in text.split("](").skip(1) {
+            let to = part.split(')').next().unwrap_or_default();
+            if to.starts_with("http") || to.contains(' ') {
+                continue;
+            }
+            let (path, anchor) = to.split_once('#').unwrap_or((to, ""));
+            let target = match path {
+                "" => page.clone(),
+                path => page.parent().expect("a directory").join(path),
+            };
+            let resolves = match anchor {
+                "" => target.exists(),
+                anchor => {
+                    fs::read_to_string(&target).is_ok_and(|text| anchors(&text).contains(anchor))
+                }
+            };
+            if !resolves {
+                broken.push(format!("{}: {to}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+/// Returns the words of a command line after the program's name, up to a comment or another
+/// command.
+fn words(line: &str) -> Vec<&str> {
+    let ends = |word: &&str| !matches!(*word, "#" | "|" | "&&" | ";" | "\\");
+    line.split_whitespace().take_while(ends).collect()
+}
+
+/// Every subcommand and flag in the documentation must exist, because users run the commands exactly as
+/// they are shown.
+#[test]
+fn every_documented_command_is_valid() {
+    let mut invalid = Vec::new();
+    let mut count = 0;
+    for (page, text) in pages() {
+        let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let in_text = text.split("`aklight ").skip(1).filter_map(|rest| rest.split('`').next());
+        let in_text = in_text.map(|command| format!("aklight {command}"));
+        let lines = blocks.flat_map(str::lines).map(str::to_owned).chain(in_text);
+        for line in lines {
+            let line = line.trim_start().trim_start_matches("sudo ");
+            // Commands that run in a container or with cargo are checked too.
+            let ours = [
+                "exec aklight aklight ",
+                "exec broker1 aklight ",
+                "cargo run --release -- ",
+                "cargo run -- ",
+            ];
+            let inner = ours.iter().find_map(|before| Some(line.split_once(before)?.1));
+            let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else { continue };
+            let words = words(command);
+            let plain = words.iter().take_while(|word| !word.starts_with('-'));
+            let flags = words.iter().filter(|word| word.starts_with("--"));
+            // The first words are subcommands, and the rest are arguments. To find the innermost subcommand, `--help`
+            // is run with one more word each time, until it prints nothing.
+            let help = plain.clone().scan(Vec::new(), |path: &mut Vec<&str>, word| {
+                path.push(word);
+                let output = Command::new(cargo_bin("aklight")).args(&*path).arg("--help").output();
+                let output = output.expect("ran");
+                Some(String::from_utf8_lossy(&output.stdout).into_owned())
+            });
+            let help = help.take_while(|help| !help.is_empty()).last().unwrap_or_default();
+            let unknown: Vec<_> = flags
+                .map(|flag| flag.split('=').next().unwrap_or_default())
+                .filter(|flag| !help.contains(flag))
+                .collect();
+            count += 1;
+            if help.is_empty() || !unknown.is_empty() {
+                invalid.push(format!("{}: {line}: {unknown:?}", page.display()));
+            }
+        }
+    }
+    assert!(count > 60, "{count} commands");
+    assert!(invalid.is_empty(), "these are not valid commands:\n{}", invalid.join("\n"));
+}

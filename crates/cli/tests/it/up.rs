@@ -1,0 +1,390 @@
+//! Tests of `aklight up` as users run it: with real processes, which measure this host.
+
+use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::support::{
+    RunningProcess, aklight, children, free_port, free_ports, is_alive, run, send, stdout_of,
+    wait_until,
+};
+
+fn up(port: u16, dir: &Path, more: &[&str]) -> RunningProcess {
+    let dir = dir.to_str().expect("text");
+    let port = port.to_string();
+    RunningProcess::start(aklight(
+        &[&["up", "--samples", "--port", &port, "--dir", dir], more].concat(),
+    ))
+}
+
+const ONE: [&str; 1] = ["--brokers=1"];
+
+/// Returns the paths of a directory and of everything in it, recursively.
+fn everything_in(dir: &Path) -> Vec<PathBuf> {
+    let mut found = vec![dir.to_owned()];
+    let mut next = 0;
+    while let Some(path) = found.get(next).cloned() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(&path).expect("a directory");
+            found.extend(entries.map(|entry| entry.expect("listed").path()));
+        }
+        next += 1;
+    }
+    found
+}
+
+fn child_of(up: &RunningProcess, word: &str) -> u32 {
+    let all = children(up.child.id());
+    let found = all.iter().find(|(_, line)| line.split(' ').any(|part| part == word));
+    found.unwrap_or_else(|| panic!("no child with {word}: {all:?}")).0
+}
+
+/// Returns the partitions and offsets that consumer1 has printed. It prints them as in "(p0@12)".
+fn positions(lines: &[String]) -> Vec<(String, u64)> {
+    lines
+        .iter()
+        .filter(|line| line.starts_with("consumer1"))
+        .filter_map(|line| {
+            let (partition, offset) =
+                line.rsplit_once("(p")?.1.strip_suffix(')')?.split_once('@')?;
+            Some((partition.to_owned(), offset.parse().ok()?))
+        })
+        .collect()
+}
+
+#[test]
+fn everything_runs_and_ctrl_c_ends_it_in_order() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut up = up(free_ports(3), dir.path(), &[]);
+    for producer in ["producer1", "producer2"] {
+        for metric in ["cpu", "memory", "disk", "network"] {
+            let topic = format!("metrics/docker/{producer}/{metric}");
+            if !up.seen.iter().any(|line| line.starts_with("consumer1") && line.contains(&topic)) {
+                up.wait_for(&["consumer1 | ", &topic]);
+            }
+        }
+    }
+    let processes = children(up.child.id());
+    assert_eq!(processes.len(), 6, "{processes:?}");
+    up.signal(Signal::SIGINT);
+    assert_eq!(up.wait().code(), Some(130));
+    assert!(processes.iter().all(|(pid, _)| !is_alive(*pid)), "{processes:?}");
+    let ended = |name: &str| {
+        let text = format!("{name} ended with exit code 0");
+        let found = up.seen.iter().position(|line| line.starts_with("up ") && line.contains(&text));
+        found.unwrap_or_else(|| panic!("no {text:?} in:\n{}", up.seen.join("\n")))
+    };
+    assert!(ended("consumer1") < ended("producer1").min(ended("producer2")));
+    let first_broker = (1..=3).map(|n| ended(&format!("broker{n}"))).min().expect("three");
+    assert!(ended("producer1").max(ended("producer2")) < first_broker);
+}
+
+#[test]
+fn the_consumer_resumes_after_a_restart() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_ports(3);
+    let mut seen = Vec::new();
+    for _ in 0..2 {
+        let mut up = up(port, dir.path(), &ONE);
+        for _ in 0..10 {
+            up.wait_for(&["consumer1 | ", "metrics/docker/"]);
+        }
+        up.signal(Signal::SIGTERM);
+        assert_eq!(up.wait().code(), Some(0), "SIGTERM is a clean end");
+        seen.extend(positions(&up.seen));
+    }
+    let distinct: BTreeSet<_> = seen.iter().cloned().collect();
+    assert_eq!(distinct.len(), seen.len(), "printed twice: {seen:?}");
+
+    // Checks that the consumer skipped no record: it must have printed every record in the log up
+    // to the last offset that it printed.
+    let mut up = up(port, dir.path(), &[]);
+    up.wait_for(&["up ", "ready"]);
+    let brokers = format!("--brokers=127.0.0.1:{port}");
+    let stored =
+        stdout_of(&["fetch", "metrics/docker/#", "--max", "10000", "--output=json", &brokers]);
+    let mut compared = 0;
+    for line in stored.lines() {
+        let record: serde_json::Value = serde_json::from_str(line).expect("json");
+        let position =
+            (record["partition"].to_string(), record["offset"].as_u64().expect("offset"));
+        let last = seen.iter().filter(|(p, _)| *p == position.0).map(|(_, offset)| *offset).max();
+        if last.is_some_and(|last| position.1 <= last) {
+            compared += 1;
+            assert!(distinct.contains(&position), "never printed: {position:?}");
+        }
+    }
+    assert_eq!(compared, distinct.len());
+}
+
+#[test]
+fn a_dead_process_is_reported_and_restarted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut up = up(free_ports(3), dir.path(), &[]);
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
+    let producer = child_of(&up, "--id=producer1");
+    send(producer, Signal::SIGKILL);
+    up.wait_for(&["up ", "producer1 was killed by SIGKILL", "started again"]);
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
+    assert_ne!(child_of(&up, "--id=producer1"), producer);
+
+    for broker in 1..=3 {
+        send(child_of(&up, &format!("--node-id={broker}")), Signal::SIGKILL);
+        let output = format!("broker{broker} was killed by SIGKILL");
+        up.wait_for(&["up ", &output, "started again"]);
+        up.wait_for(&[&format!("broker{broker}"), "serves clients"]);
+        up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
+        up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
+    }
+    let seen = positions(&up.seen);
+    let distinct: BTreeSet<_> = seen.iter().collect();
+    assert_eq!(distinct.len(), seen.len(), "printed twice:\n{}", up.seen.join("\n"));
+}
+
+#[test]
+fn a_cluster_keeps_its_broker_count_across_restarts() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_ports(3);
+    for more in [&["--brokers=3"][..], &[]] {
+        // An earlier version of AKLight let other users read its directories and files. The test sets those
+        // permissions, to check that `aklight up` makes everything private.
+        for path in everything_in(dir.path()) {
+            let mode = if path.is_dir() { 0o755 } else { 0o644 };
+            std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
+        }
+        let mut up = up(port, dir.path(), more);
+        up.wait_for(&["up ", "ready", &format!("http://127.0.0.1:{}/", port + 70)]);
+        assert_eq!(
+            children(up.child.id()).iter().filter(|(_, l)| l.contains("--peers")).count(),
+            3
+        );
+        up.signal(Signal::SIGTERM);
+        assert_eq!(up.wait().code(), Some(0));
+        let paths = everything_in(dir.path());
+        let mode = |path: &Path| std::fs::metadata(path).expect("there").permissions().mode();
+        let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
+        assert!(paths.len() > 20 && open.is_empty(), "others can read {open:?}");
+    }
+    let refused = run(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
+    let text = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(1) && text.contains("--brokers 3"), "{text}");
+
+    // `aklight up` must also accept the directory layout of AKLight's first version: one broker, with its files
+    // directly in `data/`. The test creates such a directory.
+    let old = tempfile::tempdir().expect("a directory");
+    let data = format!("--data-dir={}", old.path().join("data").display());
+    let listen = format!("--listen=127.0.0.1:{port}");
+    let mut broker = RunningProcess::start(aklight(&["broker", &data, &listen]));
+    let brokers = format!("--brokers=127.0.0.1:{port}");
+    wait_until("the broker responds", || {
+        run(&["produce", "a", "k", "kept", &brokers]).status.success()
+    });
+    broker.signal(Signal::SIGTERM);
+    broker.wait();
+    let mut up = up(port, old.path(), &[]);
+    up.wait_for(&["up ", "a cluster of one broker"]);
+    up.wait_for(&["up ", "ready"]);
+    assert!(stdout_of(&["fetch", "a", &brokers]).contains("kept"));
+}
+
+/// Tests `aklight serve` as an init system would run it. The command must keep all data in one directory.
+/// If it is killed, its child processes must end too, and the next start must continue with the same
+/// data.
+#[test]
+fn serve_monitors_a_host_and_resumes_after_a_kill() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_port();
+    let serve = || {
+        let dir = format!("--dir={}", dir.path().display());
+        let (line, http) = (
+            format!("--listen=127.0.0.1:{port}"),
+            format!("--listen-http=127.0.0.1:{}", port + 70),
+        );
+        RunningProcess::start(aklight(&["serve", &dir, &line, &http]))
+    };
+    let brokers = format!("--brokers=127.0.0.1:{port}");
+    let mut first = serve();
+    first.wait_for(&["consumer ", "alerting active: ", ", 1 host, "]);
+    let processes = children(first.child.id());
+    assert_eq!(processes.len(), 3, "{processes:?}");
+    let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
+    assert!(processes.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{processes:?}");
+    first.signal(Signal::SIGKILL);
+    first.wait();
+    wait_until("all children are gone", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
+    let mut second = serve();
+    second.wait_for(&["up ", "ready"]);
+    assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
+    second.signal(Signal::SIGTERM);
+    assert_eq!(second.wait().code(), Some(0));
+    let exists = |name: &str| dir.path().join(name).exists();
+    assert!(exists("data") && exists("spool") && exists("offsets"));
+}
+
+/// The test only waits for the consumer's log, so the webhook need not exist.
+#[test]
+fn a_service_with_a_channel_starts_its_consumer_although_the_broker_cannot_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("data"), "x").expect("written");
+    let port = free_port();
+    let mut command = aklight(&["serve"]);
+    command
+        .env("AKLIGHT_DIR", dir.path())
+        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+        .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/");
+    let mut serve = RunningProcess::start(command);
+    serve.wait_for(&["consumer ", "no broker responds"]);
+    std::fs::remove_file(dir.path().join("data")).expect("removed");
+    serve.wait_for(&["up ", "ready"]);
+    serve.wait_for(&["producer "]);
+    assert_eq!(children(serve.child.id()).len(), 3);
+}
+
+#[test]
+fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
+    let scenario = |signal: Signal, cause: &str| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let port = free_port();
+        let mut command = aklight(&["serve", "--closed"]);
+        command
+            .env("AKLIGHT_DIR", dir.path())
+            .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+            .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+            .env("AKLIGHT_DOCKER", "off")
+            .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
+        let mut serve = RunningProcess::start(command);
+        serve.wait_for(&["consumer ", "subscribing to"]);
+        let count = |serve: &RunningProcess, mark: &str| {
+            let lines = serve.seen.iter();
+            lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
+        };
+        let signal_consumer = |serve: &RunningProcess, signal| {
+            for (pid, line) in children(serve.child.id()) {
+                if line.contains(" consumer ") {
+                    // The process may have ended since it was listed.
+                    let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+                }
+            }
+        };
+        wait_until("the failure is reported", || {
+            signal_consumer(&serve, signal);
+            serve.poll();
+            count(&serve, cause) == 1
+        });
+        signal_consumer(&serve, Signal::SIGCONT);
+        serve.wait_for(&["RESOLVED", "alerting-down"]);
+        assert_eq!(count(&serve, "THRESHOLD"), 1, "{:#?}", serve.seen);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| scenario(Signal::SIGSTOP, "was suspended"));
+        scenario(Signal::SIGKILL, "consumer was killed by SIGKILL");
+    });
+}
+
+#[test]
+fn a_service_reports_a_producer_that_cannot_start() {
+    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+    let mut command = aklight(&["serve"]);
+    command
+        .env("AKLIGHT_DIR", dir.path())
+        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))
+        .env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70))
+        .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/")
+        .env("AKLIGHT_WATCHDOG_TIMEOUT", "10s")
+        .env("AKLIGHT_SCRAPE", "ht!tp:/x y");
+    RunningProcess::start(command).wait_for(&["alerting-down", "producer ended with exit code 2"]);
+}
+
+#[test]
+fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rules = dir.path().join("own.toml");
+    let mut built_in = include_str!("../../../../config/rules.toml").split("[[rule]]");
+    let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
+    std::fs::write(&rules, format!("[[rule]]{}", rule.replace("\nfor = ", "\n#")))
+        .expect("written");
+    let port = free_ports(3);
+    let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
+    command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);
+    command.env("AKLIGHT_WATCHDOG_TIMEOUT", "15s");
+    let mut up = RunningProcess::start(command);
+    up.wait_for(&["consumer1 | ", "subscribing to"]);
+    let brokers = children(up.child.id());
+    let signal = |port: u16, signal| {
+        let listens = |line: &str| line.contains(&format!("--listen=127.0.0.1:{port} "));
+        send(brokers.iter().find(|(_, line)| listens(line)).expect("a broker").0, signal);
+    };
+    signal(port + 2, Signal::SIGSTOP);
+    up.wait_for(&["THRESHOLD", "broker-down: broker 3 is dead"]);
+    let list = ["alerts", "list", &format!("--brokers=127.0.0.1:{port}")];
+    wait_until("the alert is listed", || stdout_of(&list).contains("broker-down"));
+    signal(port + 1, Signal::SIGSTOP);
+    up.wait_for(&["THRESHOLD", "majority-lost", "dead: broker 2, broker 3"]);
+    [port + 1, port + 2].into_iter().for_each(|port| signal(port, Signal::SIGCONT));
+    up.wait_for(&["RESOLVED", "majority-lost"]);
+    let fired = |rule: &str| {
+        up.seen.iter().filter(|line| line.contains("THRESHOLD") && line.contains(rule)).count()
+    };
+    assert_eq!((fired("majority-lost"), fired("alerting-down")), (1, 0), "{:#?}", up.seen);
+}
+
+#[test]
+fn no_process_outlives_up() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut up = up(free_ports(3), dir.path(), &[]);
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
+    let mut processes: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
+    let collectors: Vec<u32> =
+        processes.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
+    // Each producer has three child processes that take measurements. The first producer has a fourth one,
+    // which watches containers.
+    assert_eq!((processes.len(), collectors.len()), (6, 7));
+    processes.extend(collectors);
+    up.signal(Signal::SIGKILL);
+    wait_until("all children are gone", || processes.iter().all(|pid| !is_alive(*pid)));
+}
+
+#[test]
+fn brokers_that_cannot_start_end_it_with_the_reason() {
+    for brokers in ["--brokers=1", "--brokers=3"] {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("data"), "x").expect("written");
+        let mut up = up(free_ports(3), dir.path(), &[brokers]);
+        assert_eq!(up.wait().code(), Some(1));
+        let output = up.seen.join("\n");
+        assert!(output.starts_with("broker") && output.contains("/data"), "{output}");
+        assert!(output.contains("before it was ready"), "{output}");
+        assert!(!output.contains("producer1 | "), "{output}");
+    }
+}
+
+#[test]
+fn a_port_in_use_is_reported_at_once() {
+    let port = free_ports(3);
+    for (taken, broker) in [(port, "broker1"), (port + 71, "broker2"), (port + 92, "broker3")] {
+        let _taken = std::net::TcpListener::bind(("127.0.0.1", taken)).expect("bound");
+        let output = run(&["up", "--port", &port.to_string(), "--dir", "/nonexistent"]);
+        assert_eq!(output.status.code(), Some(1));
+        let text = String::from_utf8_lossy(&output.stderr);
+        let parts = [&taken.to_string(), broker, "--port"];
+        assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+    }
+}
+
+#[test]
+fn invalid_rules_are_reported_before_anything_starts() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rules = dir.path().join("rules.toml");
+    std::fs::write(&rules, "[[rule]]\nnam = \"x\"\n").expect("written");
+    let rules = format!("--rules={}", rules.display());
+    let port = free_ports(3).to_string();
+    let output = run(&["up", "--port", &port, "--dir", "/nonexistent", &rules]);
+    assert_eq!(output.status.code(), Some(1));
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains("rules.toml:2") && output.stdout.is_empty(), "{text}");
+}

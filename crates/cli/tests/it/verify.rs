@@ -1,0 +1,187 @@
+//! Tests of `aklight verify` with running brokers, and with the directories of brokers that have ended.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use nix::sys::signal::Signal;
+
+use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+
+struct TestBroker {
+    process: RunningProcess,
+    address: String,
+    dir: tempfile::TempDir,
+}
+
+impl TestBroker {
+    /// Starts a broker that is the only member of its cluster, and waits until it responds.
+    fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let address = format!("127.0.0.1:{}", free_port());
+        let data = format!("--data-dir={}", dir.path().display());
+        let process =
+            RunningProcess::start(aklight(&["broker", &data, &format!("--listen={address}")]));
+        let brokers = format!("--brokers={address}");
+        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+        Self { process, address, dir }
+    }
+
+    /// Ends the broker with SIGTERM, and returns its directory.
+    fn stop(mut self) -> tempfile::TempDir {
+        self.process.signal(Signal::SIGTERM);
+        assert_eq!(self.process.wait().code(), Some(0));
+        self.dir
+    }
+
+    fn produce(&self, topic: &str, key: &str, payload: &str) {
+        stdout_of(&["produce", topic, key, payload, &format!("--brokers={}", self.address)]);
+    }
+}
+
+/// Compares brokers. Returns the exit code and the standard output.
+fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
+    let addresses: Vec<_> = brokers.iter().map(|broker| broker.address.as_str()).collect();
+    let output = run(&["verify", "--brokers", &addresses.join(",")]);
+    (output.status.code(), String::from_utf8(output.stdout).expect("text"))
+}
+
+#[test]
+fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
+    let (one, other) = (TestBroker::start(), TestBroker::start());
+    for n in 0..20 {
+        for broker in [&one, &other] {
+            broker.produce("a/b", "key", &format!("payload {n}"));
+        }
+    }
+    let (code, text) = verify(&[&one, &other]);
+    assert_eq!(code, Some(0), "{text}");
+    assert!(text.contains("2 partitions, 20 records") && text.contains(": 0 findings"), "{text}");
+
+    one.produce("a/b", "key", "mine");
+    let (code, text) = verify(&[&one, &other]);
+    assert_eq!(code, Some(0), "a record that only one has yet is no difference: {text}");
+
+    other.produce("a/b", "key", "yours");
+    other.produce("a/b", "key", "and more");
+    let (code, text) = verify(&[&one, &other]);
+    assert_eq!(code, Some(1), "{text}");
+    let line = text.lines().next().expect("a finding");
+    assert!(line.starts_with("offset 20 of partition "), "{text}");
+    assert!(line.contains(&one.address) && line.contains(&other.address), "{text}");
+    assert!(text.contains(": 1 findings"), "{text}");
+
+    let output = run(&["verify", "--output=json", "--brokers", &one.address]);
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("json");
+    assert_eq!(
+        (&report["checked"]["records"], &report["more"]),
+        (&21.into(), &0.into()),
+        "{report}"
+    );
+
+    let TestBroker { process: mut ended, address, .. } = other;
+    ended.signal(Signal::SIGKILL);
+    ended.wait();
+    let output = run(&["verify", "--brokers", &format!("{},{address}", one.address)]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&address), "the silent one is named");
+}
+
+#[test]
+fn usage_errors_exit_with_code_2() {
+    for invalid in
+        [&["verify"][..], &["verify", "--brokers", "a:b"], &["verify", "x", "--brokers", "a:7000"]]
+    {
+        assert_eq!(run(invalid).status.code(), Some(2), "{invalid:?}");
+    }
+    let empty = tempfile::tempdir().expect("a directory");
+    let output = run(&["verify", &empty.path().display().to_string()]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("holds no log"));
+}
+
+/// Starts a broker, stores the payloads one after another, and stops the broker. Returns its data directory.
+fn data_dir_with(payloads: &[&str]) -> tempfile::TempDir {
+    let broker = TestBroker::start();
+    for payload in payloads {
+        broker.produce("a/b", "key", payload);
+    }
+    broker.stop()
+}
+
+fn verify_dirs(dirs: &[&Path]) -> (Option<i32>, String) {
+    let mut args = vec!["verify"];
+    args.extend(dirs.iter().map(|dir| dir.to_str().expect("text")));
+    let output = run(&args);
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8(text).expect("text"))
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("listed") {
+        let path = entry.expect("listed").path();
+        let target = to.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy(&path, &target);
+        } else {
+            fs::copy(&path, target).expect("copied");
+        }
+    }
+}
+
+/// Returns the segment that contains a payload, and the position of the payload in it.
+fn find(dir: &Path, payload: &[u8]) -> (PathBuf, usize) {
+    for partition in ["partition_0.log", "partition_1.log"] {
+        let path = dir.join(partition).join("00000000000000000000.log");
+        let bytes = fs::read(&path).expect("read");
+        if let Some(at) = bytes.windows(payload.len()).position(|part| part == payload) {
+            return (path, at);
+        }
+    }
+    panic!("nowhere below {}", dir.display());
+}
+
+#[test]
+fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
+    let whole = data_dir_with(&["payload one", "payload two", "payload three", "payload four"]);
+    let parent = tempfile::tempdir().expect("a directory");
+    let (flipped, cut) = (parent.path().join("flipped"), parent.path().join("cut"));
+    copy(whole.path(), &flipped);
+    copy(whole.path(), &cut);
+    let (code, text) = verify_dirs(&[whole.path(), &flipped, &cut]);
+    assert_eq!(code, Some(0), "{text}");
+    assert!(text.contains("3 directories, 9 logs") && text.contains("12 records"), "{text}");
+    assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
+
+    let (path, at) = find(&flipped, b"payload two");
+    let mut bytes = fs::read(&path).expect("read");
+    bytes[at] ^= 1;
+    fs::write(&path, bytes).expect("written");
+    let (code, text) = verify_dirs(&[whole.path(), &flipped]);
+    assert_eq!(code, Some(1), "{text}");
+    assert!(text.contains(&format!("{} is corrupt at byte ", path.display())), "{text}");
+    assert!(text.contains("offset 1 up to") && text.contains(": 1 findings"), "{text}");
+
+    let (path, at) = find(&cut, b"payload three");
+    fs::OpenOptions::new().write(true).open(&path).expect("open").set_len(at as u64).expect("cut");
+    let (code, text) = verify_dirs(&[&cut]);
+    assert_eq!(code, Some(1), "{text}");
+    assert!(text.contains(&path.display().to_string()) && text.contains("offset 2"), "{text}");
+}
+
+#[test]
+fn diverging_intact_directories_are_detected() {
+    let one = data_dir_with(&["the same", "mine", "and more"]);
+    let other = data_dir_with(&["the same", "yours", "and more"]);
+    for single in [&one, &other] {
+        let (code, text) = verify_dirs(&[single.path()]);
+        assert_eq!(code, Some(0), "{text}");
+    }
+    let (code, text) = verify_dirs(&[one.path(), other.path()]);
+    assert_eq!(code, Some(1), "{text}");
+    let line = text.lines().find(|line| line.contains("partition_")).expect("a finding");
+    assert!(line.starts_with("entry ") && line.contains("offsets 1 to 2"), "{text}");
+    for dir in [one, other] {
+        assert!(line.contains(dir.path().to_str().expect("text")), "{text}");
+    }
+}

@@ -1,0 +1,189 @@
+//! The configuration of a client: the brokers, the client's id, its login and the timeouts.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use aklight_common::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX};
+use aklight_protocol::wire::Command;
+
+use super::backoff::Backoff;
+use super::login::{Credentials, Login, LoginError};
+
+/// The port of the line protocol if none is given. Brokers serve clients on this port by default.
+pub const PORT_DEFAULT: u16 = 7000;
+
+/// How long an attempt to connect may take. Three seconds allow TCP to repeat a lost SYN once or twice
+/// (it waits 1 s, then 2 s), but are short enough that the client soon tries the next broker.
+pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+
+/// How long the client waits for the first reply on a connection. A broker without a leader replies `unavailable` after
+/// five seconds, so the timeout must exceed five seconds. The margin is small, because a broker that is suspended or
+/// waiting for its peers accepts connections but does not reply.
+pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+
+/// How long the client waits for a reply. It must be more than six seconds, because a broker may take that long to
+/// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
+/// alive.
+pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The configuration with which every type of client in this module is created.
+#[derive(Debug, Clone)]
+pub struct ClientConfig {
+    /// The brokers, each as `host:port`. Names are resolved again for every connection, except by
+    /// [`super::blocking`], which keeps using an address until it has failed for half a minute.
+    pub brokers: Vec<String>,
+    /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
+    pub id: String,
+    /// Whether a client that logs in with a key registers as `KEY_ID:id` instead of `id`. An account needs no special
+    /// permission to use ids that begin with its own key id.
+    pub prefixes_id: bool,
+    /// Where the client finds its login key and the certificate authorities that it trusts.
+    pub login: Login,
+    /// How long to wait between attempts to connect.
+    pub backoff: Backoff,
+    /// How long an attempt to connect may take.
+    pub connect_timeout: Duration,
+    /// How long the client waits for the first reply on a connection.
+    pub handshake_timeout: Duration,
+    /// How long the client waits for a reply.
+    pub request_timeout: Duration,
+    /// The maximum length of a line that the brokers accept, in bytes without its newline.
+    pub line_bytes_max: usize,
+    /// Whether the client requests the headers of records. A broker whose release does not support headers sends the
+    /// records without them.
+    pub include_headers: bool,
+}
+
+impl ClientConfig {
+    /// Returns the default configuration for a client with this `id`.
+    #[must_use]
+    pub fn new(brokers: Vec<String>, id: &str) -> Self {
+        Self {
+            brokers,
+            id: id.to_owned(),
+            prefixes_id: false,
+            login: Login::default(),
+            backoff: Backoff::default(),
+            connect_timeout: CONNECT_TIMEOUT_DEFAULT,
+            handshake_timeout: HANDSHAKE_TIMEOUT_DEFAULT,
+            request_timeout: REQUEST_TIMEOUT_DEFAULT,
+            line_bytes_max: LINE_BYTES_MAX,
+            include_headers: false,
+        }
+    }
+
+    /// Returns the maximum length of a reply in bytes. The longest reply contains a record in which every byte is
+    /// escaped, plus the record's topic and some numeric fields. Escaping turns one byte into at most three (`%XX` in a
+    /// record's header).
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        const HEAD_BYTES_MAX: usize = 512;
+        self.line_bytes_max.saturating_mul(3).saturating_add(HEAD_BYTES_MAX)
+    }
+
+    /// Returns the `AUTH` line and the id prefix for a new connection to the broker at the address `peer`.
+    pub(super) fn handshake(
+        &self,
+        credentials: &Credentials,
+        peer: IpAddr,
+    ) -> Result<Handshake, LoginError> {
+        let mut auth = Vec::new();
+        if let Some(key) = credentials.key_for(peer)? {
+            Command::Auth { token: key.as_bytes() }.encode(&mut auth);
+        }
+        let key_id = credentials.key_id().filter(|_| self.prefixes_id);
+        Ok(Handshake { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })
+    }
+}
+
+/// What a client needs to log in on a new connection: the `AUTH` line and the prefix for its id. This type has no
+/// `Debug`, because it holds the key.
+#[derive(Default)]
+pub(super) struct Handshake {
+    /// The `AUTH` line. It is empty if there is no key.
+    pub(super) auth: Vec<u8>,
+    /// The text to put before the client's id with [`prefixed`].
+    pub(super) id_prefix: String,
+}
+
+/// Returns `prefix` followed by `id`. If that would be too long, the beginning of `id` is dropped, because generated
+/// ids differ at their ends.
+pub(super) fn prefixed(prefix: &str, id: &str) -> String {
+    let excess = (prefix.len() + id.len()).saturating_sub(CLIENT_ID_BYTES_MAX);
+    let start = if prefix.is_empty() { 0 } else { id.ceil_char_boundary(excess) };
+    format!("{prefix}{}", &id[start..])
+}
+
+/// The reason why a list of brokers is not valid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BrokersError {
+    /// The list, or an entry between two commas, is empty.
+    #[error("the list of brokers has an empty entry: write host:port,host:port")]
+    Empty,
+    /// An entry has an invalid host or port.
+    #[error("'{0}' is not a broker address: write host:port, as in broker1:7000 or [::1]:7000")]
+    Malformed(String),
+}
+
+/// Parses a list such as `a:7000,b:7001`. An entry without a port gets [`PORT_DEFAULT`].
+///
+/// # Errors
+/// When an entry is invalid. The error names the entry and shows the correct form.
+pub fn parse_brokers(list: &str) -> Result<Vec<String>, BrokersError> {
+    list.split(',').map(|entry| parse_broker(entry.trim())).collect()
+}
+
+fn parse_broker(entry: &str) -> Result<String, BrokersError> {
+    if entry.is_empty() {
+        return Err(BrokersError::Empty);
+    }
+    let malformed = || BrokersError::Malformed(entry.to_owned());
+    // An IPv6 address needs brackets if a port follows, because the address itself contains colons.
+    let host_end = match entry.strip_prefix('[') {
+        Some(rest) => rest.find(']').ok_or_else(malformed)? + 2,
+        None => entry.find(':').unwrap_or(entry.len()),
+    };
+    let (host, port) = entry.split_at(host_end);
+    let is_valid_host = host.bytes().any(|b| b.is_ascii_alphanumeric() || b == b':')
+        && host.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b'|'));
+    if !is_valid_host {
+        return Err(malformed());
+    }
+    if port.is_empty() {
+        return Ok(format!("{host}:{PORT_DEFAULT}"));
+    }
+    let port: u16 = port.strip_prefix(':').and_then(|p| p.parse().ok()).ok_or_else(malformed)?;
+    if port == 0 {
+        return Err(malformed());
+    }
+    Ok(format!("{host}:{port}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn brokers_are_hosts_with_or_without_a_port() {
+        let brokers = parse_brokers("a:7001, b ,[::1]:7002,[::1],10.0.0.1").expect("brokers");
+        assert_eq!(brokers, ["a:7001", "b:7000", "[::1]:7002", "[::1]:7000", "10.0.0.1:7000"]);
+    }
+
+    #[test]
+    fn an_id_with_a_prefix_keeps_its_end_and_fits() {
+        assert_eq!(prefixed("shop:", "cli-7"), "shop:cli-7");
+        let prefix = format!("{}:", "k".repeat(64));
+        let long = prefixed(&prefix, &format!("{}.turns.0123abcd", "😀".repeat(24)));
+        assert!(long.starts_with(&prefix) && long.ends_with("😀.turns.0123abcd"), "{long}");
+        assert!(long.len() <= CLIENT_ID_BYTES_MAX);
+    }
+
+    #[test]
+    fn an_invalid_broker_address_is_named() {
+        for bad in ["a:", "a:x", "a:0", "a:70000", ":7000", "a:1:2", "[::1", "http://a:1", "a b"] {
+            let error = parse_brokers(&format!("ok:7000,{bad}")).expect_err(bad);
+            assert_eq!(error, BrokersError::Malformed(bad.to_owned()));
+        }
+        assert_eq!(parse_brokers(""), Err(BrokersError::Empty));
+        assert_eq!(parse_brokers("a:1,"), Err(BrokersError::Empty));
+    }
+}

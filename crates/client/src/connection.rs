@@ -1,0 +1,473 @@
+//! A client that sends requests and waits for the replies, over one connection to one broker.
+//!
+//! It is meant for interactive commands and for tests. It does not reconnect. After an error other than
+//! [`ClientError::Rejected`], the state of the connection is unknown, and it is best dropped. [`super::Producer`] and
+//! [`super::Subscription`] reconnect by themselves.
+//!
+//! No request here makes the broker push records, so every line that arrives belongs to the reply to the current
+//! request.
+
+use aklight_common::limits::FETCH_RECORDS_MAX;
+use aklight_common::record::RecordAttributesBuf;
+use aklight_common::topic::check_topic;
+use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_protocol::wire::{
+    Command, ErrorCode, Line, LineDecoder, ProduceOptions, Reply, WireError,
+};
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::config::ClientConfig;
+use super::dial::{DialError, dial};
+use super::error::ClientError;
+use super::login::LoginError;
+use super::stream::MaybeTlsStream;
+use super::types::{
+    BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,
+    TopicCount,
+};
+
+/// The buffer space that is reserved for each read from the socket, in bytes.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// One connection to one broker.
+pub struct Client {
+    pub(super) config: ClientConfig,
+    broker: String,
+    stream: MaybeTlsStream,
+    decoder: LineDecoder,
+    pub(super) out: Vec<u8>,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("broker", &self.broker).finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Connects to the first broker of the list that accepts the login and responds to a PING.
+    ///
+    /// # Errors
+    /// [`ClientError::Login`] if a login has failed. Otherwise [`ClientError::NoBroker`] names each broker with its
+    /// reason.
+    pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
+        let (mut attempts, mut login_error) = (Vec::new(), None);
+        for broker in &config.brokers {
+            match Self::open(&config, broker).await {
+                Ok(client) => return Ok(client),
+                // The next broker is still tried, because this one may not have learned of a new key yet.
+                Err(DialError::Login(error)) => {
+                    login_error.get_or_insert(ClientError::Login { broker: broker.clone(), error });
+                }
+                Err(DialError::Other(reason)) => attempts.push(format!("{broker} ({reason})")),
+            }
+        }
+        Err(login_error.unwrap_or_else(|| ClientError::NoBroker { tried: attempts.join(", ") }))
+    }
+
+    async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
+        let (stream, greeting) = dial(config, broker).await?;
+        let decoder = LineDecoder::new(config.reply_bytes_max());
+        let (config, broker) = (config.clone(), broker.to_owned());
+        let mut client = Self { config, broker, stream, decoder, out: Vec::new() };
+        match client.handshake(greeting.auth).await {
+            Ok(()) => Ok(client),
+            Err(ClientError::Login { error, .. }) => Err(error.into()),
+            Err(error) => Err(DialError::Other(error.to_string())),
+        }
+    }
+
+    async fn handshake(&mut self, auth: Vec<u8>) -> Result<(), ClientError> {
+        let saved_timeout = self.config.request_timeout;
+        self.config.request_timeout = self.config.handshake_timeout;
+        if !auth.is_empty() {
+            self.out = auth;
+            self.read_reply(|reply| matches!(reply, Reply::Ok)).await?;
+        }
+        self.ping().await?;
+        if self.config.include_headers {
+            match self.request(&Command::Headers, |reply| matches!(reply, Reply::Ok)).await {
+                // This error is ignored, because it only means that the broker is too old to know the HEADERS command.
+                Err(ClientError::Rejected(error)) if error.code == ErrorCode::BadCommand => {}
+                result => result?,
+            }
+        }
+        self.config.request_timeout = saved_timeout;
+        Ok(())
+    }
+
+    /// Returns the address of the connected broker, as it was given.
+    #[must_use]
+    pub fn broker(&self) -> &str {
+        &self.broker
+    }
+
+    /// Stores a record. The broker replies once the record is durable.
+    ///
+    /// # Errors
+    /// After any error except a rejection, it is unknown whether the record was stored.
+    pub async fn produce(
+        &mut self,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Result<RecordMetadata, ClientError> {
+        let results = self.produce_all(&[(topic, key, payload)]).await?;
+        let result = results.into_iter().next();
+        result.ok_or_else(|| self.unexpected("no response"))?.map_err(ClientError::Rejected)
+    }
+
+    /// Stores records, each given as (topic, key, payload). All of them are sent without waiting for replies. The
+    /// results are in the order of the records.
+    ///
+    /// # Errors
+    /// Returns an error if the connection is lost. It is then unknown which records were stored. If the broker rejects
+    /// a single record, only the result of that record is an error.
+    pub async fn produce_all(
+        &mut self,
+        records: &[(&str, &[u8], &[u8])],
+    ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
+        self.produce_with_attributes(&RecordAttributesBuf::default(), records).await
+    }
+
+    /// Like [`Self::produce_all`], but applies `attributes` to every record. `attributes` can add headers, and can
+    /// mark the key or the payload as null.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::produce_all`].
+    pub async fn produce_with_attributes(
+        &mut self,
+        attributes: &RecordAttributesBuf,
+        records: &[(&str, &[u8], &[u8])],
+    ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
+        // All topics are checked before any record is encoded, so that no partial batch is left in the output.
+        for (topic, _, _) in records {
+            check_topic(topic.as_bytes())
+                .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))?;
+        }
+        for (topic, key, payload) in records {
+            let (key, payload) = ((*key).into(), (*payload).into());
+            let command = if attributes.get().is_none() {
+                Command::Produce { topic, key, payload }
+            } else {
+                let options =
+                    Box::new(ProduceOptions { sequence: None, attributes: attributes.clone() });
+                Command::ProduceWith { options, topic, key, payload }
+            };
+            command.encode(&mut self.out);
+        }
+        self.read_acks(records.len()).await
+    }
+
+    /// Sends the `count` commands in the buffer `out`, each of which stores a record. Returns one result per command.
+    pub(super) async fn read_acks(
+        &mut self,
+        count: usize,
+    ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
+        let mut results = Vec::with_capacity(count);
+        let mut unexpected = None;
+        self.exchange(&mut |reply| {
+            match reply {
+                Reply::Ack { offset, partition, .. } => {
+                    results.push(Ok(RecordMetadata { offset, partition }));
+                }
+                Reply::Err(error) => results.push(Err(error)),
+                other => unexpected = Some(format!("{other:?}")),
+            }
+            results.len() < count && unexpected.is_none()
+        })
+        .await?;
+        match unexpected {
+            Some(detail) => Err(self.unexpected(detail)),
+            None => Ok(results),
+        }
+    }
+
+    /// Reads stored records.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives.
+    pub async fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
+        let mut messages = Vec::new();
+        let next =
+            self.fetch_each(request, &mut |reply| take_message(reply, &mut messages)).await?;
+        Ok(FetchResponse { messages, next })
+    }
+
+    /// Sends a FETCH and calls `line` with each line of the reply, as [`Self::request_list`] does. Returns the offset
+    /// at which the next FETCH continues in each partition.
+    pub(super) async fn fetch_each(
+        &mut self,
+        request: &FetchRequest,
+        line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+    ) -> Result<Vec<(PartitionId, Offset)>, ClientError> {
+        let FetchRequest { pattern, offset, partition, max, wait_ms } = request;
+        let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
+        let pattern = pattern.as_str();
+        // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
+        let saved_timeout = self.config.request_timeout;
+        self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
+        let command = Command::Fetch { pattern, offset, partition, max, wait_ms };
+        let result = self.request_list(&command, line).await;
+        self.config.request_timeout = saved_timeout;
+        Ok(result?.unwrap_or_default())
+    }
+
+    /// Reads all stored records that match a pattern, up to the current end of the log. Meant for topics with few
+    /// records.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::fetch`].
+    pub async fn fetch_all(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
+        let mut messages = Vec::new();
+        for partition in self.cluster().await?.partitions {
+            let mut offset = partition.start;
+            while offset < partition.end {
+                let (pattern, partition) = (pattern.clone(), Some(partition.id));
+                let max = FETCH_RECORDS_MAX;
+                let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
+                let fetched = self.fetch(&request).await?;
+                messages.extend(fetched.messages);
+                match fetched.next.first() {
+                    Some((_, next)) if *next > offset => offset = *next,
+                    // The reply did not advance the offset, so this broker has no more records.
+                    _ => break,
+                }
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Reads the newest record of each matching topic.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives.
+    pub async fn last(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
+        let mut messages = Vec::new();
+        self.request_list(&Command::Last { pattern: pattern.as_str() }, &mut |reply| {
+            take_message(reply, &mut messages)
+        })
+        .await?;
+        Ok(messages)
+    }
+
+    /// Reads the list of matching topics.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives.
+    pub async fn topics(&mut self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
+        let mut topics = Vec::new();
+        self.request_list(
+            &Command::Topics { pattern: pattern.as_str() },
+            &mut |reply| match reply {
+                Reply::Topic { name, records } => {
+                    topics.extend(Topic::new(name).map(|topic| TopicCount { topic, records }));
+                    true
+                }
+                _ => false,
+            },
+        )
+        .await?;
+        Ok(topics)
+    }
+
+    /// Reads the brokers of the cluster, and the leader of each partition.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives.
+    pub async fn cluster(&mut self) -> Result<ClusterInfo, ClientError> {
+        let mut cluster = ClusterInfo::default();
+        self.request_list(&Command::Cluster, &mut |reply| {
+            match reply {
+                Reply::Broker { id, address, state } => {
+                    let (address, state) = (address.to_owned(), state.to_owned());
+                    cluster.brokers.push(BrokerInfo { id, address, state });
+                }
+                Reply::Partition { id, leader, start, end } => {
+                    cluster.partitions.push(PartitionInfo { id, leader, start, end });
+                }
+                _ => return false,
+            }
+            true
+        })
+        .await?;
+        Ok(cluster)
+    }
+
+    /// Checks that the broker responds.
+    ///
+    /// # Errors
+    /// Returns an error if the broker does not respond.
+    pub async fn ping(&mut self) -> Result<(), ClientError> {
+        const TOKEN: &[u8] = b"client";
+        self.request(
+            &Command::Ping { token: TOKEN },
+            |reply| matches!(reply, Reply::Pong(token) if *token == TOKEN),
+        )
+        .await
+    }
+
+    /// Returns the broker's time, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives. Older brokers always refuse it.
+    pub async fn time_ms(&mut self) -> Result<u64, ClientError> {
+        let mut time_ms = 0;
+        let on_reply = |reply: &Reply<'_>| match reply {
+            Reply::Time(ms) => {
+                time_ms = *ms;
+                true
+            }
+            _ => false,
+        };
+        self.request(&Command::Time, on_reply).await?;
+        Ok(time_ms)
+    }
+
+    /// Deletes a persistent consumer's offsets on the broker. Call it for a consumer that will not be used
+    /// again.
+    ///
+    /// # Errors
+    /// Returns an error if the broker rejects the request or no reply arrives.
+    pub async fn forget_consumer(&mut self, id: &str) -> Result<(), ClientError> {
+        let command = Command::ForgetConsumer { id };
+        self.request(&command, |reply| matches!(reply, Reply::Ok)).await
+    }
+
+    /// Sends QUIT, which closes the connection.
+    ///
+    /// # Errors
+    /// Returns an error if the connection was already lost.
+    pub async fn quit(mut self) -> Result<(), ClientError> {
+        self.request(&Command::Quit, |reply| matches!(reply, Reply::Bye)).await
+    }
+
+    /// Sends a command that has a one-line reply.
+    pub(super) async fn request(
+        &mut self,
+        command: &Command<'_>,
+        expect: impl FnMut(&Reply<'_>) -> bool + Send,
+    ) -> Result<(), ClientError> {
+        command.encode(&mut self.out);
+        self.read_reply(expect).await
+    }
+
+    /// Sends the command in the buffer `out`, and reads a one-line reply. Fails unless `expect` accepts the reply.
+    async fn read_reply(
+        &mut self,
+        mut expect: impl FnMut(&Reply<'_>) -> bool + Send,
+    ) -> Result<(), ClientError> {
+        let mut outcome = Ok(());
+        let broker = self.broker.clone();
+        self.exchange(&mut |reply| {
+            outcome = match reply {
+                reply if expect(&reply) => Ok(()),
+                Reply::Err(error) => Err(ClientError::Rejected(error)),
+                other => Err(ClientError::unexpected(&broker, format!("{other:?}"))),
+            };
+            false
+        })
+        .await?;
+        outcome
+    }
+
+    /// Sends a command whose reply consists of several lines and ends with END. The callback `line` is called for each
+    /// line before END, and must return false if that line is not valid in a reply to this command.
+    pub(super) async fn request_list(
+        &mut self,
+        command: &Command<'_>,
+        line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+    ) -> Result<Option<Vec<(PartitionId, Offset)>>, ClientError> {
+        command.encode(&mut self.out);
+        let mut outcome = Ok(None);
+        let mut count = 0;
+        let broker = self.broker.clone();
+        let unexpected = |detail: String| Err(ClientError::unexpected(&broker, detail));
+        self.exchange(&mut |reply| {
+            outcome = match reply {
+                Reply::End { count: reported, next } if reported == count => Ok(next),
+                Reply::End { count: reported, .. } => {
+                    unexpected(format!("a listing of {count} lines whose END reports {reported}"))
+                }
+                Reply::Err(error) => Err(ClientError::Rejected(error)),
+                reply => {
+                    count += 1;
+                    let kind = kind(&reply);
+                    if line(reply) {
+                        return true;
+                    }
+                    unexpected(format!("a {kind} in a listing"))
+                }
+            };
+            false
+        })
+        .await?;
+        outcome
+    }
+
+    /// Sends the encoded commands and passes the replies to `take` until `take` returns false. Replies are
+    /// read while commands are still being written. Otherwise the socket buffers could fill up, and client
+    /// and broker would each wait for the other to read.
+    async fn exchange(
+        &mut self,
+        on_reply: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
+    ) -> Result<(), ClientError> {
+        let out = std::mem::take(&mut self.out);
+        if out.is_empty() {
+            return Ok(());
+        }
+        let mut out = Bytes::from(out);
+        let limit = self.config.request_timeout;
+        let Self { stream, decoder, broker, .. } = self;
+        let lost = |source| ClientError::ConnectionLost { broker: broker.clone(), source };
+        loop {
+            while let Some(line) = decoder.next_line() {
+                let Line::Complete(line) = line else {
+                    return Err(ClientError::unexpected(broker, "a line that is too long"));
+                };
+                let reply = Reply::decode(&line)
+                    .map_err(|error| ClientError::invalid_reply(broker, &error))?;
+                if let Reply::Err(error) = &reply
+                    && error.code == ErrorCode::Unauthorized
+                {
+                    let error = LoginError::rejected(error);
+                    return Err(ClientError::Login { broker: broker.clone(), error });
+                }
+                if !on_reply(reply) {
+                    return Ok(());
+                }
+            }
+            let input = decoder.buffer();
+            input.reserve(CHUNK_BYTES);
+            match timeout(limit, stream.step(Some(input), &mut out)).await {
+                Ok(done) => done.map_err(lost)?,
+                Err(_) => {
+                    return Err(ClientError::TimedOut { broker: broker.clone(), waited: limit });
+                }
+            }
+        }
+    }
+
+    fn unexpected(&self, detail: impl Into<String>) -> ClientError {
+        ClientError::unexpected(&self.broker, detail)
+    }
+}
+
+fn take_message(reply: Reply<'_>, messages: &mut Vec<Message>) -> bool {
+    let message = Message::from_reply(reply);
+    let taken = message.is_some();
+    messages.extend(message);
+    taken
+}
+
+fn kind(reply: &Reply<'_>) -> &'static str {
+    match reply {
+        Reply::Message { .. } => "MESSAGE",
+        Reply::Topic { .. } => "TOPIC",
+        Reply::Broker { .. } => "BROKER",
+        Reply::Partition { .. } => "PARTITION",
+        Reply::Ok | Reply::OkPositions(_) => "OK",
+        _ => "line of another kind",
+    }
+}

@@ -1,0 +1,257 @@
+//! Reads and writes the records about jobs.
+//!
+//! The functions that return several records skip those that cannot be decoded. Any client with write access can store
+//! such a record, and one bad record must not stop all jobs.
+
+use std::collections::BTreeMap;
+
+use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_common::{Offset, PartitionId, Pattern, PatternError};
+use aklight_protocol::jobs::{
+    COMMANDS, Commit, Job, JobAction, JobCommand, KEY, Lease, SERVER, STAGED, STATUS, Status,
+};
+use aklight_protocol::wire::ErrorCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::{ClientError, ConnectionPool, FetchRequest, Login, Message};
+
+/// `Journal::stage` splits a job's output into records of at most this size. Escaping may double the size, and the
+/// result must still fit into one line of the protocol.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// How long a feed waits for a record in one request, in milliseconds.
+const FEED_WAIT_MS: u64 = 1_000;
+
+/// How far back commands and queries are searched, in milliseconds.
+const RECENT_MS: u64 = 24 * 3_600_000;
+
+/// The partition and the offset of a record.
+pub type Position = (u32, u64);
+
+/// Why a record about jobs was not read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalError {
+    /// The request has failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// A name does not form a valid topic or pattern.
+    #[error(transparent)]
+    Pattern(#[from] PatternError),
+    /// A payload cannot be encoded or decoded.
+    #[error("a record about a job is not valid: {0}")]
+    Json(serde_json::Error),
+    /// A record that a job needs is no longer in the log.
+    #[error("retention has deleted a record of {0} that this job needs: run the job again")]
+    Gone(String),
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<serde_json::Error> for JournalError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Json(error)
+    }
+}
+
+type Result<T> = std::result::Result<T, JournalError>;
+
+/// Reads and writes the records about jobs, such as commands and commits, in one cluster.
+#[derive(Debug, Clone)]
+pub struct Journal {
+    /// The connections to the brokers.
+    pub pool: ConnectionPool,
+}
+
+/// Each method returns an error if no broker carries out its request.
+impl Journal {
+    /// Stores `record` as JSON in `topic`. If the request has to be repeated, the record may be stored more than once.
+    pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
+        let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
+        Ok((stored.partition.0, stored.offset.0))
+    }
+
+    /// Returns the newest record of each matching topic, with its offset.
+    pub async fn latest<T: DeserializeOwned>(&self, pattern: &str) -> Result<Vec<(u64, T)>> {
+        Ok(decoded(self.pool.last(&Pattern::new(pattern)?).await?))
+    }
+
+    /// Returns the end offset of each partition.
+    pub async fn ends(&self) -> Result<Vec<u64>> {
+        Ok(self.pool.partitions().await?.iter().map(|partition| partition.end.0).collect())
+    }
+
+    /// Stores a command for the jobs server to run, stop or retry `job`.
+    pub async fn submit_command(&self, action: JobAction, job: &Job) -> Result<Position> {
+        let ts = self.pool.time_ms().await?;
+        self.write(COMMANDS, &JobCommand { ts, action, job: job.clone() }).await
+    }
+
+    /// Returns the lease of the active jobs server, or `None` if no server is active.
+    pub async fn server(&self) -> Result<Option<Lease>> {
+        let now_ms = self.pool.time_ms().await?;
+        let lease = self.latest::<Lease>(SERVER).await?.pop().map(|(_, lease)| lease);
+        Ok(lease.filter(|lease| lease.is_live(now_ms)))
+    }
+
+    /// Returns the status of each named job.
+    pub async fn jobs(&self) -> Result<Vec<Status>> {
+        Ok(self.latest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
+    }
+
+    /// Returns the position at which the last 24 hours begin in a partition.
+    pub async fn recent(&self, partition: u32) -> Result<Position> {
+        let offsets = self
+            .pool
+            .offsets_for_time(self.pool.time_ms().await?.saturating_sub(RECENT_MS))
+            .await?;
+        Ok((partition, offsets.get(partition as usize).map_or(0, |offset| offset.0)))
+    }
+
+    /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
+    pub async fn queries(&self) -> Result<Vec<Status>> {
+        let Some(latest) = self.pool.last(&Pattern::new(STATUS)?).await?.pop() else {
+            return Ok(Vec::new());
+        };
+        let mut feed = self.feed(STATUS, self.recent(latest.partition.0).await?);
+        let statuses = feed.until::<Status>(latest.offset.next().0).await?;
+        let by_id: BTreeMap<_, _> =
+            statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
+        let mut queries: Vec<_> = by_id.into_values().collect();
+        queries.sort_by_key(|query| query.command_offset);
+        Ok(queries)
+    }
+
+    /// Returns the commits of a named job.
+    pub async fn commits(&self, job: &Job) -> Result<Vec<Commit>> {
+        let records = self.pool.fetch_all(&Pattern::new(&job.commit_topic())?).await?;
+        Ok(decoded(records).into_iter().map(|(_, commit)| commit).collect())
+    }
+
+    /// Returns the last commit of a named job.
+    pub async fn last_commit(&self, job: &Job) -> Result<Option<Commit>> {
+        Ok(self.latest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
+    }
+
+    /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
+    /// stored, which may be one that another process wrote earlier.
+    pub async fn commit(&self, job: &Job, commit: &Commit) -> Result<Commit> {
+        let (producer, topic) = (format!("jobs.{}", job.id), job.commit_topic());
+        let payload = serde_json::to_vec(commit)?;
+        let payloads = [&payload[..]];
+        let stored =
+            self.pool.produce_once(&producer, commit.run, (&topic, KEY), &payloads).await?;
+        let stored = stored.ok_or_else(|| JournalError::Gone(topic.clone()))?;
+        let mut winner = Vec::new();
+        self.read_into(&mut winner, &topic, (stored.partition.0, stored.offset.0)).await?;
+        Ok(serde_json::from_slice(&winner)?)
+    }
+
+    /// Stores a run's output in the log, split into chunks, and returns the positions of the chunks. The chunks have no
+    /// effect until a commit lists them.
+    pub async fn stage(&self, bytes: &[u8]) -> Result<Vec<Position>> {
+        let mut chunks = Vec::new();
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            let stored = self.pool.produce(STAGED, b"", chunk).await?;
+            chunks.push((stored.partition.0, stored.offset.0));
+        }
+        Ok(chunks)
+    }
+
+    /// Reads the chunks that `stage` stored at these positions, and returns their bytes joined together.
+    pub async fn staged(&self, chunks: &[Position]) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for chunk in chunks {
+            self.read_into(&mut bytes, STAGED, *chunk).await?;
+        }
+        Ok(bytes)
+    }
+
+    async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, at: Position) -> Result<()> {
+        let request = request(topic, at, 1, 0)?;
+        let write = |buffer: &mut Vec<u8>, _: &str, payload: &[u8]| buffer.extend(payload);
+        match self.pool.fetch_into(&request, request.offset.next(), write).await {
+            Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
+            Err(error) if !is_out_of_range(&error) => return Err(error.into()),
+            _ => return Err(JournalError::Gone(topic.to_owned())),
+        }
+        Ok(())
+    }
+
+    /// Returns a reader for the records of `topic`, starting at the position `next`.
+    #[must_use]
+    pub fn feed(&self, topic: &str, next: Position) -> TopicFeed {
+        TopicFeed { pool: self.pool.clone(), topic: topic.to_owned(), next }
+    }
+}
+
+/// Reads the records of a topic in one partition as they arrive, and remembers where to continue.
+#[derive(Debug)]
+pub struct TopicFeed {
+    pool: ConnectionPool,
+    topic: String,
+    next: Position,
+}
+
+impl TopicFeed {
+    /// Returns the next records with their offsets. It returns nothing if no record arrives for a second.
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<(u64, T)>> {
+        self.read(FEED_WAIT_MS).await
+    }
+
+    /// Reads until the offset `end` is reached, and returns the records. Some records after `end` may be included.
+    pub async fn until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
+        let mut records = Vec::new();
+        while self.next.1 < end {
+            records.extend(self.read(0).await?);
+        }
+        Ok(records)
+    }
+
+    async fn read<T: DeserializeOwned>(&mut self, wait_ms: u64) -> Result<Vec<(u64, T)>> {
+        let request = request(&self.topic, self.next, FETCH_RECORDS_DEFAULT, wait_ms)?;
+        match self.pool.fetch(&request).await {
+            Ok(fetched) => {
+                self.next.1 = fetched.next.first().map_or(self.next.1, |(_, next)| next.0);
+                Ok(decoded(fetched.messages))
+            }
+            // The records were deleted or are corrupt. The feed continues after them.
+            Err(error) if is_out_of_range(&error) => {
+                let partitions = self.pool.partitions().await?;
+                let start = partitions.get(self.next.0 as usize).map_or(0, |it| it.start.0);
+                self.next.1 = start.max(self.next.1 + 1);
+                Ok(Vec::new())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn request(topic: &str, at: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
+    let (partition, offset) = (Some(PartitionId(at.0)), Offset(at.1));
+    Ok(FetchRequest { pattern: Pattern::new(topic)?, offset, partition, max, wait_ms })
+}
+
+fn is_out_of_range(error: &ClientError) -> bool {
+    matches!(error, ClientError::Rejected(error) if error.code == ErrorCode::OffsetOutOfRange)
+}
+
+fn decoded<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {
+    let decode = |it: Message| Some((it.offset.0, serde_json::from_slice(&it.payload).ok()?));
+    messages.into_iter().filter_map(decode).collect()
+}
+
+/// If no jobs server is running, `aklight` starts the process `aklight-jobs beside` to run one job. It writes this
+/// message to the standard input of that process.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LocalJobInput {
+    /// The addresses of the brokers.
+    pub brokers: Vec<String>,
+    /// The user's login.
+    pub login: Login,
+    /// The job.
+    pub job: Job,
+    /// The command to execute, given as the offset of its record and its action. `None` for a query whose result goes
+    /// to standard output.
+    #[serde(rename = "order")]
+    pub command: Option<(u64, JobAction)>,
+}

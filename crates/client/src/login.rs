@@ -1,0 +1,307 @@
+//! How a client logs in: the key that it presents, and the certificate authorities that it trusts.
+//!
+//! [`LoginArgs`] are the flags, and a [`Login`] specifies where the key and the certificates are. The client reads the
+//! files again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a
+//! program runs.
+//!
+//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`. Other
+//! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
+//! child process through a pipe.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use aklight_protocol::wire::WireError;
+use serde::{Deserialize, Serialize};
+
+use super::socket::error_text;
+use super::tls::TlsConfig;
+
+/// The maximum length of a key in bytes. A broker reads at most 4 KiB from a client that has not logged in yet.
+const KEY_BYTES_MAX: usize = 2048;
+
+/// The maximum size of a file of certificates. Even the bundle of all public authorities is four times smaller.
+const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
+
+/// With this value of `--ca`, the client trusts the certificate authorities of the operating system.
+const SYSTEM: &str = "system";
+
+/// The beginning of the text of every [`LoginError`].
+const ERROR_PREFIX: &str = "cannot log in: ";
+
+/// The flags with which a client logs in. An empty value counts as absent, because Docker Compose passes variables
+/// that are not set as empty strings.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct LoginArgs {
+    /// The key for brokers that require one; `aklight keys` makes keys
+    #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
+          value_parser = key, help_heading = "Login")]
+    key: Option<Key>,
+    /// A file that holds the key; it is read again for each connection, and takes precedence over --key
+    #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = path, help_heading = "Login")]
+    key_file: Option<PathBuf>,
+    /// Use TLS, and trust the certificate authorities in this PEM file, or those of the operating system
+    #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
+    ca: Option<PathBuf>,
+    /// Send the key without TLS even to another host; everybody on the network can then read it
+    #[arg(long, env = "AKLIGHT_PLAIN_KEY", value_parser = clap::builder::FalseyValueParser::new(),
+          action = clap::ArgAction::SetTrue, help_heading = "Login")]
+    plain_key: bool,
+}
+
+/// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
+/// checked when it is used.
+#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
+fn key(text: &str) -> Result<Key, Infallible> {
+    Ok(Key(text.trim().to_owned()))
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
+fn path(text: &str) -> Result<PathBuf, Infallible> {
+    Ok(PathBuf::from(text))
+}
+
+impl LoginArgs {
+    /// Returns the login that the flags describe. No file is read yet.
+    #[must_use]
+    pub fn login(&self) -> Login {
+        let non_empty =
+            |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
+        let typed = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
+        let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
+            true => CaSource::System,
+            false => CaSource::File(path),
+        });
+        let key = non_empty(&self.key_file).map(KeySource::File).or(typed);
+        Login { key, ca_source, allows_plaintext_auth: self.plain_key }
+    }
+}
+
+/// A key (`id.secret`) or a token. Its `Debug` output hides the text.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Key(String);
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Key(…)")
+    }
+}
+
+impl Key {
+    /// Returns the key if it is well-formed. `source` names its origin.
+    fn validated(self, source: impl fmt::Display) -> Result<Self, LoginError> {
+        let is_valid = self.0.len() <= KEY_BYTES_MAX
+            && self.0.contains('.')
+            && self.0.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+        is_valid.then_some(self).ok_or_else(|| {
+            LoginError(format!("{source} does not hold a key: a key has the form ID.SECRET"))
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum KeySource {
+    Given(Key),
+    File(PathBuf),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum CaSource {
+    Pem(String),
+    File(PathBuf),
+    System,
+}
+
+/// Where a client finds its key and its certificate authorities. The default is no key and no TLS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    key: Option<KeySource>,
+    #[serde(rename = "authorities")]
+    ca_source: Option<CaSource>,
+    #[serde(rename = "allows_plain_key")]
+    allows_plaintext_auth: bool,
+}
+
+impl Login {
+    /// Whether neither a key nor an authority is set.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.key.is_none() && self.ca_source.is_none()
+    }
+
+    /// Sets the key, unless one is set already.
+    #[must_use]
+    pub fn or_key(self, key: String) -> Self {
+        Self { key: self.key.or(Some(KeySource::Given(Key(key)))), ..self }
+    }
+
+    /// Turns TLS on with the certificates in `pem`, unless it is on already.
+    #[must_use]
+    pub fn or_ca_pem(self, pem: String) -> Self {
+        Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
+    }
+
+    /// Reads the key and the certificates for one connection.
+    ///
+    /// # Errors
+    /// When a file is missing or has the wrong content. A long-running caller, such as the producer, should try again
+    /// later.
+    pub fn read(&self) -> Result<Credentials, LoginError> {
+        let key = match &self.key {
+            None => None,
+            Some(KeySource::Given(key)) => Some(key.clone().validated("--key (AKLIGHT_KEY)")?),
+            Some(KeySource::File(path)) => {
+                let text = read("--key-file", path, 2 * KEY_BYTES_MAX)?;
+                Some(
+                    Key(String::from_utf8_lossy(&text).trim().to_owned())
+                        .validated(path.display())?,
+                )
+            }
+        };
+        let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
+            CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()).map_err(LoginError),
+            CaSource::File(path) => {
+                TlsConfig::from_pem(&read("--ca", path, CERTIFICATES_BYTES_MAX)?)
+                    .map_err(|reason| LoginError(format!("--ca {}: {reason}", path.display())))
+            }
+            CaSource::System => TlsConfig::from_system().map_err(LoginError),
+        });
+        Ok(Credentials {
+            key,
+            tls_config: tls_config.transpose()?,
+            allows_plaintext_auth: self.allows_plaintext_auth,
+        })
+    }
+}
+
+/// Reads at most `bytes_max` bytes of the file that `flag` names.
+fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(bytes_max as u64).read_to_end(&mut bytes)) {
+        Ok(_) => Ok(bytes),
+        Err(error) => Err(LoginError(format!(
+            "{flag} {} cannot be read: {}",
+            path.display(),
+            error_text(&error)
+        ))),
+    }
+}
+
+/// The key and the TLS settings for one connection.
+#[derive(Debug)]
+pub struct Credentials {
+    key: Option<Key>,
+    tls_config: Option<TlsConfig>,
+    allows_plaintext_auth: bool,
+}
+
+impl Credentials {
+    /// Returns the TLS settings. If there are any, the connection must use TLS.
+    #[must_use]
+    pub const fn tls_config(&self) -> Option<&TlsConfig> {
+        self.tls_config.as_ref()
+    }
+
+    /// Returns the key to send to the broker at the address `peer`, if there is a key.
+    ///
+    /// # Errors
+    /// When the key would cross a network in clear text.
+    pub fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
+        let Some(key) = &self.key else { return Ok(None) };
+        self.check_transport("key", peer).map(|()| Some(key.0.as_str()))
+    }
+
+    /// Checks that a secret may be sent to the address `peer`. `kind` names the secret in the error, as in `password`.
+    ///
+    /// # Errors
+    /// When the secret would cross a network in clear text, and the user has not allowed that.
+    pub fn check_transport(&self, kind: &str, peer: IpAddr) -> Result<(), LoginError> {
+        if self.tls_config.is_some()
+            || peer.to_canonical().is_loopback()
+            || self.allows_plaintext_auth
+        {
+            return Ok(());
+        }
+        Err(LoginError(format!(
+            "the {kind} is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --plain-key"
+        )))
+    }
+
+    /// Returns the id of the key, or `None` for a token. A token (JWT) begins with `eyJ`, the base64 of `{"`.
+    pub(super) fn key_id(&self) -> Option<&str> {
+        let key = self.key.as_ref().filter(|key| !key.0.starts_with("eyJ"))?;
+        key.0.rsplit_once('.').map(|(id, _)| id)
+    }
+}
+
+/// The reason why a client cannot log in, or why its account may not do its work. An operator must correct this.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{ERROR_PREFIX}{0}")]
+pub struct LoginError(pub String);
+
+impl LoginError {
+    /// Returns the error for a request that a broker has rejected with `unauthorized` or `forbidden`.
+    pub(super) fn rejected(error: &WireError) -> Self {
+        Self(format!("the broker responds with {error}"))
+    }
+
+    /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
+    #[must_use]
+    pub fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        super::tls::explain(error).map(Self)
+    }
+
+    /// Whether a connection ended because the login failed. `reason` is the disconnect reason.
+    pub(super) fn is_login_failure(reason: &str) -> bool {
+        reason.starts_with(ERROR_PREFIX)
+    }
+}
+
+/// This conversion exists because the clients that reconnect use a `String` as the disconnect reason.
+impl From<LoginError> for String {
+    fn from(error: LoginError) -> Self {
+        error.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn a_key_goes_in_clear_text_to_loopback_only() {
+        let login = Login::default().or_key("a.b.c".to_owned());
+        let credentials = login.read().expect("a key");
+        for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(credentials.key_for(loopback.parse().expect(loopback)), Ok(Some("a.b.c")));
+        }
+        let error = credentials.key_for(OTHER).expect_err("another host").to_string();
+        assert!(error.contains("--ca") && error.contains("--plain-key"), "{error}");
+        let allowed = Login { allows_plaintext_auth: true, ..login }.read().expect("a key");
+        assert_eq!((allowed.key_for(OTHER), allowed.key_id()), (Ok(Some("a.b.c")), Some("a.b")));
+        assert_eq!(Login::default().read().expect("nothing").key_for(OTHER), Ok(None));
+    }
+
+    #[test]
+    fn a_key_is_never_shown() {
+        let login = Login::default().or_key("a.canary".to_owned());
+        assert!(!format!("{login:?} {:?}", login.read()).contains("canary"));
+        for invalid in ["canary", "a.canary\nQUIT", "a.canary|x"] {
+            let error = Login::default().or_key(invalid.to_owned()).read().expect_err(invalid);
+            assert!(!error.to_string().contains("canary"), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_empty_setting_is_absent() {
+        let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
+        let args = LoginArgs { key: Some(Key(String::new())), key_file, ca, plain_key: false };
+        assert!(args.login().is_empty());
+    }
+}

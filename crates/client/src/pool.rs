@@ -1,0 +1,227 @@
+//! Connections that many tasks share, for requests that may be repeated.
+//!
+//! Each request takes an idle connection or opens one. After a temporary error the request is repeated at the next
+//! broker, up to a maximum number of attempts. A pool that has never reached a broker does not retry, because the
+//! address is then probably wrong.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use aklight_common::limits::SEQUENCE_WINDOW;
+use aklight_common::{Offset, Pattern};
+use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
+use parking_lot::Mutex;
+
+use super::{
+    Backoff, Client, ClientConfig, ClientError, FetchRequest, FetchResponse, Message,
+    PartitionInfo, RecordMetadata, TopicCount,
+};
+
+/// The pauses between the attempts of a request. They are short, because brokers elect a new leader in about a second.
+const BACKOFF: Backoff =
+    Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(500) };
+
+/// The maximum number of times that a request is repeated. The pauses in between add up to about 20 s.
+const ATTEMPTS_MAX: u32 = 80;
+
+/// The maximum number of idle connections.
+const IDLE_MAX: usize = 16;
+
+/// Shared connections to the brokers of a cluster. Clones share them.
+#[derive(Debug, Clone)]
+pub struct ConnectionPool(Arc<PoolInner>);
+
+#[derive(Debug)]
+struct PoolInner {
+    config: ClientConfig,
+    idle: Mutex<Vec<Client>>,
+    /// The number of failed attempts. It selects the broker that a new connection tries first.
+    failures: AtomicUsize,
+    has_connected: AtomicBool,
+}
+
+/// Runs a request on a connection of the pool, and repeats it after each temporary error.
+macro_rules! with_retry {
+    ($pool:expr, $client:ident => $request:expr) => {{
+        let mut attempt = 0;
+        loop {
+            let error = match $pool.acquire().await {
+                Ok(mut $client) => match async { $request }.await {
+                    Ok(response) => {
+                        $pool.release($client);
+                        break Ok(response);
+                    }
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            $pool.back_off(error, attempt).await?;
+            attempt += 1;
+        }
+    }};
+}
+
+/// Each method returns an error if a broker rejects the request permanently, or if no attempt succeeds.
+impl ConnectionPool {
+    /// Creates a pool. No connection is opened yet.
+    #[must_use]
+    pub fn new(config: ClientConfig) -> Self {
+        let (idle, failures, has_connected) = Default::default();
+        Self(Arc::new(PoolInner { config, idle, failures, has_connected }))
+    }
+
+    /// Waits until every partition has a leader, and returns the partitions. Every acknowledged record is then before
+    /// the end offset of its partition.
+    pub async fn partitions(&self) -> Result<Vec<PartitionInfo>, ClientError> {
+        with_retry!(self, client => {
+            let partitions = client.cluster().await?.partitions;
+            match partitions.iter().find(|partition| partition.leader.is_none()) {
+                Some(PartitionInfo { id, .. }) => {
+                    Err(ErrorCode::Unavailable.with_message(&format!("partition {id} has no leader")).into())
+                }
+                None => Ok(partitions),
+            }
+        })
+    }
+
+    /// Returns the broker's time, in Unix milliseconds.
+    pub async fn time_ms(&self) -> Result<u64, ClientError> {
+        with_retry!(self, client => client.time_ms().await)
+    }
+
+    /// Returns, for each partition, the offset of the first record written at or after `ms`, by the broker's clock.
+    pub async fn offsets_for_time(&self, ms: u64) -> Result<Vec<Offset>, ClientError> {
+        with_retry!(self, client => {
+            let mut offsets = Vec::new();
+            let take = |reply: &Reply<'_>| {
+                let Reply::OkPositions(positions) = reply else { return false };
+                offsets.extend(positions.iter().map(|(_, offset)| *offset));
+                true
+            };
+            client.request(&Command::Since { ms }, take).await.map(|()| offsets)
+        })
+    }
+
+    /// Returns the newest record of each matching topic.
+    pub async fn last(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
+        with_retry!(self, client => client.last(pattern).await)
+    }
+
+    /// Returns the matching topics.
+    pub async fn topics(&self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
+        with_retry!(self, client => client.topics(pattern).await)
+    }
+
+    /// Returns stored records.
+    pub async fn fetch(&self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
+        with_retry!(self, client => client.fetch(request).await)
+    }
+
+    /// Returns all stored records that match a pattern.
+    pub async fn fetch_all(&self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
+        with_retry!(self, client => client.fetch_all(pattern).await)
+    }
+
+    /// Fetches records of one partition into a buffer, without an allocation per record. `write` is called with the
+    /// buffer, the topic and the payload of each record before the offset `end`. The log must reach up to `end`.
+    /// Returns the buffer, and the offset at which the next request continues.
+    pub async fn fetch_into(
+        &self,
+        request: &FetchRequest,
+        end: Offset,
+        write: impl Fn(&mut Vec<u8>, &str, &[u8]) + Sync,
+    ) -> Result<(Vec<u8>, Offset), ClientError> {
+        with_retry!(self, client => {
+            let mut buffer = Vec::new();
+            let mut line = |reply: Reply<'_>| {
+                let Reply::Message { topic, offset, payload, .. } = reply else { return false };
+                if offset < end {
+                    write(&mut buffer, topic, &payload);
+                }
+                true
+            };
+            match client.fetch_each(request, &mut line).await?.first() {
+                Some((_, next)) if *next > request.offset => Ok((buffer, *next)),
+                _ => Err(ErrorCode::Unavailable.with_message("the broker's replica is lagging").into()),
+            }
+        })
+    }
+
+    /// Stores a record. If the request has to be repeated, the record may be stored more than once.
+    pub async fn produce(
+        &self,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Result<RecordMetadata, ClientError> {
+        with_retry!(self, client => client.produce(topic, key, payload).await)
+    }
+
+    /// Stores payloads with PRODUCE_ONCE, with sequence numbers from `first` on. Each payload is stored only once, even
+    /// if several processes make the same call. Returns the position of the last payload, if the broker still remembers
+    /// it.
+    pub async fn produce_once(
+        &self,
+        producer: &str,
+        first: u64,
+        (topic, key): (&str, &[u8]),
+        payloads: &[&[u8]],
+    ) -> Result<Option<RecordMetadata>, ClientError> {
+        // The payloads are sent in parts, each after the previous part is stored. So if the broker has forgotten a
+        // sequence number (`BadSequence`), the record with that number is already stored.
+        const PART: usize = SEQUENCE_WINDOW as usize / 2;
+        let mut last = None;
+        for (first, part) in (first..).step_by(PART).zip(payloads.chunks(PART)) {
+            let stored: Result<_, ClientError> = with_retry!(self, client => {
+                let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
+                client.request(&register, |reply| matches!(reply, Reply::Ok)).await?;
+                for (sequence, payload) in (first..).zip(part) {
+                    let (key, payload) = (key.into(), (*payload).into());
+                    Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut client.out);
+                }
+                let mut results = client.read_acks(part.len()).await?.into_iter();
+                results.try_fold(None, |_, result| match result {
+                    Ok(stored) => Ok(Some(stored)),
+                    Err(error) if error.code == ErrorCode::BadSequence => Ok(None),
+                    Err(error) => Err(ClientError::Rejected(error)),
+                })
+            });
+            last = stored?;
+        }
+        Ok(last)
+    }
+
+    async fn acquire(&self) -> Result<Client, ClientError> {
+        if let Some(client) = self.0.idle.lock().pop() {
+            return Ok(client);
+        }
+        let mut config = self.0.config.clone();
+        let first = self.0.failures.load(Ordering::Relaxed) % config.brokers.len().max(1);
+        config.brokers.rotate_left(first);
+        let client = Client::connect(config).await?;
+        self.0.has_connected.store(true, Ordering::Relaxed);
+        Ok(client)
+    }
+
+    fn release(&self, client: Client) {
+        let mut idle = self.0.idle.lock();
+        if idle.len() < IDLE_MAX {
+            idle.push(client);
+        }
+    }
+
+    /// Waits before the next attempt, or returns the error if the request must not be repeated.
+    async fn back_off(&self, error: ClientError, attempt: u32) -> Result<(), ClientError> {
+        let has_connected = self.0.has_connected.load(Ordering::Relaxed);
+        if !error.is_retryable() || !has_connected || attempt >= ATTEMPTS_MAX {
+            return Err(error);
+        }
+        tracing::debug!(%error, "repeating a request");
+        // Close the idle connections too, because they probably go to the broker that has just failed.
+        self.0.idle.lock().clear();
+        self.0.failures.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(BACKOFF.wait_ms(attempt, rand::random()))).await;
+        Ok(())
+    }
+}

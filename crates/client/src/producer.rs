@@ -1,0 +1,293 @@
+//! The async producer. It reconnects by itself, pipelines records, and neither loses nor duplicates any.
+//!
+//! A background task owns the socket. A mutex protects the state (the same pipeline that the blocking link uses). The
+//! lock is held only briefly and never across an `await`. Callers add records and wait for their results. When too many
+//! records are unacknowledged, callers wait in a queue (`enqueue_lock`) in the order in which they came.
+//!
+//! ```text
+//!  callers ──lock──► pipeline ──task──► socket
+//!     ▲                 │ results
+//!     └──── handles ◄───┘
+//! ```
+//!
+//! Dropping the [`Producer`] stops the task. Delivery handles that are still waiting then get an error, and it is not
+//! known whether their records were stored.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::clock::SharedClock;
+use aklight_common::record::RecordAttributes;
+use aklight_protocol::wire::{ErrorCode, WireError};
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
+
+use super::config::{ClientConfig, Handshake};
+use super::dial::dial;
+use super::dialer::Dialer;
+use super::pipeline::{DeliveryResult, Pipeline};
+use super::stream::MaybeTlsStream;
+use super::types::RecordMetadata;
+
+/// The buffer space that is reserved for each read from the socket, in bytes. Replies are short.
+const CHUNK_BYTES: usize = 16 << 10;
+
+type SendResult = Result<RecordMetadata, WireError>;
+
+struct ProducerState {
+    pipeline: Pipeline,
+    waiters: HashMap<u64, oneshot::Sender<SendResult>>,
+}
+
+struct ProducerInner {
+    state: Mutex<ProducerState>,
+    /// Wakes the background task after a record was added.
+    record_added: Notify,
+    /// Wakes the caller that is blocked because too many records are unacknowledged. The background task signals
+    /// this when replies have arrived.
+    capacity_freed: Notify,
+}
+
+/// A producer that several tasks can share in an `Arc`.
+pub struct Producer {
+    shared: Arc<ProducerInner>,
+    /// Makes callers add their records one at a time, in the order in which they came. A caller keeps this
+    /// lock even while it waits because too many records are unacknowledged.
+    enqueue_lock: tokio::sync::Mutex<()>,
+    task: JoinHandle<()>,
+}
+
+impl std::fmt::Debug for Producer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Producer").field("unacked", &self.unacked()).finish_non_exhaustive()
+    }
+}
+
+/// A handle with which the caller waits for the result of one record.
+#[derive(Debug)]
+pub struct DeliveryHandle {
+    sequence: u64,
+    receiver: oneshot::Receiver<SendResult>,
+}
+
+impl DeliveryHandle {
+    /// The record's sequence number.
+    #[must_use]
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Waits until a broker has acknowledged or rejected the record, however often the connection breaks.
+    ///
+    /// # Errors
+    /// The error with which a broker rejected the record permanently, or `unavailable` if the producer was dropped
+    /// before a reply arrived.
+    pub async fn wait(self) -> Result<RecordMetadata, WireError> {
+        let dropped = || {
+            ErrorCode::Unavailable.with_message(
+                "the producer was closed before a reply arrived: the record may be stored",
+            )
+        };
+        self.receiver.await.unwrap_or_else(|_| Err(dropped()))
+    }
+}
+
+impl Producer {
+    /// Starts the background task. Call it within a tokio runtime. `next_sequence` is 1 for a new producer id.
+    /// Otherwise it must be higher than every sequence number used with that id.
+    #[must_use]
+    pub fn open(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
+        let state = ProducerState {
+            pipeline: Pipeline::new(config.clone(), next_sequence),
+            waiters: HashMap::new(),
+        };
+        let shared = Arc::new(ProducerInner {
+            state: Mutex::new(state),
+            record_added: Notify::new(),
+            capacity_freed: Notify::new(),
+        });
+        let task = tokio::spawn(run(Arc::clone(&shared), config, clock));
+        Self { shared, enqueue_lock: tokio::sync::Mutex::new(()), task }
+    }
+
+    /// Sends a record and waits for its result. If too many records are unacknowledged, it first waits until there are
+    /// fewer.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`DeliveryHandle::answer`].
+    pub async fn send(
+        &self,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Result<RecordMetadata, WireError> {
+        self.enqueue(topic, key, payload).await.wait().await
+    }
+
+    /// Adds a record, and waits only if too many records are unacknowledged. Use the handle to wait for the result.
+    /// Records are sent in the order of these calls.
+    pub async fn enqueue(&self, topic: &str, key: &[u8], payload: &[u8]) -> DeliveryHandle {
+        self.enqueue_with_attributes(RecordAttributes::NONE, topic, key, payload).await
+    }
+
+    /// Like [`Self::enqueue`], for a record that has headers, or a null key or payload.
+    pub async fn enqueue_with_attributes(
+        &self,
+        attributes: RecordAttributes<'_>,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> DeliveryHandle {
+        let _guard = self.enqueue_lock.lock().await;
+        loop {
+            if let Some(handle) = self.try_enqueue(attributes, topic, key, payload) {
+                return handle;
+            }
+            // `capacity_freed` signals that another record may fit. The lock `enqueue_lock` lets only one caller wait
+            // here at a time, so callers cannot take each other's signals.
+            self.shared.capacity_freed.notified().await;
+        }
+    }
+
+    fn try_enqueue(
+        &self,
+        attributes: RecordAttributes<'_>,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Option<DeliveryHandle> {
+        let mut state = self.shared.state.lock();
+        let sequence = state.pipeline.next_sequence();
+        state.pipeline.add(sequence, topic, (key, payload), attributes).ok()?;
+        let (sender, receiver) = oneshot::channel();
+        state.waiters.insert(sequence, sender);
+        // `pipeline.add` may have rejected the record at once, without sending it to a broker. `complete_waiters` then
+        // passes that rejection to the caller's `DeliveryHandle`.
+        state.complete_waiters();
+        drop(state);
+        self.shared.record_added.notify_one();
+        Some(DeliveryHandle { sequence, receiver })
+    }
+
+    /// The sequence number that the next record will have.
+    #[must_use]
+    pub fn next_sequence(&self) -> u64 {
+        self.shared.state.lock().pipeline.next_sequence()
+    }
+
+    /// Returns the number of records that no broker has acknowledged yet.
+    #[must_use]
+    pub fn unacked(&self) -> usize {
+        self.shared.state.lock().pipeline.unacked()
+    }
+}
+
+impl Drop for Producer {
+    fn drop(&mut self) {
+        // Aborting the task drops the channel senders in `waiting`. Each pending handle then gets an error
+        // instead of waiting forever.
+        self.task.abort();
+    }
+}
+
+impl ProducerState {
+    /// Passes results on to the callers that wait for them.
+    fn complete_waiters(&mut self) {
+        for delivery in self.pipeline.take_results() {
+            let (sequence, result) = match delivery {
+                DeliveryResult::Stored { sequence, offset, partition } => {
+                    (sequence, Ok(RecordMetadata { offset, partition }))
+                }
+                DeliveryResult::Rejected { sequence, error } => (sequence, Err(error)),
+            };
+            if let Some(waiter) = self.waiters.remove(&sequence) {
+                // `send` fails if the caller has dropped the receiving end, and so no longer needs the result.
+                let _ = waiter.send(result);
+            }
+        }
+    }
+}
+
+/// Connects, serves the connection until it breaks, waits, and starts again. Never returns.
+async fn run(shared: Arc<ProducerInner>, config: ClientConfig, clock: SharedClock) {
+    let mut dialer = Dialer::new(config.brokers.clone(), config.backoff);
+    loop {
+        let broker = dialer.broker().map(str::to_owned);
+        let reason = match broker {
+            None => "no broker was given".to_owned(),
+            Some(broker) => match dial(&config, &broker).await {
+                Err(reason) => reason.into(),
+                Ok((stream, handshake)) => {
+                    match serve(stream, handshake, &shared, &mut dialer, &clock).await {
+                        Ok(never) => match never {},
+                        Err(reason) => reason,
+                    }
+                }
+            },
+        };
+        shared.state.lock().pipeline.on_disconnected();
+        let wait_ms = dialer.on_failure(&reason);
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+    }
+}
+
+/// Serves one connection until it ends. Always returns an error, which is the reason.
+async fn serve(
+    mut stream: MaybeTlsStream,
+    handshake: Handshake,
+    shared: &ProducerInner,
+    dialer: &mut Dialer,
+    clock: &SharedClock,
+) -> Result<std::convert::Infallible, String> {
+    shared.state.lock().pipeline.on_connected(handshake, clock.monotonic_ms())?;
+    let mut input = BytesMut::new();
+    let mut out = BytesMut::new();
+    let mut connect_reported = false;
+    loop {
+        let sleep_ms = {
+            let now_ms = clock.monotonic_ms();
+            let mut state = shared.state.lock();
+            state.pipeline.check_timeout(now_ms)?;
+            if out.is_empty() {
+                state.pipeline.fill(now_ms);
+                out = state.pipeline.out().split();
+            }
+            if state.pipeline.is_ready() && !connect_reported {
+                connect_reported = true;
+                dialer.on_connected();
+            }
+            if state.pipeline.has_made_progress() {
+                dialer.on_progress();
+            }
+            // Wait for at least a millisecond. Otherwise a clock that lags behind the timer would cause a busy loop.
+            state.pipeline.wake_ms().map(|wake| wake.saturating_sub(now_ms).max(1))
+        };
+        let timer = async {
+            match sleep_ms {
+                Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
+                None => std::future::pending().await,
+            }
+        };
+        input.reserve(CHUNK_BYTES);
+        tokio::select! {
+            done = stream.step(Some(&mut input), &mut out) => {
+                done.map_err(|error| error.to_string())?;
+                if input.is_empty() {
+                    continue;
+                }
+                let mut state = shared.state.lock();
+                let received = state.pipeline.on_input(&input, clock.monotonic_ms());
+                input.clear();
+                state.complete_waiters();
+                drop(state);
+                shared.capacity_freed.notify_one();
+                received?;
+            }
+            () = shared.record_added.notified() => {}
+            () = timer => {}
+        }
+    }
+}

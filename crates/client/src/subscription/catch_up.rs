@@ -1,0 +1,144 @@
+//! Starts a live subscription (one that is not persistent), and fetches the records that were stored during a
+//! disconnection.
+//!
+//! After a reconnection, the subscription fetches twice. Before it sends SUBSCRIBE, it fetches all
+//! records that it missed, however many there are. After the SUBSCRIBE, it fetches the few records that
+//! were stored since the first fetch. The second fetch must be short, because the subscription reads no
+//! pushed records during a fetch. The pushed records wait in the socket, and a broker disconnects a
+//! client that reads nothing for a long time. Fetched and pushed records may overlap, so the positions
+//! in module `progress` are used to drop duplicates.
+//!
+//! The fetches use a separate connection. On a shared connection, the client could not distinguish a pushed
+//! record from the first record of the reply to a FETCH. The separate connection goes to the same
+//! broker, because another broker may not have received all records yet.
+
+use aklight_common::{Offset, PartitionId};
+use aklight_protocol::wire::ErrorCode;
+
+use super::SubscriptionEvent;
+use super::connection::{Connection, ServerMessage};
+use super::progress::DeliveryProgress;
+use super::task::{SubscriptionTask, next_message};
+use crate::connection::Client;
+use crate::error::ClientError;
+use crate::types::{FetchRequest, FetchResponse};
+
+/// The maximum number of pushed records that a non-persistent consumer buffers while it waits for the replies to its
+/// SUBSCRIBEs. The SUBSCRIBEs are sent in one packet, so there are usually only a few such records.
+const BUFFERED_MAX: usize = 65_536;
+
+/// The number of records that one FETCH requests when the client fetches missed records. The number is
+/// small, because all records of a reply are in memory at once. Each may be as long as the longest line
+/// of the protocol (1 MiB by default).
+const CATCH_UP_RECORDS: u64 = 256;
+
+impl SubscriptionTask {
+    /// Subscribes to the patterns. After a reconnection, also fetches the missed records: most of them before
+    /// subscribing, and the rest afterwards.
+    pub(super) async fn begin_live(
+        &mut self,
+        connection: &mut Connection,
+        broker: &str,
+        connected: SubscriptionEvent,
+    ) -> Result<(), String> {
+        if self.connected_before {
+            self.catch_up(broker).await?;
+        }
+        for pattern in &self.patterns {
+            connection.subscribe(pattern.as_str());
+        }
+        let mut buffered = Vec::new();
+        let mut replies = 0;
+        while replies < self.patterns.len() {
+            match next_message(connection).await? {
+                ServerMessage::Denied(error) => return Err(self.report_denial(error)),
+                ServerMessage::Subscribed => replies += 1,
+                ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
+                    return Err(format!("the broker refused the subscription: {error}"));
+                }
+                ServerMessage::SubscriptionRejected(error) => {
+                    replies += 1;
+                    self.report_rejection(error);
+                }
+                ServerMessage::Message(message) if buffered.len() < BUFFERED_MAX => {
+                    buffered.push(message)
+                }
+                other => return Err(format!("the broker replied to SUBSCRIBE with {other:?}")),
+            }
+        }
+        if self.connected_before {
+            self.catch_up(broker).await?;
+        }
+        self.pending.push_back(connected);
+        for message in buffered {
+            self.accept_record(message);
+        }
+        Ok(())
+    }
+
+    /// Fetches and delivers the missed records, from the first undelivered offset of each partition to the end of
+    /// the log.
+    async fn catch_up(&mut self, broker: &str) -> Result<(), String> {
+        let DeliveryProgress::Live(live) = &self.progress else { return Ok(()) };
+        let mut config = self.config.clone();
+        config.brokers = vec![broker.to_owned()];
+        let mut client = Client::connect(config).await.map_err(|error| error.to_string())?;
+        for (pattern_index, partition, from) in live.gaps() {
+            let mut from = from;
+            loop {
+                let fetched =
+                    self.fetch_gap(&mut client, pattern_index, partition, &mut from).await?;
+                let DeliveryProgress::Live(live) = &mut self.progress else { return Ok(()) };
+                let full = fetched.messages.len() as u64 >= CATCH_UP_RECORDS;
+                for message in fetched.messages {
+                    if live.mark_fetched(pattern_index, &message) {
+                        self.pending.push_back(SubscriptionEvent::Message(message));
+                    }
+                }
+                let reported = fetched.next.iter().find(|(at, _)| *at == partition);
+                let next = reported.map_or(from, |(_, next)| *next);
+                live.fetched_up_to(pattern_index, partition, next);
+                self.deliver_pending().await;
+                if !full || next <= from {
+                    break;
+                }
+                from = next;
+            }
+        }
+        // An error does not matter here, because all records have been fetched.
+        let _ = client.quit().await;
+        Ok(())
+    }
+
+    async fn fetch_gap(
+        &self,
+        client: &mut Client,
+        pattern_index: usize,
+        partition: PartitionId,
+        from: &mut Offset,
+    ) -> Result<FetchResponse, String> {
+        let DeliveryProgress::Live(live) = &self.progress else {
+            return Ok(FetchResponse::default());
+        };
+        let mut request = FetchRequest {
+            pattern: live.pattern(pattern_index).clone(),
+            offset: *from,
+            partition: Some(partition),
+            max: CATCH_UP_RECORDS,
+            wait_ms: 0,
+        };
+        match client.fetch(&request).await {
+            Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
+                let cluster = client.cluster().await.map_err(|error| error.to_string())?;
+                let info = cluster.partitions.iter().find(|p| p.id == partition);
+                let start = info.map_or(*from, |info| info.start);
+                tracing::warn!(%partition, missed_from = %from, %start, "records were deleted before this subscription read them");
+                *from = start;
+                request.offset = start;
+                client.fetch(&request).await
+            }
+            fetched => fetched,
+        }
+        .map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,231 @@
+//! One connection of a subscription. It keeps the requests that were sent, and matches each reply with its request.
+//!
+//! The broker replies in the order of the requests and pushes records between the replies. So a line is
+//! either a record or the reply to the oldest request. The broker replies to an ACK only if it rejects
+//! the ACK. So the client sends a PING after each batch of ACKs. The reply to the PING shows that no
+//! more rejections will come for that batch.
+//!
+//! When the connection has been silent for a long time, the client sends CLUSTER to check the broker.
+//! The reply names the leader of a partition only if the broker has contact with that leader. PING is
+//! not enough for this check, because a broker replies to a PING even if it is cut off from its peers or
+//! was removed from the cluster. The client would then wait for records that can never arrive.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use aklight_common::{Offset, PartitionId};
+use aklight_protocol::wire::{Command, ErrorCode, Line, LineDecoder, Reply, WireError};
+use bytes::BytesMut;
+use tokio::time::timeout;
+
+use super::acks::AckBatch;
+use crate::stream::MaybeTlsStream;
+use crate::types::Message;
+
+/// The buffer space that is reserved for each read from the socket, in bytes. The records of one read are delivered
+/// before the next read.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The token of every PING on these connections. The PINGs can share one token, because replies arrive in order.
+const TOKEN: &[u8] = b"acks";
+
+/// A request that awaits its reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PendingRequest {
+    Auth,
+    Headers,
+    Register,
+    Subscribe,
+    /// The PING after a batch of ACKs.
+    Barrier,
+    /// A CLUSTER request, which checks whether the broker still has contact with its cluster.
+    HealthCheck,
+    Quit,
+}
+
+/// A decoded line from the broker.
+#[derive(Debug)]
+pub(super) enum ServerMessage {
+    Registered(Vec<(PartitionId, Offset)>),
+    RegistrationRejected(WireError),
+    /// The broker has rejected the key, or the account lacks a permission. The connection must end, because a consumer
+    /// that continued without one of its patterns would acknowledge records that it has not seen.
+    Denied(WireError),
+    Subscribed,
+    SubscriptionRejected(WireError),
+    Message(Message),
+    AckRejected(WireError),
+    /// The reply to the PING after a batch of ACKs. The broker has durably stored every ACK of the batch
+    /// that it did not refuse.
+    Barrier,
+    /// The broker is alive and knows the leader of every partition.
+    Alive,
+    Bye,
+}
+
+/// A socket with its pending requests. This type has no `Debug`, because the buffer `out` may hold the login key.
+pub(super) struct Connection {
+    stream: MaybeTlsStream,
+    decoder: LineDecoder,
+    out: BytesMut,
+    pending: VecDeque<PendingRequest>,
+    reply_timeout: Duration,
+}
+
+impl Connection {
+    /// Creates a connection.
+    pub(super) fn new(
+        stream: MaybeTlsStream,
+        reply_bytes_max: usize,
+        reply_timeout: Duration,
+    ) -> Self {
+        let decoder = LineDecoder::new(reply_bytes_max);
+        Self { stream, decoder, out: BytesMut::new(), pending: VecDeque::new(), reply_timeout }
+    }
+
+    /// Sets the timeout that limits both the wait for a reply and the time for which the connection may be
+    /// silent.
+    pub(super) fn set_reply_timeout(&mut self, reply_timeout: Duration) {
+        self.reply_timeout = reply_timeout;
+    }
+
+    /// Sends the `AUTH` line, unless it is empty.
+    pub(super) fn log_in(&mut self, auth: &[u8]) {
+        self.out.extend_from_slice(auth);
+        self.pending.extend((!auth.is_empty()).then_some(PendingRequest::Auth));
+    }
+
+    /// Requests the headers of records.
+    pub(super) fn request_headers(&mut self) {
+        self.send(&Command::Headers, Some(PendingRequest::Headers));
+    }
+
+    pub(super) fn register(&mut self, id: &str, persistent: bool) {
+        self.send(&Command::RegisterConsumer { id, persistent }, Some(PendingRequest::Register));
+    }
+
+    pub(super) fn subscribe(&mut self, pattern: &str) {
+        self.send(&Command::Subscribe { pattern }, Some(PendingRequest::Subscribe));
+    }
+
+    /// Sends a batch of ACKs, followed by a PING.
+    pub(super) fn acknowledge(&mut self, batch: &AckBatch) {
+        for (partition, (topic, offset)) in batch {
+            let (topic, offset, partition) = (topic.as_str(), *offset, *partition);
+            self.send(&Command::Ack { topic, offset, partition }, None);
+        }
+        self.send(&Command::Ping { token: TOKEN }, Some(PendingRequest::Barrier));
+    }
+
+    pub(super) fn quit(&mut self) {
+        self.send(&Command::Quit, Some(PendingRequest::Quit));
+    }
+
+    fn send(&mut self, command: &Command<'_>, request: Option<PendingRequest>) {
+        let mut line = Vec::new();
+        command.encode(&mut line);
+        self.out.extend_from_slice(&line);
+        self.pending.extend(request);
+    }
+
+    /// Whether a batch of ACKs awaits confirmation.
+    pub(super) fn awaits_barrier(&self) -> bool {
+        self.pending.contains(&PendingRequest::Barrier)
+    }
+
+    /// Whether QUIT was sent.
+    pub(super) fn is_quitting(&self) -> bool {
+        self.pending.contains(&PendingRequest::Quit)
+    }
+
+    /// Returns the next message, if one has arrived. An error ends the connection.
+    pub(super) fn next_message(&mut self) -> Result<Option<ServerMessage>, String> {
+        while let Some(line) = self.decoder.next_line() {
+            let Line::Complete(line) = line else {
+                return Err("the broker sent a line that is too long to be a record".to_owned());
+            };
+            let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
+            match (self.pending.front(), &reply) {
+                (Some(PendingRequest::HealthCheck), Reply::Partition { id, leader: None, .. }) => {
+                    return Err(format!("the broker knows no leader of partition {id}"));
+                }
+                (
+                    Some(PendingRequest::HealthCheck),
+                    Reply::Broker { .. } | Reply::Partition { .. },
+                ) => {}
+                (Some(PendingRequest::Auth | PendingRequest::Headers), Reply::Ok) => {
+                    self.pending.pop_front();
+                }
+                // An older broker does not know the HEADERS command. It then delivers records without their headers.
+                (Some(PendingRequest::Headers), Reply::Err(error))
+                    if error.code == ErrorCode::BadCommand =>
+                {
+                    self.pending.pop_front();
+                }
+                _ => return self.classify_reply(reply).map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    fn classify_reply(&mut self, reply: Reply<'_>) -> Result<ServerMessage, String> {
+        let oldest = self.pending.front().copied();
+        let message = match (oldest, reply) {
+            (_, reply @ Reply::Message { .. }) => {
+                return Message::from_reply(reply)
+                    .map(ServerMessage::Message)
+                    .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
+            }
+            (_, Reply::Err(error)) if error.code.is_auth_error() => ServerMessage::Denied(error),
+            // The oldest pending request is the PING that follows a batch of ACKs (`PendingRequest::Barrier`). This
+            // error is the reply to one of those ACKs, so the PING stays in the queue.
+            (Some(PendingRequest::Barrier), Reply::Err(error)) => {
+                return Ok(ServerMessage::AckRejected(error));
+            }
+            (Some(PendingRequest::Register), Reply::OkPositions(positions)) => {
+                ServerMessage::Registered(positions)
+            }
+            (Some(PendingRequest::Register), Reply::Err(error)) => {
+                ServerMessage::RegistrationRejected(error)
+            }
+            (Some(PendingRequest::Subscribe), Reply::Ok) => ServerMessage::Subscribed,
+            (Some(PendingRequest::Subscribe), Reply::Err(error)) => {
+                ServerMessage::SubscriptionRejected(error)
+            }
+            (Some(PendingRequest::Barrier), Reply::Pong(token)) if token == TOKEN => {
+                ServerMessage::Barrier
+            }
+            (Some(PendingRequest::HealthCheck), Reply::End { .. }) => ServerMessage::Alive,
+            (Some(PendingRequest::HealthCheck), Reply::Err(error)) => {
+                return Err(format!("the broker cannot reach its cluster: {error}"));
+            }
+            (Some(PendingRequest::Quit), Reply::Bye) => ServerMessage::Bye,
+            (_, Reply::Err(error)) => {
+                return Err(format!("the broker ended the connection: {error}"));
+            }
+            (_, reply) => return Err(format!("the broker sent an unexpected line: {reply:?}")),
+        };
+        self.pending.pop_front();
+        Ok(message)
+    }
+
+    /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. If the broker
+    /// is silent for too long, sends a CLUSTER request to check the broker. Returns an error if the broker
+    /// does not reply in time. It is safe to cancel the call.
+    pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
+        let buffer = self.decoder.buffer();
+        buffer.reserve(CHUNK_BYTES);
+        let io = self.stream.step(reads.then_some(buffer), &mut self.out);
+        match timeout(self.reply_timeout, io).await {
+            Ok(done) => done.map_err(|error| error.to_string()),
+            // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the
+            // broker's fault.
+            Err(_) if !reads => Ok(()),
+            Err(_) if self.pending.is_empty() => {
+                self.send(&Command::Cluster, Some(PendingRequest::HealthCheck));
+                Ok(())
+            }
+            Err(_) => Err(format!("the broker did not respond within {:?}", self.reply_timeout)),
+        }
+    }
+}

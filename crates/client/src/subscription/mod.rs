@@ -1,0 +1,145 @@
+//! The async consumer: a subscription that survives any number of reconnections.
+//!
+//! A background task owns the socket and passes records to the caller through a short queue. When the caller is slow,
+//! the queue fills up, the task stops reading, and TCP slows down the broker. Acknowledgements are still sent
+//! meanwhile.
+//!
+//! Which records are delivered after a reconnection depends on the kind of consumer:
+//!
+//! - **persistent**: the broker knows which records were acknowledged and sends the others again. The subscription drops those that the caller already has (`progress`), so that a record is delivered once within one process. After a restart, a process gets all records that it had not acknowledged.
+//! - **not persistent**: the client first fetches the records that were stored in the meantime, and only then delivers new ones. So `aklight tail` misses no line when a broker restarts. With several patterns, the fetched records arrive pattern by pattern.
+//!
+//! The modules: `acks` and `progress` are pure state. `task` connects and passes records on, `catch_up` fetches missed
+//! records, and `connection` handles one socket.
+
+mod acks;
+mod catch_up;
+mod connection;
+mod progress;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{Offset, PartitionId, Pattern, Topic};
+use aklight_protocol::wire::WireError;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use self::acks::AckTracker;
+use super::config::ClientConfig;
+use super::types::Message;
+
+/// The maximum number of events that wait for the caller. This is enough to keep the caller busy until the next packet
+/// arrives. The limit is not higher, because each event may be as long as the longest line of the protocol (1 MiB by
+/// default).
+const EVENTS_MAX: usize = 256;
+
+/// An event of a subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SubscriptionEvent {
+    /// The consumer is registered. It will miss no record that is stored from now on.
+    Connected {
+        /// The broker's address, as it was configured.
+        broker: String,
+        /// The positions from the reply to REGISTER_CONSUMER. For each partition this is the next offset that the
+        /// consumer has not acknowledged, or the end of the log if the consumer is not persistent.
+        positions: Vec<(PartitionId, Offset)>,
+    },
+    /// A connection was lost, or an attempt to connect failed.
+    Disconnected {
+        /// The reason.
+        reason: String,
+        /// The time until the next attempt.
+        retry_in: Duration,
+    },
+    /// A record.
+    Message(Message),
+    /// The broker permanently rejected the registration, a pattern or an acknowledgement. The other requests
+    /// are not affected. If the registration was rejected, the client still tries it again on the next
+    /// connection. After `unauthorized` or `forbidden`, the client logs the reason, connects again and repeats every
+    /// request.
+    Rejected(WireError),
+}
+
+/// The state that a [`Subscription`] and its background task share.
+#[derive(Debug, Default)]
+struct SubscriptionInner {
+    acks: Mutex<AckTracker>,
+    /// Wakes the background task after an acknowledgement was queued.
+    acked: Notify,
+}
+
+/// A consumer's subscription that reconnects by itself. Dropping it stops the background task at once,
+/// so queued acknowledgements are not sent. Call [`Subscription::close`] to send them before the task
+/// stops.
+#[derive(Debug)]
+pub struct Subscription {
+    shared: Arc<SubscriptionInner>,
+    persistent: bool,
+    close_timeout: Duration,
+    events: mpsc::Receiver<SubscriptionEvent>,
+    closing: watch::Sender<bool>,
+    task: JoinHandle<bool>,
+}
+
+impl Subscription {
+    /// Starts the background task. Call it within a tokio runtime.
+    #[must_use]
+    pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
+        let shared = Arc::new(SubscriptionInner::default());
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        let (closing, closed) = watch::channel(false);
+        let close_timeout = config.request_timeout;
+        let task = task::SubscriptionTask::new(
+            config,
+            persistent,
+            patterns,
+            Arc::clone(&shared),
+            sender,
+            closed,
+        );
+        let task = tokio::spawn(task.run());
+        Self { shared, persistent, close_timeout, events, closing, task }
+    }
+
+    /// Returns the next event; `None` only when the runtime is shutting down. Safe to be cancelled: no event is lost.
+    pub async fn next(&mut self) -> Option<SubscriptionEvent> {
+        self.events.recv().await
+    }
+
+    /// Acknowledges every record of this partition up to and including `offset`. `topic` is the topic of the record at
+    /// `offset`. The call is cheap: it only queues the acknowledgement, and a background task sends the highest
+    /// acknowledgement of each partition. Does nothing for a consumer that is not persistent.
+    pub fn ack(&self, topic: &Topic, offset: Offset, partition: PartitionId) {
+        if self.persistent && self.shared.acks.lock().ack(topic, offset, partition) {
+            self.shared.acked.notify_one();
+        }
+    }
+
+    /// Returns, for each partition, the highest offset whose acknowledgement the broker has stored durably.
+    /// No broker will send the records up to this offset again.
+    #[must_use]
+    pub fn acknowledged(&self) -> BTreeMap<PartitionId, Offset> {
+        self.shared.acks.lock().durable().clone()
+    }
+
+    /// Sends the queued acknowledgements, waits until they are durable, and ends the session. Returns false if there is
+    /// no connection or the broker does not reply in time. In that case, records whose acknowledgements were not stored
+    /// will be delivered again.
+    pub async fn close(mut self) -> bool {
+        self.events.close();
+        // An error means that the task has already ended.
+        let _ = self.closing.send(true);
+        matches!(timeout(self.close_timeout, &mut self.task).await, Ok(Ok(true)))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

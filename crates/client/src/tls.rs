@@ -1,0 +1,101 @@
+//! The TLS settings of every client, for the line protocol and for HTTP.
+//!
+//! A cluster's own authority issues certificates to that cluster's brokers only. So a client that trusts such an
+//! authority expects the fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other
+//! authority, the client expects the broker's host name and verifies it, as a browser does.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME};
+use rustls::client::Resumption;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+
+/// The TLS settings of a client: the certificate authorities that it trusts.
+#[derive(Debug, Clone)]
+pub struct TlsConfig {
+    config: Arc<ClientConfig>,
+    is_cluster_ca: bool,
+}
+
+impl TlsConfig {
+    /// Trusts the certificates in a PEM text. The error is a message for the user.
+    pub(super) fn from_pem(pem: &[u8]) -> Result<Self, String> {
+        let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
+        Self::from_certificates(certificates, "it holds no certificate in the PEM format")
+    }
+
+    /// Trusts the authorities of the operating system. The error is a message for the user.
+    pub(super) fn from_system() -> Result<Self, String> {
+        Self::from_certificates(
+            rustls_native_certs::load_native_certs().certs,
+            "this system has no certificate authorities: install ca-certificates, or name a file with --ca",
+        )
+    }
+
+    fn from_certificates(
+        certificates: impl IntoIterator<Item = CertificateDer<'static>>,
+        empty_error: &str,
+    ) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates);
+        if roots.is_empty() {
+            return Err(empty_error.to_owned());
+        }
+        let is_cluster_ca = (roots.roots.iter())
+            .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let mut config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        // Each connection builds a new configuration, so a saved TLS session would never be resumed.
+        config.resumption = Resumption::disabled();
+        Ok(Self { config: Arc::new(config), is_cluster_ca })
+    }
+
+    /// Returns the settings for rustls.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.config)
+    }
+
+    /// Returns the host name that the broker's certificate must contain. `broker` has the form `host:port`.
+    #[must_use]
+    pub fn expected_host<'a>(&self, broker: &'a str) -> &'a str {
+        match self.is_cluster_ca {
+            true => BROKER_NAME,
+            false => broker.rsplit_once(':').map_or(broker, |(host, _)| host),
+        }
+    }
+
+    /// Returns [`Self::expected_host`] in the form that rustls takes.
+    pub(super) fn server_name(&self, broker: &str) -> Result<ServerName<'static>, String> {
+        let host = self.expected_host(broker).trim_matches(['[', ']']);
+        ServerName::try_from(host.to_owned())
+            .map_err(|_| format!("no certificate can have the name {host}"))
+    }
+}
+
+/// If a TLS error caused `error`, returns a message with the cause and a remedy.
+pub(super) fn explain(error: &(dyn Error + 'static)) -> Option<String> {
+    // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
+    let mut causes = std::iter::successors(Some(error), |&error| {
+        match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+            Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
+            None => error.source(),
+        }
+    });
+    Some(match causes.find_map(|cause| cause.downcast_ref::<rustls::Error>())? {
+        rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => "the broker's certificate is not from a trusted authority: is --ca or the secret that of another cluster?"
+            .to_owned(),
+        error @ rustls::Error::InvalidCertificate(_) => error.to_string(),
+        error => format!("TLS failed ({error}): is the broker still starting, or does it have no secret or certificate?"),
+    })
+}

@@ -1,0 +1,220 @@
+//! `POST /api/alerts/actions`: stores users' actions on alerts and rules, such as acknowledging or muting an alert.
+//!
+//! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the response
+//! is sent when a majority of the brokers has the record on disk.
+
+use aklight_common::Pattern;
+use aklight_common::topic::check_topic;
+use axum::Json;
+use axum::body::Bytes;
+use axum::http::HeaderMap;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{AuthenticatedStore, UnixMillis};
+use crate::body::{DoneResponse, read_json};
+use crate::problem::Problem;
+use crate::schemas::Severity;
+
+pub(crate) const TOPIC: &str = "actions/alerts";
+const KEY: &[u8] = b"alerts";
+
+/// The maximum length of an alert rule's name that consumers accept, in bytes.
+const RULE_BYTES_MAX: usize = 64;
+
+/// The user name stored with an action when authentication is off and the request names no user.
+const DEFAULT_USER: &str = "page";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum AlertAction {
+    Acknowledge,
+    Mute,
+    Unmute,
+    Test,
+    AddRule,
+    RemoveRule,
+}
+
+/// An action on alerts. With the field `ts` added, it is also the payload of the record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Action {
+    #[serde(skip_deserializing)]
+    ts: u64,
+    #[schema(inline)]
+    action: AlertAction,
+    /// The name of a rule, or `+` for all rules.
+    #[schema(example = "+")]
+    rule: String,
+    /// A pattern of the samples' topics.
+    #[schema(example = "metrics/#")]
+    r#match: String,
+    /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
+    #[serde(default = "default_user")]
+    by: String,
+    /// The end of a mute, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    until: Option<UnixMillis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// The condition of a rule that is added, as in `> 80`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fire: Option<String>,
+    /// How long the condition must hold, as in `5m`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    r#for: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Severity>)]
+    severity: Option<String>,
+}
+
+fn default_user() -> String {
+    DEFAULT_USER.to_owned()
+}
+
+impl Action {
+    fn check(&self) -> Result<(), Problem> {
+        self.check_rule()?;
+        if self.rule != "+"
+            && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
+        {
+            return Err(Problem::bad_request(
+                "rule must be the name of a rule, or + for all rules",
+            ));
+        }
+        Pattern::new(&self.r#match)
+            .map_err(|error| Problem::bad_request(format!("match is not a pattern: {error}")))?;
+        match (self.action, self.until) {
+            (AlertAction::Mute, None) => {
+                Err(Problem::bad_request("a mute needs an end: set until, in Unix milliseconds"))
+            }
+            (AlertAction::Mute, Some(UnixMillis(until))) if until <= self.ts => {
+                Err(Problem::bad_request("until is in the past"))
+            }
+            (AlertAction::Mute, Some(_)) | (_, None) => Ok(()),
+            (_, Some(_)) => Err(Problem::bad_request("until is only for mutes")),
+        }
+    }
+
+    /// Validates the fields of an alert rule from a form. Otherwise the user would not see the errors, because
+    /// consumers only log them.
+    fn check_rule(&self) -> Result<(), Problem> {
+        let Self { action, rule, fire, r#for, severity, .. } = self;
+        let Some(fire) = fire else {
+            return match (action, r#for, severity) {
+                (AlertAction::AddRule, ..) => {
+                    Err(Problem::bad_request("a rule needs a condition: set fire, as in > 80"))
+                }
+                (_, None, None) => Ok(()),
+                _ => {
+                    Err(Problem::bad_request("for and severity are only for rules that are added"))
+                }
+            };
+        };
+        if *action != AlertAction::AddRule {
+            return Err(Problem::bad_request("fire is only for rules that are added"));
+        }
+        if rule.len() > RULE_BYTES_MAX {
+            return Err(Problem::bad_request(format!(
+                "a rule's name has at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
+            )));
+        }
+        if rule == "+" {
+            return Err(Problem::bad_request("a rule that is added needs a name, not +"));
+        }
+        let mut operators = [">=", "<=", "==", "!=", ">", "<"].into_iter();
+        let number = operators.find_map(|operator| fire.trim_start().strip_prefix(operator));
+        if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
+            return Err(Problem::bad_request(
+                "fire must be a comparison with a number, as in > 80",
+            ));
+        }
+        let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
+        if !r#for.as_deref().is_none_or(is_duration) {
+            return Err(Problem::bad_request("for must be a duration above 0, as in 5m"));
+        }
+        if !matches!(severity.as_deref(), None | Some("info" | "warning" | "critical")) {
+            return Err(Problem::bad_request("severity must be info, warning or critical"));
+        }
+        Ok(())
+    }
+
+    fn summary(&self) -> String {
+        let verb = match self.action {
+            AlertAction::Acknowledge => "acknowledged",
+            AlertAction::Mute => "muted",
+            AlertAction::Unmute => "unmuted",
+            AlertAction::Test => "requested a test notification",
+            AlertAction::AddRule => "added",
+            AlertAction::RemoveRule => "removed",
+        };
+        let rule = if self.rule == "+" { "every rule" } else { &self.rule };
+        format!("{verb}: {rule} for {}", self.r#match)
+    }
+}
+
+/// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.
+///
+/// The action is stored as a record of `actions/alerts`.
+#[utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<DoneResponse>, Problem> {
+    let mut action: Action = read_json(&headers, &body)?;
+    action.ts = store.now_us() / 1000;
+    action.check()?;
+    let payload = serde_json::to_vec(&action).map_err(|e| Problem::bad_request(e.to_string()))?;
+    store.write(TOPIC, KEY, &payload).await?;
+    Ok(DoneResponse::json(action.summary()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(body: &str) -> Result<(), String> {
+        let mut action: Action = serde_json::from_str(body).map_err(|error| error.to_string())?;
+        action.ts = 1000;
+        action.check().map_err(|problem| problem.text)
+    }
+
+    #[test]
+    fn invalid_actions_are_rejected() {
+        assert_eq!(
+            check(r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#),
+            Ok(())
+        );
+        assert_eq!(check(r#"{"action":"mute","rule":"+","match":"a/b","until":1001}"#), Ok(()));
+        let rule = r#"{"action":"add_rule","rule":"a","match":"a/b","fire":"> 1.5","for":"5m"}"#;
+        assert_eq!(check(rule), Ok(()));
+        assert_eq!(check(r#"{"action":"remove_rule","rule":"a","match":"a/b"}"#), Ok(()));
+        for (invalid, expected) in [
+            (r#"{"action":"add_rule","rule":"a","match":"a"}"#, "set fire"),
+            (r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#, "needs a name"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"80"}"#, "comparison"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> many"}"#, "comparison"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"x"}"#, "duration"),
+            (r#"{"action":"mute","rule":"a","match":"a","until":2000,"fire":"> 1"}"#, "only for"),
+            (r#"{"action":"unmute","rule":"a","match":"a","for":"5m"}"#, "only for"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"=> 1"}"#, "comparison"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"0s"}"#, "above 0"),
+            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","severity":"x"}"#, "info"),
+            (r#"{"action":"shout","rule":"a","match":"a"}"#, "unknown variant"),
+            (r#"{"action":"mute","rule":"a","match":"a"}"#, "set until"),
+            (r#"{"action":"mute","rule":"a","match":"a","until":1000}"#, "in the past"),
+            (r#"{"action":"mute","rule":"a","match":"a","until":18446744073709551615}"#, "9999"),
+            (r#"{"action":"unmute","rule":"a","match":"a","until":2000}"#, "only for mutes"),
+            (r#"{"action":"unmute","rule":"a/b","match":"a"}"#, "rule must be"),
+            (r#"{"action":"unmute","rule":"a","match":"a#"}"#, "not a pattern"),
+            (r#"{"action":"unmute","rule":"a","match":"a","what":1}"#, "unknown field"),
+        ] {
+            let error = check(invalid).expect_err(invalid);
+            assert!(error.contains(expected), "{invalid}: {error}");
+        }
+    }
+}

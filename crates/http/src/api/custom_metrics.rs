@@ -1,0 +1,74 @@
+//! `POST /metrics/TOPIC`: stores a custom number that a script sends: `curl -d 42
+//! http://host:7070/metrics/shop/orders`.
+//!
+//! The body is a number, or the JSON object of a sample (`{"value":42,"unit":"orders"}`). It is stored under
+//! `metrics/TOPIC`, like a sample from a producer. If the body contains no time, this broker's time is added.
+
+use std::collections::BTreeMap;
+
+use aklight_common::topic::check_topic;
+use axum::body::Bytes;
+use axum::extract::Path;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::AuthenticatedStore;
+use crate::body::DoneResponse;
+use crate::problem::Problem;
+use crate::schemas::Sample;
+
+/// Stores a custom metric under `metrics/{topic}`.
+#[utoipa::path(post, path = "/metrics/{topic}", request_body = Sample,
+    params(("topic" = String, Path, description = "Levels with `/` between them", example = "shop/orders")),
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let topic = format!("metrics/{name}");
+    check_topic(topic.as_bytes()).map_err(|error| Problem::bad_request(error.to_string()))?;
+    store.authorize_write(&topic)?;
+    let (payload, value) = sample(&body, store.now_us() / 1000).ok_or_else(|| {
+        Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}")
+    })?;
+    store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
+    // The response ends with a line break, because users read it in a terminal.
+    let done = json!(*DoneResponse::json(format!("stored: {topic} is {value}")));
+    Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
+}
+
+/// Returns the payload for a request body, and its value. If the sample has no timestamp, it gets `now_ms`. The fields
+/// are copied as text, because parsing and printing a number may change its last digits.
+fn sample(body: &[u8], now_ms: u64) -> Option<(String, &str)> {
+    let body: &RawValue = serde_json::from_slice(body).ok()?;
+    let now = RawValue::from_string(now_ms.to_string()).ok()?;
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(body.get())
+        .unwrap_or_else(|_| BTreeMap::from([("value".to_owned(), body)]));
+    let value = fields.get("value").copied()?.get();
+    serde_json::from_str::<f64>(value).ok()?;
+    let ts = fields.remove("ts").unwrap_or(&now);
+    let others = serde_json::to_string(&fields).ok()?;
+    Some((format!("{{\"ts\":{ts},{}", &others[1..]), value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_or_an_object_with_a_value_is_a_sample() {
+        let read = |body: &str| {
+            let (payload, _) = sample(body.as_bytes(), 7)?;
+            serde_json::from_str::<serde_json::Value>(&payload).ok()
+        };
+        assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));
+        let input = r#"{"value":1.5,"unit":"orders","ts":3}"#;
+        assert_eq!(read(input), Some(json!({ "ts": 3, "value": 1.5, "unit": "orders" })));
+        for invalid in ["", "x", "[1]", "{}", r#"{"value":"1"}"#, "1e999", "value=42"] {
+            assert_eq!(read(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! `POST /api/forget`: hides a host or a consumer that was permanently removed, and ends its alerts.
+//!
+//! The request is stored as a record. It stays in effect until the host or consumer sends data again. `aklight
+//! forget` stores the same record.
+
+use aklight_common::Pattern;
+use aklight_protocol::wire::command::check_client_id;
+use aklight_store::{ClusterChange, StoreError};
+use axum::Json;
+use axum::body::Bytes;
+use axum::http::HeaderMap;
+use serde::Deserialize;
+use serde_json::json;
+use utoipa::ToSchema;
+
+use super::AuthenticatedStore;
+use crate::body::{DoneResponse, read_json};
+use crate::problem::Problem;
+
+/// Either `{"producer": "…"}` or `{"consumer": "…"}`.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+enum Forget {
+    /// A host, by the name of its producer.
+    Producer(String),
+    /// A consumer.
+    Consumer(String),
+}
+
+/// Hides a host or a consumer that has stopped, until it sends again.
+///
+/// The request is stored as a record of `info/docker/{producer}` or `consumers/{consumer}`.
+#[utoipa::path(post, path = "/api/forget", request_body = Forget,
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The consumer cannot be forgotten now")))]
+pub(crate) async fn handler(
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<DoneResponse>, Problem> {
+    let forget: Forget = read_json(&headers, &body)?;
+    let (Forget::Producer(name) | Forget::Consumer(name)) = &forget;
+    check_client_id(name.as_bytes())
+        .map_err(|rule| Problem::bad_request(format!("'{name}' is not a valid name: {rule}")))?;
+    let ts = store.now_us() / 1000;
+    let (topic, key, tombstone, pattern) = match &forget {
+        Forget::Producer(name) => (
+            format!("info/docker/{name}"),
+            name.clone(),
+            json!({ "ts": ts, "value": 0, "unit": "present" }),
+            format!("metrics/docker/{name}/+"),
+        ),
+        Forget::Consumer(name) => (
+            format!("consumers/{name}"),
+            format!("consumers/{name}"),
+            json!({ "ts": ts, "value": 0, "unit": "consumer", "state": "forgotten" }),
+            format!("consumers/{name}"),
+        ),
+    };
+    // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
+    store.authorize_write(&topic)?;
+    if let Forget::Consumer(name) = &forget {
+        match store.change_cluster(ClusterChange::DeleteConsumer(name.clone())).await {
+            // It is not an error if the consumer has no stored positions.
+            Ok(_) | Err(StoreError::NoConsumer(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // The new record states that the host or consumer is gone, so it must come after that sender's last record.
+    // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
+    let pattern =
+        Pattern::new(&pattern).map_err(|error| Problem::bad_request(error.to_string()))?;
+    store.write_after(&pattern, &topic, key.as_bytes(), tombstone.to_string().as_bytes()).await?;
+    Ok(DoneResponse::json(format!("forgotten: {name}")))
+}

@@ -1,0 +1,114 @@
+//! `GET /api/history?match=PATTERN&from=MS&to=MS&points=N&fields=value,…&behind=MS`: returns the values of
+//! the matching topics over a time range, reduced to `points` steps.
+//!
+//! The timestamps of the values may come from a clock other than the broker's. `behind` is the number of
+//! milliseconds by which that clock lags the broker's clock. The store's module `history` decides which
+//! records are read.
+
+use aklight_store::history;
+use axum::extract::{ConnectInfo, State};
+use axum::response::Response;
+use serde::Deserialize;
+use serde_json::json;
+use utoipa::IntoParams;
+
+use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::schemas::History;
+
+/// The length of the time range in milliseconds, if the request does not contain `from`.
+const SPAN_MS: u64 = 5 * 60_000;
+
+/// The default number of time steps in a response. It is about the width of a chart in pixels. The value lets a chart
+/// of 24 hours use steps of five minutes: 288 steps, plus one because the chart may begin in the middle of a step.
+const POINTS_DEFAULT: u64 = 289;
+const POINTS_MAX: u64 = 1000;
+
+/// The maximum number of time series in a response. A response has one series for each combination of topic and field.
+const SERIES_MAX: usize = 2000;
+const FIELDS_MAX: usize = 16;
+
+/// The maximum total number of time steps in all series of a response. A response at this limit takes about ten
+/// megabytes, both in memory and as JSON.
+const STEPS_MAX: u64 = 200_000;
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct HistoryQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
+    r#match: Patterns,
+    /// The beginning, in Unix milliseconds. The default is five minutes before the end.
+    #[param(value_type = Option<u64>)]
+    from: Option<UnixMillis>,
+    /// The end, in Unix milliseconds. The default is now.
+    #[param(value_type = Option<u64>)]
+    to: Option<UnixMillis>,
+    /// The maximum number of steps.
+    #[param(minimum = 1, maximum = 1000, default = 289)]
+    points: Option<u64>,
+    /// At most 16 fields of the payload, with commas between them.
+    #[param(default = "value")]
+    fields: Option<String>,
+    /// How many milliseconds the clock of the records' times is behind the broker's clock. Negative if it is ahead.
+    #[param(default = 0)]
+    behind: Option<i64>,
+}
+
+/// Returns values over time, reduced to steps.
+///
+/// Up to 15 minutes are read from samples. A longer range is read from the longest rollup that is no longer than a
+/// step: a minute, five minutes, or an hour (`rollup/30d`). Steps are whole multiples of the rollup, and begin where
+/// it does. Hours are kept for 30 days, and everything else as long as the log.
+#[utoipa::path(get, path = "/api/history", params(HistoryQuery),
+    responses((status = 200, description = "A series for each topic and field", body = History)))]
+pub(crate) async fn handler(
+    State(api): State<ApiLimits>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    params: QueryResult<HistoryQuery>,
+) -> Result<Response, Problem> {
+    let query = parameters(params)?;
+    let now_ms = store.now_us() / 1000;
+    let to = query.to.map_or(now_ms, |UnixMillis(ms)| ms);
+    let from = query.from.map_or(to.saturating_sub(SPAN_MS), |UnixMillis(ms)| ms);
+    if from >= to {
+        return Err(Problem::bad_request(format!("from ({from}) must be before to ({to})")));
+    }
+    let points = query.points.unwrap_or(POINTS_DEFAULT);
+    if !(1..=POINTS_MAX).contains(&points) {
+        return Err(Problem::bad_request(format!(
+            "points must be a number from 1 to {POINTS_MAX}"
+        )));
+    }
+    let fields = query.fields.as_deref().unwrap_or("value");
+    let fields: Vec<_> = fields.split(',').map(str::to_owned).collect();
+    if fields.len() > FIELDS_MAX {
+        return Err(Problem::bad_request(format!("at most {FIELDS_MAX} fields at once")));
+    }
+    let Patterns(patterns) = query.r#match;
+    let behind_ms = query.behind.unwrap_or_default();
+    let read = api.read(store, &conn, move |store, _| {
+        let series_count = store.history_series_count(&patterns, from)? * fields.len();
+        if series_count > SERIES_MAX {
+            return Err(Problem::bad_request(format!(
+                "this request selects {series_count} series, but the limit is {SERIES_MAX}: use a narrower pattern, or fewer fields"
+            )));
+        }
+        let points = points.min(STEPS_MAX / (series_count as u64).max(1));
+        let grid = store.history_grid(&patterns, from..to, points)?;
+        let history::TimeGrid { from_ms, to_ms, step_ms } = grid;
+        let series =
+            store.history(&history::HistoryQuery { patterns, fields, grid, clock_offset_ms: behind_ms })?;
+        let head = json!({"now": now_ms, "from": from_ms, "to": to_ms, "step": step_ms});
+        let mut out = head.to_string().into_bytes();
+        out.pop();
+        out.extend_from_slice(b",\"series\":[");
+        series.iter().for_each(|series| series.put_json(&mut out));
+        out.extend_from_slice(b"]}");
+        Ok(out)
+    });
+    read.await
+}

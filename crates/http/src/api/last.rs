@@ -1,0 +1,136 @@
+//! `GET /api/last?match=PATTERN&except=PATTERN&from=MS&limit=N&where=FIELD=TEXT`: returns the newest record
+//! of each topic, sorted by the names of the topics.
+//!
+//! With `from`, only topics that have a record since that time are returned. With `where`, a record is
+//! returned only if the field FIELD of its payload holds TEXT. For example, `state=firing` finds all alerts
+//! that are firing, however old they are. If the records exceed `limit` or the maximum size of a response, only
+//! the most recent ones are returned. `left_out` is then the number of omitted records.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use aklight_common::record::Record;
+use axum::extract::{ConnectInfo, State};
+use axum::response::Response;
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::IntoParams;
+
+use super::record_json::{Page, RecordList};
+use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::schemas::Records;
+
+/// The newest records are read from the store for this many topics at a time.
+const TOPICS_PER_READ: usize = 1000;
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct LastQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
+    r#match: Patterns,
+    /// Only topics that have a record since this time, in Unix milliseconds.
+    #[param(value_type = Option<u64>)]
+    from: Option<UnixMillis>,
+    /// The maximum number of topics that match the other parameters. Those with the newest records are returned.
+    limit: Option<usize>,
+    /// Only records whose payload has a text in a field, as in `state=firing`.
+    #[param(value_type = Option<String>)]
+    r#where: Option<FieldFilter>,
+    /// Words with spaces between them. Each must occur in the topic or the payload, in any case of letters. With this
+    /// parameter, `limit` keeps the first topics by name.
+    search: Option<String>,
+    /// Patterns of topics to leave out.
+    #[param(value_type = Option<String>)]
+    except: Option<Patterns>,
+}
+
+/// The condition `where=FIELD=TEXT`: a field of the payload, and the text that the field must hold.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+struct FieldFilter {
+    field: String,
+    text: String,
+}
+
+impl TryFrom<String> for FieldFilter {
+    type Error = &'static str;
+
+    fn try_from(condition: String) -> Result<Self, Self::Error> {
+        let (field, text) =
+            condition.split_once('=').ok_or("where must be a field, = and a text")?;
+        Ok(Self { field: field.to_owned(), text: text.to_owned() })
+    }
+}
+
+impl FieldFilter {
+    fn matches(&self, payload: &[u8]) -> bool {
+        let payload: Option<Value> = serde_json::from_slice(payload).ok();
+        payload.is_some_and(|payload| payload[&self.field] == self.text.as_str())
+    }
+}
+
+/// Whether each of the lowercase `words` occurs in the topic or the payload.
+fn has_words(record: &Record<'_>, words: &str) -> bool {
+    words.is_empty() || {
+        let text =
+            format!("{} {}", record.topic, String::from_utf8_lossy(record.payload)).to_lowercase();
+        words.split_whitespace().all(|word| text.contains(word))
+    }
+}
+
+/// Returns the newest record of each topic, ordered by topic.
+#[utoipa::path(get, path = "/api/last", params(LastQuery),
+    responses((status = 200, description = "The records", body = Records)))]
+pub(crate) async fn handler(
+    State(api): State<ApiLimits>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    params: QueryResult<LastQuery>,
+) -> Result<Response, Problem> {
+    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } =
+        parameters(params)?;
+    let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
+    let read = api.read(store, &conn, move |store, cancelled| {
+        let mut all = store.latest(&patterns)?;
+        let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
+        all.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
+        // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
+        // been idle for longest.
+        if search.is_none() {
+            all.sort_unstable_by_key(|newest| Reverse(newest.time_us));
+        }
+        let words = search.as_deref().unwrap_or_default().to_lowercase();
+        let is_filtered = r#where.is_some() || !words.is_empty();
+        // The key of a record is the index of its topic in `all`.
+        let (mut page, mut matching) = (Page::new(limit.unwrap_or(usize::MAX)), 0);
+        for (start, chunk) in (0..).step_by(TOPICS_PER_READ).zip(all.chunks(TOPICS_PER_READ)) {
+            if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
+                matching += chunk.len();
+                continue;
+            }
+            let indexes: HashMap<_, usize> =
+                chunk.iter().map(|it| it.topic.as_str()).zip(start..).collect();
+            let mut add = |_, _, record: &Record<'_>| {
+                if let Some(index) = indexes.get(record.topic)
+                    && !cancelled.is_cancelled()
+                    && r#where.as_ref().is_none_or(|it| it.matches(record.payload))
+                    && has_words(record, &words)
+                {
+                    matching += 1;
+                    page.add(*index, record);
+                }
+            };
+            store.read_latest(chunk, &mut add)?;
+        }
+        let (mut listing, mut records) = (RecordList::default(), page.into_json(matching));
+        listing.add_omitted(matching - records.len());
+        records.sort_unstable_by_key(|(index, _)| &all[*index].topic);
+        records.into_iter().for_each(|(_, json)| listing.push_json(&json));
+        Ok(listing.into_response_body(store.now_us() / 1000))
+    });
+    read.await
+}

@@ -1,0 +1,181 @@
+//! Serves the records over HTTP, as JSON. The web UI uses this interface, and scripts can use it too.
+//!
+//! - `GET /api/last`: the newest record of each topic (`last`)
+//! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
+//! - `GET /api/records`: records of a time range, the newest first (`records`)
+//! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
+//! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`)
+//! - `POST /api/forget`: hide a host that was permanently removed (`forget`)
+//! - `POST /metrics/TOPIC`: store a value of a custom metric (`custom_metrics`)
+//!
+//! `match` takes one or more patterns, separated by `|`. A pattern cannot contain this character.
+//!
+//! A request may take a tenth of a second of processor time, but the broker's own work has priority. So
+//! records are read on separate threads, and only a few requests read at once.
+
+pub(super) mod actions;
+pub(super) mod custom_metrics;
+pub(super) mod forget;
+pub(super) mod history;
+pub(super) mod last;
+pub(super) mod live;
+mod record_json;
+pub(super) mod records;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::Pattern;
+use aklight_common::clock::SharedClock;
+use aklight_net::account_semaphore::AccountSemaphore;
+use aklight_net::connection_limit::ConnectionLimiter;
+use aklight_net::response_budget::ResponseBudget;
+use aklight_store::StoreHandle;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{FromRef, Query};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::limits::{ConnectionContext, STREAMS_MAX};
+use super::problem::Problem;
+use super::{AuthenticatedStore, SharedState};
+
+/// The maximum number of requests that read the log at the same time. If there were more, users who reload a page
+/// would slow down producers.
+const CONCURRENT_READS_MAX: usize = 3;
+
+/// How many of these requests one account may have, so that its slow queries do not block other accounts.
+const ACCOUNT_READS_MAX: usize = CONCURRENT_READS_MAX - 1;
+
+/// The maximum number of patterns in a request. The tree of topics is searched once for each pattern.
+const PATTERNS_MAX: usize = 16;
+
+/// The maximum size of the records in a response, in bytes. This is enough for some thousand topics with samples of the
+/// usual size.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
+/// yet, and on open event streams.
+#[derive(Clone)]
+pub(crate) struct ApiLimits {
+    reads: Arc<AccountSemaphore>,
+    pub(super) response_budget: Arc<ResponseBudget>,
+    streams: Arc<ConnectionLimiter>,
+}
+
+/// The parameters of a query, or the reason why they cannot be read.
+type QueryResult<T> = Result<Query<T>, QueryRejection>;
+
+impl FromRef<SharedState> for ApiLimits {
+    fn from_ref(state: &SharedState) -> Self {
+        state.api.clone()
+    }
+}
+
+impl ApiLimits {
+    pub(super) fn new(clock: SharedClock) -> Self {
+        let streams = ConnectionLimiter::new(STREAMS_MAX, Duration::ZERO, clock);
+        let reads = Arc::new(AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX));
+        Self { reads, response_budget: Arc::default(), streams }
+    }
+
+    /// Responds with the JSON that `read` returns. `read` runs on a thread of its own, and sees all records that were
+    /// acknowledged before the request. Its token is cancelled when the client leaves, and it should then return early.
+    pub(super) async fn read<F>(
+        &self,
+        store: StoreHandle,
+        conn: &ConnectionContext,
+        read: F,
+    ) -> Result<Response, Problem>
+    where
+        F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
+    {
+        store.read_barrier(None).await;
+        let permit = self.reads.acquire(store.principal().name()).await;
+        // This future is dropped when the connection ends.
+        let cancelled = CancellationToken::new();
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let task = tokio::task::spawn_blocking(move || {
+            // The permit is held until the read has ended, even if the client no longer waits for the response.
+            let _permit = permit;
+            read(&store, &cancelled)
+        });
+        let bytes =
+            task.await.map_err(|_| Problem::unavailable("this broker is shutting down"))??;
+        let body = self.response_budget.track(bytes.into(), conn.permit());
+        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    }
+}
+
+/// Returns the query parameters, or an error that says why they are invalid.
+fn parameters<T>(params: QueryResult<T>) -> Result<T, Problem> {
+    params
+        .map(|Query(params)| params)
+        .map_err(|rejection| Problem::bad_request(rejection.body_text()))
+}
+
+/// A time in a request, in Unix milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u64")]
+struct UnixMillis(u64);
+
+/// The latest time that is accepted: the end of the year 9999. Every time up to this limit can be written as a date
+/// and converted to microseconds.
+const UNIX_MILLIS_MAX: u64 = 253_402_300_799_999;
+
+impl TryFrom<u64> for UnixMillis {
+    type Error = String;
+
+    fn try_from(ms: u64) -> Result<Self, String> {
+        if ms > UNIX_MILLIS_MAX {
+            return Err(format!(
+                "{ms} is not a valid time: times are Unix milliseconds, at most {UNIX_MILLIS_MAX}, the end of the year 9999"
+            ));
+        }
+        Ok(Self(ms))
+    }
+}
+
+/// The topic patterns of a query parameter such as `match`, in which they are separated by `|`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "String")]
+struct Patterns(Vec<Pattern>);
+
+impl TryFrom<String> for Patterns {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let patterns = text.split('|').map(|pattern| {
+            Pattern::new(pattern).map_err(|error| format!("'{pattern}' is not a pattern: {error}"))
+        });
+        let patterns: Vec<_> = patterns.take(PATTERNS_MAX + 1).collect::<Result<_, _>>()?;
+        if patterns.len() > PATTERNS_MAX {
+            return Err(format!("at most {PATTERNS_MAX} patterns at once"));
+        }
+        Ok(Self(patterns))
+    }
+}
+
+impl Patterns {
+    fn matches(&self, topic: &str) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_separated_by_pipes() {
+        let read = |text: &str| Patterns::try_from(text.to_owned());
+        let both = read("metrics/+/cpu|alerts/#").expect("two patterns");
+        assert!(both.matches("metrics/web/cpu") && both.matches("alerts/x/y"));
+        assert!(!both.matches("metrics/web/memory"));
+        for invalid in ["", "a||b", "a#", &["a"; PATTERNS_MAX + 1].join("|")] {
+            assert!(read(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! `GET /api/records?match=PATTERN&from=MS&to=MS&limit=N&before=POSITION`: returns the records of a time range,
+//! the newest first.
+//!
+//! If there may be older records, `"next"` is the position of the last record in the response. To get the older
+//! records, send this position as `before`.
+//!
+//! The log can only be read forwards, but the newest records are at its end. So the log is read in time windows, from
+//! the end backwards. Each window is four times as long as the one before. The search stops when there are enough
+//! records, or the whole time range was read.
+//!
+//! One request may read only a limited amount of data. If this limit is reached within a window, the newest records of
+//! that window are missing, and the response contains `"whole": false`. Normally the incomplete window is then omitted,
+//! and the next request reads it again. But if the newer windows had no matching records, the response contains the
+//! records read from the incomplete window.
+
+use std::cmp::Reverse;
+
+use aklight_common::record::Record;
+use aklight_common::{Offset, PartitionId};
+use aklight_store::StoreHandle;
+use axum::extract::{ConnectInfo, State};
+use axum::response::Response;
+use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
+use utoipa::IntoParams;
+
+use super::record_json::{Page, RecordList};
+use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, UnixMillis, parameters};
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::schemas::Records;
+
+/// The maximum number of records in a response. A request without `limit` gets at most `LIMIT_DEFAULT` records.
+const LIMIT_MAX: usize = 1000;
+const LIMIT_DEFAULT: usize = 100;
+
+/// The log is searched backwards from its end, one time range after another. `FIRST_WINDOW_US` is the length of the
+/// first range in microseconds. Each further range is `WINDOW_GROWTH` times as long as the previous one.
+const FIRST_WINDOW_US: u64 = 5 * 1_000_000;
+const WINDOW_GROWTH: u64 = 4;
+
+/// How far back a request without `from` reads, in microseconds: one day.
+const DEFAULT_LOOKBACK_US: u64 = 24 * 3600 * 1_000_000;
+
+/// The maximum number of bytes of the log that one request may read in each partition. This takes about a quarter of a
+/// second.
+const READ_BYTES_MAX: usize = 64 << 20;
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RecordsQuery {
+    /// Patterns of topics, with `|` between them. `+` stands for one level, and `#` for all further levels.
+    #[param(value_type = String, example = "metrics/#")]
+    r#match: Patterns,
+    /// The beginning, in Unix milliseconds. The default is a day before the end.
+    #[param(value_type = Option<u64>)]
+    from: Option<UnixMillis>,
+    /// The end, in Unix milliseconds. The default is now.
+    #[param(value_type = Option<u64>)]
+    to: Option<UnixMillis>,
+    /// The maximum number of records.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<usize>,
+    /// Only records that are older than this position, which is the value of `next` in another response.
+    #[param(value_type = Option<String>)]
+    before: Option<RecordPosition>,
+}
+
+/// The sort key of a record. Records are ordered by time. Many records can have the same time, so ties are
+/// broken by partition and offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+struct RecordPosition {
+    time_us: u64,
+    partition: u32,
+    offset: u64,
+}
+
+impl TryFrom<String> for RecordPosition {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let read = |text: &str| {
+            let mut numbers = text.split('-').map(|number| number.parse::<u64>().ok());
+            let time_us = numbers.next()??;
+            let partition = u32::try_from(numbers.next()??).ok()?;
+            let offset = numbers.next()??;
+            numbers.next().is_none().then_some(Self { time_us, partition, offset })
+        };
+        read(&text).ok_or("before must be the value of next from an earlier response")
+    }
+}
+
+/// Returns the records of a time range, the newest first.
+#[utoipa::path(get, path = "/api/records", params(RecordsQuery),
+    responses((status = 200, description = "The records", body = Records)))]
+pub(crate) async fn handler(
+    State(api): State<ApiLimits>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    params: QueryResult<RecordsQuery>,
+) -> Result<Response, Problem> {
+    let query = parameters(params)?;
+    if !query.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
+        return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
+    }
+    api.read(store, &conn, move |store, cancelled| read(store, &query, cancelled)).await
+}
+
+fn read(
+    store: &StoreHandle,
+    query: &RecordsQuery,
+    cancelled: &CancellationToken,
+) -> Result<Vec<u8>, Problem> {
+    let now_us = store.now_us();
+    let to = query.to.map_or(u64::MAX, |UnixMillis(ms)| ms * 1000);
+    let before = query.before;
+    let to = before.map_or(to, |before| to.min(before.time_us.saturating_add(1)));
+    let from = query.from.map(|UnixMillis(ms)| ms * 1000);
+    let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US));
+    let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
+    let mut spans = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
+    let (mut end, mut length) = (to, FIRST_WINDOW_US);
+    let (mut page, mut found) = (Page::new(limit), 0);
+    let mut is_complete = true;
+    while end > from && found < limit && is_complete {
+        let start = end.min(now_us).saturating_sub(length).max(from);
+        let mut in_window = 0;
+        let mut add = |PartitionId(partition), Offset(offset), record: &Record<'_>| {
+            let position = RecordPosition { time_us: record.time_us, partition, offset };
+            if before.is_none_or(|before| position < before) && !cancelled.is_cancelled() {
+                in_window += 1;
+                page.add(Reverse(position), record);
+            }
+        };
+        is_complete &= spans.read(&(start..end), &mut add)?;
+        if !is_complete && found > 0 {
+            break;
+        }
+        found = limit.min(found + in_window);
+        (end, length) = (start, length.saturating_mul(WINDOW_GROWTH));
+    }
+    // The records of an incomplete window are the oldest ones, and `found` does not count them.
+    let (mut listing, records) = (RecordList::default(), page.into_json(found));
+    records.iter().for_each(|(_, json)| listing.push_json(json));
+    listing.add_omitted(found - records.len());
+    let has_more = !is_complete || found == limit || listing.omitted > 0;
+    let mut response = listing.into_response_body(now_us / 1000);
+    response.pop();
+    let last = records.last().filter(|_| has_more);
+    let next = last.map_or("null".to_owned(), |(Reverse(position), _)| {
+        format!("\"{}-{}-{}\"", position.time_us, position.partition, position.offset)
+    });
+    response.extend_from_slice(format!(",\"whole\":{is_complete},\"next\":{next}}}").as_bytes());
+    Ok(response)
+}

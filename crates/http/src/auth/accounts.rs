@@ -1,0 +1,292 @@
+//! Creates, shows, changes and deletes users and keys, and makes login links.
+//!
+//! Responses describe an account with [`AccountResponse`]. They never contain the stored account, which holds the
+//! password's hash.
+
+use aklight_auth::{Account, AccountEdit, AccountKind, AccountLimits, Grant, LINK_SECONDS, ROOT};
+use aklight_store::StoreHandle;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{ConnectInfo, Path, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::body::{DoneResponse, read_json, read_secret_json};
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::schemas::{Kind, Limits, Permissions};
+use crate::{AuthenticatedStore, SharedState};
+
+/// The role of a user who is registered without permissions.
+const DEFAULT_ROLE: &str = "viewer";
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewUser {
+    #[schema(example = "ada")]
+    username: String,
+    #[schema(min_length = 8, max_length = 256)]
+    password: Option<String>,
+    #[schema(value_type = Option<Permissions>)]
+    rights: Option<Vec<String>>,
+    #[schema(value_type = Option<Limits>)]
+    limits: Option<AccountLimits>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewKey {
+    #[schema(example = "shop")]
+    id: String,
+    #[schema(value_type = Permissions)]
+    rights: Vec<Grant>,
+    #[schema(value_type = Option<Limits>)]
+    limits: Option<AccountLimits>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct AccountUpdate {
+    /// Only for a user.
+    #[schema(min_length = 8, max_length = 256)]
+    password: Option<String>,
+    #[schema(value_type = Option<Permissions>)]
+    rights: Option<Vec<String>>,
+    #[schema(value_type = Option<Limits>)]
+    limits: Option<AccountLimits>,
+    /// Ends a user's sessions, tokens and links, or gives a key a new secret.
+    #[serde(default)]
+    renew: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewLink {
+    /// The user. The default is the current user.
+    username: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct LoginLink {
+    link: String,
+    /// The seconds for which the link is valid.
+    expires_in: u64,
+}
+
+/// A user or a key.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Account)]
+pub(crate) struct AccountResponse {
+    name: String,
+    #[schema(value_type = Kind, inline)]
+    kind: AccountKind,
+    #[schema(value_type = Permissions)]
+    rights: Vec<Grant>,
+    #[schema(value_type = Limits)]
+    limits: AccountLimits,
+    has_password: bool,
+    /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
+    built_in: bool,
+    /// Set if an administrator with limited permissions has created the account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    created_by: Option<String>,
+    /// Only of a user: the same as `name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    username: Option<String>,
+    /// Only of a key whose secret is shown: `id.secret`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+}
+
+/// Creates a user.
+///
+/// Without permissions, the user gets the role `viewer`. Without a password, the user logs in with links.
+#[utoipa::path(post, path = "/auth/register", request_body = NewUser,
+    responses((status = 201, description = "The user", body = AccountResponse),
+        (status = 409, description = "The name is taken, or no account can be created now")))]
+pub(crate) async fn register(
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
+    let NewUser { username, password, rights: permissions, limits } =
+        read_secret_json(&headers, &body, "username, and optionally password, rights and limits")?;
+    let permissions =
+        Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
+    let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: false };
+    let user = store.create_account(AccountKind::User, &username, edit).await?;
+    Ok((StatusCode::CREATED, Json(account_response(&user))))
+}
+
+/// Creates a key.
+#[utoipa::path(post, path = "/auth/keys", request_body = NewKey,
+    responses((status = 201, description = "The key, with its secret", body = AccountResponse),
+        (status = 409, description = "The name is taken, or no account can be created now")))]
+pub(crate) async fn create_key(
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
+    let NewKey { id, rights: permissions, limits } = read_json(&headers, &body)?;
+    let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
+    store.create_account(AccountKind::Key, &id, edit).await?;
+    let (account, key) = store.reveal_key(&id).await?;
+    Ok((StatusCode::CREATED, with_secret(&account, key)))
+}
+
+/// Lists the users that the current account manages.
+#[utoipa::path(get, path = "/auth/users",
+    responses((status = 200, description = "The users, ordered by name", body = Vec<AccountResponse>)))]
+pub(crate) async fn list_users(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Vec<AccountResponse>>, Problem> {
+    list(&store, AccountKind::User).await
+}
+
+/// Lists the keys that the current account manages, without their secrets.
+#[utoipa::path(get, path = "/auth/keys",
+    responses((status = 200, description = "The keys, ordered by id", body = Vec<AccountResponse>)))]
+pub(crate) async fn list_keys(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Vec<AccountResponse>>, Problem> {
+    list(&store, AccountKind::Key).await
+}
+
+async fn list(
+    store: &StoreHandle,
+    kind: AccountKind,
+) -> Result<Json<Vec<AccountResponse>>, Problem> {
+    Ok(Json(store.accounts(kind).await?.iter().map(|account| account_response(account)).collect()))
+}
+
+/// Shows a key with its secret. The audit log records this.
+#[utoipa::path(get, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+    responses((status = 200, description = "The key, with its secret", body = AccountResponse),
+        (status = 409, description = "The secret cannot be shown")))]
+pub(crate) async fn reveal_key(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(id): Path<String>,
+) -> Result<Json<AccountResponse>, Problem> {
+    let (account, key) = store.reveal_key(&id).await?;
+    Ok(with_secret(&account, key))
+}
+
+/// Changes a user.
+#[utoipa::path(patch, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
+    request_body = AccountUpdate,
+    responses((status = 200, description = "The user", body = AccountResponse),
+        (status = 409, description = "The account cannot be changed in this way, or not now")))]
+pub(crate) async fn edit_user(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<AccountResponse>, Problem> {
+    edit(&store, AccountKind::User, &name, &headers, &body).await
+}
+
+/// Changes a key.
+#[utoipa::path(patch, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+    request_body = AccountUpdate,
+    responses((status = 200, description = "The key, with its secret if it was renewed", body = AccountResponse),
+        (status = 409, description = "The account cannot be changed in this way, or not now")))]
+pub(crate) async fn edit_key(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<AccountResponse>, Problem> {
+    edit(&store, AccountKind::Key, &id, &headers, &body).await
+}
+
+async fn edit(
+    store: &StoreHandle,
+    kind: AccountKind,
+    name: &str,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<Json<AccountResponse>, Problem> {
+    let AccountUpdate { password, rights: permissions, limits, renew } =
+        read_secret_json(headers, body, "any of password, rights, limits and renew")?;
+    let permissions = permissions.as_deref().map(parse_grants).transpose()?;
+    let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: renew };
+    if renew && kind == AccountKind::Key {
+        let (account, key) = store.rotate_key(name, edit).await?;
+        return Ok(with_secret(&account, key));
+    }
+    Ok(Json(account_response(&store.edit_account(kind, name, edit).await?)))
+}
+
+/// Deletes a user.
+#[utoipa::path(delete, path = "/auth/users/{name}", params(("name" = String, Path, example = "ada")),
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The account cannot be deleted")))]
+pub(crate) async fn delete_user(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(name): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.delete_account(AccountKind::User, &name).await?;
+    Ok(DoneResponse::json(format!("deleted: the user {name}")))
+}
+
+/// Deletes a key.
+#[utoipa::path(delete, path = "/auth/keys/{id}", params(("id" = String, Path, example = "shop")),
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The account cannot be deleted")))]
+pub(crate) async fn delete_key(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(id): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.delete_account(AccountKind::Key, &id).await?;
+    Ok(DoneResponse::json(format!("deleted: the key {id}")))
+}
+
+/// Makes a link that logs a browser in, once and within an hour.
+#[utoipa::path(post, path = "/auth/links", request_body = NewLink,
+    responses((status = 200, description = "The link", body = LoginLink),
+        (status = 404, description = "There is no such user"),
+        (status = 409, description = "No link can be made")))]
+pub(crate) async fn link(
+    State(state): State<SharedState>,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<LoginLink>, Problem> {
+    let NewLink { username } = read_json(&headers, &body)?;
+    let name = username.as_deref().or(store.principal().account_name()).unwrap_or(ROOT);
+    let url = state.config.public_url.clone().unwrap_or_else(|| {
+        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+        // The link uses https only if TLS is required or the user has supplied a certificate. This request may use TLS
+        // in other cases too, but a browser does not trust the cluster's own certificate authority.
+        let is_for_browsers = state.config.requires_tls || state.config.has_own_certificate;
+        let scheme = if conn.is_tls && is_for_browsers { "https" } else { "http" };
+        format!("{scheme}://{}", host.unwrap_or("localhost"))
+    });
+    Ok(Json(LoginLink { link: store.login_link(name, &url).await?, expires_in: LINK_SECONDS }))
+}
+
+/// Parses the permissions in a request. They are parsed separately from the JSON, so that the error can name the
+/// invalid one.
+fn parse_grants(permissions: &[String]) -> Result<Vec<Grant>, Problem> {
+    Ok(permissions.iter().map(|permission| permission.parse()).collect::<Result<_, _>>()?)
+}
+
+fn with_secret(account: &Account, key: String) -> Json<AccountResponse> {
+    Json(AccountResponse { key: Some(key), ..account_response(account) })
+}
+
+fn account_response(account: &Account) -> AccountResponse {
+    AccountResponse {
+        name: account.name.clone(),
+        kind: account.kind,
+        rights: account.grants.clone(),
+        limits: account.limits,
+        has_password: account.has_password(),
+        built_in: account.is_built_in(),
+        created_by: account.created_by.clone(),
+        username: (account.kind == AccountKind::User).then(|| account.name.clone()),
+        key: None,
+    }
+}

@@ -1,0 +1,87 @@
+//! Returns the current account, and lists and ends sessions.
+
+use aklight_auth::{Grant, Principal, Session};
+use axum::Json;
+use axum::extract::{ConnectInfo, Extension, Path, State};
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::body::DoneResponse;
+use crate::credential::set_cookie;
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState, schemas};
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct CurrentAccount {
+    name: String,
+    #[schema(value_type = schemas::Permissions)]
+    rights: Vec<Grant>,
+    /// True for root, and when authentication is off.
+    unlimited: bool,
+    /// Whether the broker serves clients without a login.
+    open: bool,
+    /// Whether the broker was started with `--insecure`.
+    insecure: bool,
+    /// The id of the current session, if any.
+    session: Option<String>,
+}
+
+/// Returns the current account.
+#[utoipa::path(get, path = "/auth/me",
+    responses((status = 200, description = "The current account", body = CurrentAccount)))]
+pub(crate) async fn me(
+    State(state): State<SharedState>,
+    Extension(principal): Extension<Principal>,
+) -> Result<Json<CurrentAccount>, Problem> {
+    Ok(Json(CurrentAccount {
+        name: principal.name().to_owned(),
+        rights: principal.account()?.map(|account| account.grants.clone()).unwrap_or_default(),
+        unlimited: principal.acl()?.is_unlimited(),
+        open: state.authenticator.allows_anonymous(),
+        insecure: state.config.is_insecure,
+        session: principal.session().map(str::to_owned),
+    }))
+}
+
+/// Ends the current session, and removes its cookie.
+#[utoipa::path(post, path = "/auth/logout",
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn log_out(
+    State(state): State<SharedState>,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let text = match store.principal().session() {
+        Some(id) => store.end_session(id).await.map(|()| "logged out")?,
+        None => "there is no session to end: a key or a token stays valid",
+    };
+    Ok((
+        set_cookie(state.store()?, &headers, None, state.is_https(&conn)),
+        DoneResponse::json(text),
+    )
+        .into_response())
+}
+
+/// Lists the current account's sessions. With the permission `admin #`, lists all sessions.
+#[utoipa::path(get, path = "/auth/sessions",
+    responses((status = 200, description = "The sessions, the oldest first", body = Vec<schemas::Session>)))]
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Vec<Session>>, Problem> {
+    Ok(Json(store.sessions().await?))
+}
+
+/// Ends a session.
+#[utoipa::path(delete, path = "/auth/sessions/{id}", params(("id" = String, Path)),
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn end(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(id): Path<String>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.end_session(&id).await?;
+    Ok(DoneResponse::json("the session is ended"))
+}

@@ -1,0 +1,39 @@
+//! The settings of the HTTP server.
+
+use clap::ValueEnum;
+
+/// The settings of HTTP.
+#[derive(Debug, Clone, Default)]
+pub struct HttpConfig {
+    /// Additional host names under which this broker accepts HTTP requests: `--http-hosts`, and the host of
+    /// `--public-url`.
+    pub hosts: Vec<String>,
+    /// How the command line tool is started for this broker (`--cli-command`).
+    pub cli_command: String,
+    /// The naming scheme for the metrics of containers.
+    pub metric_names: MetricNames,
+    /// The maximum number of time series that OTLP and remote write may create (`--max-series`).
+    pub series_max: usize,
+    /// The maximum number of time series with the same `job` and `instance` labels (`--max-source-series`).
+    pub source_series_max: usize,
+    /// The external URL of the web UI (`--public-url`).
+    pub public_url: Option<String>,
+    /// Whether the broker runs with `--insecure`.
+    pub is_insecure: bool,
+    /// Whether plain text is refused (`--tls required`).
+    pub requires_tls: bool,
+    /// Whether the user has supplied a certificate (`--tls-cert`).
+    pub has_own_certificate: bool,
+    /// Whether `/readyz` requires a working consumer even if none is known (`--expect-consumer`).
+    pub expects_consumer: bool,
+}
+
+/// Which names `/metrics` uses for container metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum MetricNames {
+    /// OpenTelemetry's names: container_cpu_usage, container_memory_usage_bytes, …
+    #[default]
+    Otel,
+    /// cAdvisor's names: container_cpu_usage_seconds_total, …, for dashboards made for it
+    Cadvisor,
+}

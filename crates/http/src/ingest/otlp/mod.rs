@@ -1,0 +1,117 @@
+//! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
+//!
+//! `messages` defines the message types, `names` converts metric names to those of Prometheus, and `series` turns
+//! points into samples. The response has the encoding of the request.
+
+mod messages;
+mod names;
+mod series;
+
+use std::io::Read;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use flate2::read::MultiGzDecoder;
+use messages::{ExportRequest, ExportResponse, PartialSuccess, Status};
+use prost::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, header, too_large};
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState};
+
+const PROTOBUF: &str = "application/x-protobuf";
+
+/// Stores metrics that OpenTelemetry sends by OTLP/HTTP.
+///
+/// The body is an `ExportMetricsServiceRequest`, and may be compressed with gzip. If some points are rejected, the
+/// others are stored, and `partialSuccess` names them.
+#[utoipa::path(post, path = "/v1/metrics",
+    request_body(content((Object = "application/json", example = json!({"resourceMetrics": []})),
+        (String = "application/x-protobuf"))),
+    responses(
+        (status = 200, description = "An `ExportMetricsServiceResponse`",
+            content((Object = "application/json"), (String = "application/x-protobuf"))),
+        (status = 400, description = "The request is not valid",
+            content((Object = "application/json"), (String = "application/x-protobuf"))),
+        (status = 413, description = "The request is too large",
+            content((Object = "application/json"), (String = "application/x-protobuf")))))]
+pub(crate) async fn export(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+    let is_json = match header(&headers, &CONTENT_TYPE).split(';').next().unwrap_or_default().trim()
+    {
+        "application/json" => true,
+        PROTOBUF => false,
+        _ => return unsupported("send Content-Type: application/x-protobuf or application/json"),
+    };
+    let is_gzip = match header(&headers, &CONTENT_ENCODING) {
+        "gzip" => true,
+        "" | "identity" => false,
+        _ => return unsupported("compress the body with gzip, or not at all"),
+    };
+    let metric =
+        move |bytes: &[u8]| if is_json { from_json(bytes, "a metric") } else { decode(bytes) };
+    let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, metric, batch);
+    Ok(match super::store(state, store, add).await {
+        Ok(rejections) => {
+            let partial_success = (rejections.count() > 0).then(|| PartialSuccess {
+                rejected_data_points: rejections.count() as i64,
+                error_message: rejections.to_string(),
+            });
+            encode_response(&ExportResponse { partial_success }, is_json)
+        }
+        Err(problem) => {
+            let status = Status { message: problem.text.clone() };
+            problem.with_body(encode_response(&status, is_json))
+        }
+    })
+}
+
+fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportRequest, Problem> {
+    if is_gzip {
+        let mut plain = Vec::new();
+        let read = MultiGzDecoder::new(&body[..])
+            .take(DECODED_BYTES_MAX as u64 + 1)
+            .read_to_end(&mut plain);
+        read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
+        body = plain.into();
+    }
+    // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
+    // messages.
+    let messages = || memchr::memchr2_iter(b'{', b'[', &body).count();
+    if body.len() > DECODED_BYTES_MAX || (is_json && messages() > FIELDS_MAX) {
+        return Err(too_large());
+    }
+    if !is_json {
+        return decode_request(body);
+    }
+    let request: ExportRequest = from_json(&body, "the body")?;
+    // Unknown fields are ignored, so such a request would succeed and store nothing.
+    let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
+    if request.resource_metrics.is_empty() && has_snake_case() {
+        return Err(Problem::bad_request("write the names of fields as in resourceMetrics"));
+    }
+    Ok(request)
+}
+
+fn from_json<M: DeserializeOwned>(bytes: &[u8], subject: &str) -> Result<M, Problem> {
+    serde_json::from_slice(bytes)
+        .map_err(|error| Problem::bad_request(format!("{error} of {subject}")))
+}
+
+fn encode_response(message: &(impl Message + Serialize), is_json: bool) -> Response {
+    match is_json {
+        true => Json(message).into_response(),
+        false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),
+    }
+}

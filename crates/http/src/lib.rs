@@ -1,0 +1,309 @@
+//! The HTTP interface of a broker: health, metrics, events, the cluster, and the records, as JSON and in the web UI.
+//! Only this module uses axum.
+//!
+//! - `/livez`, `/readyz`, `/debug/events`: `health`
+//! - `/metrics`: `metrics`
+//! - `/v1/metrics`, `/api/v1/write`: metrics from OpenTelemetry and Prometheus: `ingest`
+//! - `/api/v1/…`: PromQL, for Grafana: `prometheus`. It shares the names of container metrics with `metrics`: `container_metrics`
+//! - `/cluster`, `/fault`: show and change the cluster: `cluster`
+//! - `/api/…`: records, and users' actions on alerts: `api`
+//! - `/messages/…`: topics and queues: `messages`
+//! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
+//! - `POST /`: the API of Amazon SQS: `sqs`
+//! - `/`, `/page/…`: the web UI: `page`
+//! - `/openapi.json`: the description of all of these, generated from the code: `routes`
+//! - `/docs`: that description in a browser: `docs`
+//!
+//! The table in `routes` lists every route and its access policy. `auth_layer` enforces the policy before a handler
+//! runs.
+// The futures of the store are nested more deeply than the default limit allows.
+#![recursion_limit = "256"]
+
+mod api;
+mod auth;
+mod auth_layer;
+mod body;
+mod cluster;
+mod config;
+mod container_metrics;
+mod credential;
+mod csrf;
+mod detached;
+mod docs;
+mod health;
+mod ingest;
+mod limits;
+mod messages;
+mod metrics;
+mod page;
+mod plaintext;
+mod problem;
+mod prometheus;
+mod routes;
+mod schemas;
+mod sqs;
+mod sse_wait;
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+
+use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
+use aklight_common::clock::SharedClock;
+use aklight_net::connection_limit::{ConnectionLimiter, ConnectionPermit};
+use aklight_net::response_budget::ResponseBudget;
+use aklight_net::tls::Acceptor;
+use aklight_store::events::EventLog;
+use aklight_store::{Store, StoreHandle, Telemetry};
+use api::ApiLimits;
+pub use auth_layer::RoutePolicy;
+use axum::Router;
+use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::Method;
+use axum::http::request::Parts;
+use axum::response::Response;
+pub use config::{HttpConfig, MetricNames};
+use csrf::OriginPolicy;
+use detached::Detached;
+use futures_util::FutureExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use ingest::IngestState;
+use limits::connection::{LimitedConnection, accept};
+pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
+use limits::{ConcurrencyLimits, ConnectionContext};
+use messages::stream::SseState;
+use metrics::MetricsState;
+use parking_lot::Mutex;
+use problem::Problem;
+pub use routes::{Route, routes};
+use sqs::SqsState;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
+/// before the store.
+pub type StoreCell = Arc<OnceLock<Arc<Store>>>;
+
+/// The state that all requests share.
+pub(crate) struct AppState {
+    store_cell: StoreCell,
+    authenticator: Arc<Authenticator>,
+    config: HttpConfig,
+    origin_policy: OriginPolicy,
+    /// The pool of connection permits for authenticated clients.
+    authenticated_pool: Arc<ConnectionLimiter>,
+    limits: ConcurrencyLimits,
+    events: Arc<EventLog>,
+    api: ApiLimits,
+    streams: SseState,
+    /// Limits the memory of responses that queue workers have not read yet. Shared by REST and SQS.
+    response_budget: Arc<ResponseBudget>,
+    metrics: MetricsState,
+    ingest: IngestState,
+    sqs: SqsState,
+}
+
+type SharedState = Arc<AppState>;
+
+impl AppState {
+    fn store(&self) -> Result<&Arc<Store>, Problem> {
+        self.store_cell.get().ok_or_else(Problem::starting)
+    }
+
+    /// Authenticates a client. While the store is starting, the authenticator uses the accounts that it knows so far.
+    async fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
+        match self.store_cell.get() {
+            Some(store) => store.authenticate(request).await,
+            None => self.authenticator.authenticate(request),
+        }
+    }
+
+    /// Whether the client's browser uses TLS, to this broker or to a proxy in front of it.
+    fn is_https(&self, conn: &ConnectionContext) -> bool {
+        conn.is_tls || self.config.public_url.as_ref().is_some_and(|url| url.starts_with("https:"))
+    }
+}
+
+/// A handle to the store that acts on behalf of the client of this request.
+pub(crate) struct AuthenticatedStore(StoreHandle);
+
+impl FromRequestParts<SharedState> for AuthenticatedStore {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, state: &SharedState) -> Result<Self, Problem> {
+        // Only the `auth_layer` middleware adds a `Principal` to the request. Public routes skip it, so they cannot
+        // reach the store.
+        let principal = request.extensions.get::<Principal>().cloned();
+        let principal =
+            principal.ok_or_else(|| Problem::forbidden("the request is not authenticated"))?;
+        Ok(Self(state.store()?.handle(principal)))
+    }
+}
+
+/// The state that all HTTP connections share.
+#[derive(Clone)]
+pub struct HttpServer {
+    router: Router,
+    /// The routes for unencrypted connections if the broker requires TLS. They serve only the health checks.
+    plaintext_router: Option<Router>,
+    state: SharedState,
+    shutdown: CancellationToken,
+}
+
+impl HttpServer {
+    /// Creates the routes. When `shutdown` is cancelled, connections finish their current request and are closed.
+    #[must_use]
+    pub fn new(
+        store: StoreCell,
+        telemetry: Telemetry,
+        config: HttpConfig,
+        clock: SharedClock,
+        shutdown: CancellationToken,
+        authenticator: Arc<Authenticator>,
+    ) -> Self {
+        let state = Arc::new(AppState {
+            origin_policy: OriginPolicy::new(
+                store.clone(),
+                &config.hosts,
+                config.public_url.as_deref(),
+                authenticator.allows_anonymous(),
+            ),
+            authenticated_pool: ConnectionLimiter::new(
+                limits::AUTHENTICATED_MAX,
+                Duration::ZERO,
+                clock.clone(),
+            ),
+            limits: ConcurrencyLimits::new(&clock),
+            api: ApiLimits::new(clock),
+            streams: SseState::default(),
+            response_budget: Arc::default(),
+            metrics: MetricsState::new(&telemetry.stats, config.metric_names),
+            ingest: IngestState::new(&config),
+            sqs: SqsState::default(),
+            events: telemetry.events,
+            store_cell: store,
+            authenticator: authenticator.clone(),
+            config,
+        });
+        let plaintext_router = state.config.requires_tls.then(|| {
+            plaintext::routes(
+                routes::router(&state, |path| matches!(path, "/livez" | "/readyz")),
+                authenticator,
+            )
+        });
+        Self { router: routes::router(&state, |_| true), plaintext_router, state, shutdown }
+    }
+
+    /// Lets messaging clients use `files` open files in addition to [`CONNECTIONS_MAX`].
+    pub fn set_messaging_fd_budget(&self, files: usize) {
+        self.state.limits.set_messaging_fd_budget(files);
+    }
+}
+
+/// Accepts and serves connections until the broker shuts down.
+pub async fn serve(
+    mut listener: TcpListener,
+    acceptor: Acceptor,
+    server: HttpServer,
+    clock: SharedClock,
+) {
+    let limiter = ConnectionLimiter::per_address(limits::UNAUTHENTICATED_MAX, clock);
+    let connections = TaskTracker::new();
+    while let Some((socket, permit)) =
+        server.shutdown.run_until_cancelled(accept(&mut listener, &limiter)).await
+    {
+        let (acceptor, server) = (acceptor.clone(), server.clone());
+        connections.spawn(async move {
+            let result = async {
+                // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
+                // served.
+                let wait = limits::HEADER_TIMEOUT;
+                let accepted =
+                    Box::pin(acceptor.accept(socket, &permit, &server.shutdown, wait)).await?;
+                let is_tls = accepted.is_tls();
+                let (reader, writer) = accepted.split();
+                serve_connection(reader, writer, server, Arc::new(permit), is_tls).await
+            };
+            if let Err(error) = result.await {
+                tracing::debug!(%error, "HTTP connection failed");
+            }
+        });
+    }
+    drop(listener);
+    connections.close();
+    connections.wait().await;
+}
+
+/// Serves one HTTP client over a reader and a writer, until either side ends the connection.
+///
+/// # Errors
+/// When the connection breaks or lasts too long, or the client does not speak HTTP/1.
+pub async fn serve_connection(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    server: HttpServer,
+    permit: Arc<ConnectionPermit>,
+    is_tls: bool,
+) -> io::Result<()> {
+    let router = server.plaintext_router.filter(|_| !is_tls).unwrap_or(server.router);
+    let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
+    // The future is boxed, so that hyper's memory is freed before a detached response is sent.
+    match Box::pin(serve_requests(socket, router, server.shutdown)).await? {
+        Some((socket, response)) => detached::send(socket, response).await,
+        None => Ok(()),
+    }
+}
+
+/// Serves the requests of a connection until it ends, or until a response is [`Detached`]. Returns such a response
+/// unsent, with the socket.
+async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
+    socket: LimitedConnection<S>,
+    router: Router,
+    shutdown: CancellationToken,
+) -> io::Result<Option<(LimitedConnection<S>, Response)>> {
+    let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
+    let unsent = Arc::new(Mutex::new(None::<Response>));
+    let detached_slot = unsent.clone();
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(conn.clone()));
+        let (version, is_head) = (request.version(), request.method() == Method::HEAD);
+        let (response, detached_slot) = (routes.call(request), detached_slot.clone());
+        async move {
+            let mut response = problem::standardize(response.await?).await;
+            if is_head || response.extensions().get::<Detached>().is_none() {
+                return Ok::<_, Infallible>(response);
+            }
+            *response.version_mut() = version;
+            *detached_slot.lock() = Some(response);
+            pending().await
+        }
+    });
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(limits::HEAD_BYTES_MAX).max_header_size(limits::HEAD_BYTES_MAX);
+    builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_TIMEOUT);
+    let mut connection = builder.serve_connection(TokioIo::new(socket), service);
+    let mut stopped = pin!(shutdown.cancelled().fuse());
+    let serving = poll_fn(|context| {
+        if stopped.as_mut().poll(context).is_ready() {
+            Pin::new(&mut connection).graceful_shutdown();
+        }
+        // `unsent` needs no waker. Handlers set it only during this poll, and it is checked directly afterwards.
+        match Pin::new(&mut connection).poll(context) {
+            Poll::Pending if unsent.lock().is_some() => Poll::Ready(Ok(())),
+            polled => polled,
+        }
+    });
+    serving.await.map_err(io::Error::other)?;
+    let response = unsent.lock().take();
+    Ok(response.map(|response| (connection.into_parts().io.into_inner(), response)))
+}

@@ -1,0 +1,319 @@
+//! `/messages/messages/queue/NAME`: sends, receives, acknowledges and nacks queue messages, and extends their
+//! visibility timeout.
+//!
+//! A GET consumes messages, so unlike other GET requests it has side effects. A HEAD is rejected, because its client
+//! would never see the messages. `csrf` keeps browsers from consuming messages by accident or for another site.
+//!
+//! A message is not tied to a connection. If its receiver disappears, it is delivered again after its visibility
+//! timeout.
+
+use std::collections::BTreeMap;
+
+use aklight_auth::AuthError;
+use aklight_common::limits::HEADERS_MAX;
+use aklight_common::queue::{QueueName, Receipt, header};
+use aklight_store::{DeliveredMessage, OutgoingMessage, ReceiveRequest};
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::header::{ALLOW, CONTENT_TYPE};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::{IntoParams, ToSchema};
+
+use super::content::{Encoding, MessageContent, one_or_many, parse_object};
+use super::queues::QueuePath;
+use super::times::{DurationMillis, NumberOrText};
+use crate::body::DoneResponse;
+use crate::limits::ConnectionContext;
+use crate::problem::Problem;
+use crate::{AuthenticatedStore, SharedState, csrf};
+
+/// The maximum number of attributes of a message. It leaves space for the headers that a queue adds.
+const ATTRIBUTES_MAX: usize = HEADERS_MAX - 10;
+
+/// A duration is a text such as `20s` or `500ms`, or a number of seconds.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewMessage {
+    /// A text, or any other JSON, which is then stored as it was sent.
+    #[schema(value_type = Value, example = "resize 18.png")]
+    data: Box<RawValue>,
+    /// The messages of a group are delivered in order, one at a time.
+    group: Option<String>,
+    /// The duration before the message is delivered. It replaces the queue's delay.
+    #[schema(value_type = Option<NumberOrText>)]
+    delay: Option<DurationMillis>,
+    /// The duration after which the message is deleted, unless it is in flight.
+    #[schema(value_type = Option<NumberOrText>)]
+    ttl: Option<DurationMillis>,
+    /// For five minutes, a further message with this value is dropped, and gets the id of the first.
+    dedup: Option<String>,
+    /// Names must not begin with `$`.
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+    #[serde(default)]
+    encoding: Encoding,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
+enum NewMessages {
+    One(NewMessage),
+    Many(Vec<NewMessage>),
+}
+
+impl NewMessage {
+    fn into_content(self) -> Result<MessageContent, Problem> {
+        let Self { data, group, delay, ttl, dedup, attributes, encoding } = self;
+        if attributes.len() > ATTRIBUTES_MAX || attributes.keys().any(|name| name.starts_with('$'))
+        {
+            return Err(Problem::bad_request(format!(
+                "a message has at most {ATTRIBUTES_MAX} attributes, and their names do not begin with '$'"
+            )));
+        }
+        let mut content = MessageContent::read(encoding, group, &data, attributes)?;
+        let [delay, ttl] = [delay, ttl].map(|span| span.map(|DurationMillis(ms)| ms.to_string()));
+        for (name, value) in [(header::DELAY, delay), (header::TTL, ttl), (header::DEDUP, dedup)] {
+            if let Some(value) = value {
+                content.attributes.push(name, value.as_bytes());
+            }
+        }
+        Ok(content)
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct SendResponse {
+    /// The id of each message, in the order of the request.
+    ids: Vec<u64>,
+}
+
+/// Sends one message, or an array of them.
+///
+/// All of them are stored, or none. The queue is created if it does not exist.
+#[utoipa::path(post, path = "/messages/messages/queue/{name}", params(QueuePath),
+    request_body = NewMessages,
+    responses((status = 200, description = "A majority of the brokers has the messages", body = SendResponse),
+        (status = 409, description = "A broker runs a release without queues")))]
+pub(crate) async fn send(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+    body: Bytes,
+) -> Result<Json<SendResponse>, Problem> {
+    store.authorize_write(&name.topic())?;
+    let contents = one_or_many(&body, NewMessage::into_content)?;
+    let messages = contents.iter().map(|MessageContent { key, payload, attributes }| {
+        OutgoingMessage { group: key, payload, attributes: attributes.get() }
+    });
+    let messages: Vec<_> = messages.collect();
+    Ok(Json(SendResponse { ids: store.queue(name).send(&messages).await? }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ReceiveQuery {
+    /// The maximum number of messages.
+    #[param(minimum = 1, maximum = 10_000, default = 1)]
+    max: Option<u32>,
+    /// How long to wait for the first message, at most 5m. A bare number means seconds. The default is 0.
+    #[param(value_type = Option<String>, example = "500ms")]
+    wait: Option<DurationMillis>,
+    /// The visibility timeout, at most 12h. The default is that of the queue.
+    #[param(value_type = Option<String>, example = "30s")]
+    hold: Option<DurationMillis>,
+    /// With `auto`, the messages are acknowledged before they are sent. They are lost if the response does not arrive.
+    #[param(inline)]
+    ack: Option<AckMode>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum AckMode {
+    Auto,
+    Manual,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ReceiveResponse {
+    messages: Vec<ReceivedMessage>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ReceivedMessage {
+    id: u64,
+    /// Needed to acknowledge or return the message, or to extend its visibility timeout.
+    receipt: String,
+    /// How often the message has been delivered, this time included.
+    attempt: u32,
+    /// Empty if the message has no group.
+    group: String,
+    data: String,
+    /// Names that begin with `$` are the queue's, such as `$reason` on a dead letter.
+    attributes: BTreeMap<String, String>,
+    /// When the message was sent, in Unix milliseconds.
+    sent_ms: u64,
+    /// Left out for `text`.
+    #[serde(default, skip_serializing_if = "Encoding::is_text")]
+    encoding: Encoding,
+}
+
+impl From<DeliveredMessage<'_>> for ReceivedMessage {
+    fn from(delivery: DeliveredMessage<'_>) -> Self {
+        let encoding = Encoding::for_message(delivery.group, delivery.payload, delivery.attributes);
+        let encode = |bytes| encoding.encode(bytes).into_owned();
+        let attributes =
+            delivery.attributes.headers().map(|(name, value)| (name.to_owned(), encode(value)));
+        Self {
+            id: delivery.receipt.id,
+            receipt: delivery.receipt.to_string(),
+            attempt: delivery.receipt.attempt,
+            group: encode(delivery.group),
+            data: encode(delivery.payload),
+            attributes: attributes.collect(),
+            sent_ms: delivery.sent_ms,
+            encoding,
+        }
+    }
+}
+
+/// Receives the oldest ready messages.
+///
+/// No other worker gets them until their visibility timeout has passed. A queue that does not exist counts as empty.
+#[utoipa::path(get, path = "/messages/messages/queue/{name}",
+    params(QueuePath, ReceiveQuery, ("X-AKLight-Take" = Option<String>, Header, nullable = false, example = "1",
+        description = "Shows that a browser sends this request on purpose. Other programs do not need it")),
+    responses((status = 200, description = "The messages, or none if the wait is over", body = ReceiveResponse)))]
+pub(crate) async fn receive(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+    method: Method,
+    headers: HeaderMap,
+    Path(QueuePath { name }): Path<QueuePath>,
+    Query(params): Query<ReceiveQuery>,
+) -> Result<Response, Problem> {
+    if method != Method::GET {
+        let rejection = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "only GET receives a message");
+        return Ok(([(ALLOW, "GET,POST")], rejection).into_response());
+    }
+    csrf::check_receive(&headers).map_err(|text| {
+        store.principal().deny("take a message in a browser", AuthError::Forbidden(text.to_owned()))
+    })?;
+    let request = ReceiveRequest {
+        max: params.max.unwrap_or(1),
+        wait_ms: params.wait.map_or(0, DurationMillis::saturating_ms),
+        visibility_timeout_ms: params.hold.map(DurationMillis::saturating_ms),
+        whole_groups: false,
+    };
+    let queue = store.queue(name);
+    let (deliveries, budget_permit) =
+        state.response_budget.receive(&queue, request, conn.permit()).await?;
+    if params.ack == Some(AckMode::Auto) && !deliveries.is_empty() {
+        let mut receipts = Vec::new();
+        deliveries.iter().for_each(|delivery| delivery.receipt.add_to(&mut receipts));
+        queue.ack(&receipts).await?;
+    }
+    let json = serde_json::to_vec(&ReceiveResponse {
+        messages: deliveries.iter().map(Into::into).collect(),
+    })
+    .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(([(CONTENT_TYPE, "application/json")], budget_permit.attach(json.into())).into_response())
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct ReceiptPath {
+    /// The name of the queue.
+    #[param(value_type = String, example = "jobs")]
+    name: QueueName,
+    /// The receipt of a message. `17-26.1` stands for the receipts `17.1` to `26.1`.
+    #[param(value_type = String, example = "17.1", pattern = "^[0-9]+(-[0-9]+)?\\.[0-9]+$")]
+    receipt: Receipt,
+}
+
+/// Builds the response to an ack, a nack or an extension. `effects` is the store's result, and is `[true]` if the
+/// receipt was valid. The last argument is the verb for the response.
+fn outcome(effects: &[bool], receipt: Receipt, verb: &str) -> Result<Json<DoneResponse>, Problem> {
+    if effects == [true] {
+        return Ok(DoneResponse::json(format!("{verb}: {receipt}")));
+    }
+    let text = format!(
+        "the receipt {receipt} is not valid: there is no such queue, the message has left it, or this is not its current attempt"
+    );
+    Err(Problem::new(StatusCode::CONFLICT, text))
+}
+
+/// Acknowledges a message. The request is idempotent.
+#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/done", params(ReceiptPath),
+    responses((status = 200, description = "The message has left the queue", body = DoneResponse),
+        (status = 409, description = "The receipt is not valid")))]
+pub(crate) async fn ack(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
+) -> Result<Json<DoneResponse>, Problem> {
+    outcome(&store.queue(name).ack(&[receipt]).await?, receipt, "finished")
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NackRequest {
+    /// The duration before the message is delivered again, such as `10s`. A number means seconds. The default is 0.
+    #[schema(value_type = Option<NumberOrText>)]
+    delay: Option<DurationMillis>,
+    /// Why the attempt failed. A dead letter shows it.
+    #[serde(default)]
+    reason: String,
+}
+
+/// A query string that must be empty. A client that puts parameters there gets an error instead of the defaults.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NoQuery {}
+
+/// Returns a message to its position in the queue. After its last attempt, it becomes a dead letter.
+#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/return", params(ReceiptPath),
+    request_body = Option<NackRequest>,
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The receipt is not valid any more")))]
+pub(crate) async fn nack(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
+    _: Query<NoQuery>,
+    body: Bytes,
+) -> Result<Json<DoneResponse>, Problem> {
+    let NackRequest { delay, reason } = parse_object(&body)?;
+    let delay_ms = delay.map_or(0, DurationMillis::saturating_ms);
+    outcome(&store.queue(name).nack(&[receipt], delay_ms, &reason).await?, receipt, "returned")
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ExtendRequest {
+    /// The new visibility timeout, from now, such as `5m`. A number means seconds. The default is that of the queue.
+    #[schema(value_type = Option<NumberOrText>)]
+    hold: Option<DurationMillis>,
+}
+
+/// Restarts the visibility timeout of a message, so that its worker has more time.
+#[utoipa::path(post, path = "/messages/messages/queue/{name}/{receipt}/hold", params(ReceiptPath),
+    request_body = Option<ExtendRequest>,
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The receipt is not valid any more")))]
+pub(crate) async fn extend(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
+    _: Query<NoQuery>,
+    body: Bytes,
+) -> Result<Json<DoneResponse>, Problem> {
+    let (ExtendRequest { hold: timeout }, queue) = (parse_object(&body)?, store.queue(name));
+    let timeout_ms = match timeout {
+        Some(span) => span.saturating_ms(),
+        None => queue.settings().await?.unwrap_or_default().visibility_timeout_ms,
+    };
+    outcome(&queue.set_visibility_timeout(&[receipt], timeout_ms).await?, receipt, "held")
+}

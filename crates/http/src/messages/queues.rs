@@ -1,0 +1,195 @@
+//! `/messages/queues`: creates, shows, changes, empties and deletes queues.
+//!
+//! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read. Its OpenAPI schema is in
+//! `schemas`.
+
+use aklight_common::queue::{QueueName, QueueSettings, QueueView};
+use aklight_store::StoreError;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::content::parse_object;
+use crate::AuthenticatedStore;
+use crate::body::DoneResponse;
+use crate::problem::Problem;
+use crate::schemas::Queue;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct QueuePath {
+    /// The name of the queue.
+    #[param(value_type = String, example = "jobs", pattern = "^[A-Za-z0-9_-][A-Za-z0-9_.-]{0,79}(\\.dead)?$")]
+    pub(super) name: QueueName,
+}
+
+/// A setting that is left out keeps its value. In a new queue it has its default.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct QueueChange {
+    /// Needed to create a queue. A queue cannot be renamed.
+    #[schema(value_type = Option<String>, example = "jobs")]
+    name: Option<QueueName>,
+    /// The visibility timeout for workers that specify none. The default is 30000.
+    #[schema(maximum = 43_200_000)]
+    hold_ms: Option<u32>,
+    /// The delay of messages that specify none. The default is 0.
+    delay_ms: Option<u32>,
+    /// The time after which a message is deleted, unless it is in flight. The default is null: never.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    ttl_ms: Option<Option<u64>>,
+    /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    #[schema(value_type = Option<u32>, minimum = 1)]
+    attempts: Option<Option<u32>>,
+    /// The queue for dead letters. The default is null: the queue's name with `.dead`.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    #[schema(value_type = Option<String>)]
+    dead: Option<Option<QueueName>>,
+}
+
+/// Deserializes a field that is present as `Some`, so that a null field differs from a missing one.
+fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    field: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(field).map(Some)
+}
+
+impl QueueChange {
+    fn apply(&self, name: &QueueName, settings: &mut QueueSettings) -> Result<(), StoreError> {
+        settings.visibility_timeout_ms = self.hold_ms.unwrap_or(settings.visibility_timeout_ms);
+        settings.delay_ms = self.delay_ms.unwrap_or(settings.delay_ms);
+        settings.ttl_ms = self.ttl_ms.unwrap_or(settings.ttl_ms);
+        settings.max_attempts = self.attempts.unwrap_or(settings.max_attempts);
+        if let Some(dead) = &self.dead {
+            settings.dead_letter_queue.clone_from(dead);
+        }
+        settings.check(name).map_err(|error| StoreError::Invalid(error.0))
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Queues {
+    #[schema(value_type = Vec<Queue>)]
+    queues: Vec<QueueView>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RedriveRequest {
+    /// The queue that gets the messages. By default, each returns to the queue that it came from.
+    #[schema(value_type = Option<String>)]
+    to: Option<QueueName>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct RedriveResponse {
+    /// The number of messages that have begun to move.
+    moved: u64,
+}
+
+async fn view(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
+    let name = queue.name();
+    let missing = || Problem::new(StatusCode::NOT_FOUND, format!("there is no queue '{name}'"));
+    queue.view().await?.map(Json).ok_or_else(missing)
+}
+
+/// Lists the queues that the account may see.
+#[utoipa::path(get, path = "/messages/queues",
+    responses((status = 200, description = "The queues, ordered by name", body = Queues)))]
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+) -> Result<Json<Queues>, Problem> {
+    Ok(Json(Queues { queues: store.queues().await? }))
+}
+
+/// Creates a queue.
+///
+/// The first message also creates its queue, with the default settings.
+#[utoipa::path(post, path = "/messages/queues", request_body = QueueChange,
+    responses((status = 201, description = "The new queue", body = Queue),
+        (status = 404, description = "The queue was deleted at once"),
+        (status = 409, description = "The queue exists, or a broker runs a release without queues")))]
+pub(crate) async fn create(
+    AuthenticatedStore(store): AuthenticatedStore,
+    body: Bytes,
+) -> Result<(StatusCode, Json<QueueView>), Problem> {
+    let change: QueueChange = parse_object(&body)?;
+    let unnamed = || Problem::bad_request("name the queue, as in {\"name\": \"jobs\"}");
+    let name = change.name.as_ref().ok_or_else(unnamed)?;
+    let (queue, mut settings) = (store.queue(name.clone()), QueueSettings::default());
+    change.apply(name, &mut settings)?;
+    if !queue.create(settings).await? {
+        let text = format!(
+            "the queue '{name}' exists already: the HTTP request PATCH /messages/queues/{name} changes its settings"
+        );
+        return Err(Problem::new(StatusCode::CONFLICT, text));
+    }
+    Ok((StatusCode::CREATED, view(&queue).await?))
+}
+
+/// Shows the settings of a queue and the numbers of its messages.
+#[utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
+    responses((status = 200, description = "The queue", body = Queue)))]
+pub(crate) async fn get(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+) -> Result<Json<QueueView>, Problem> {
+    view(&store.queue(name)).await
+}
+
+/// Changes the settings of a queue.
+#[utoipa::path(patch, path = "/messages/queues/{name}", params(QueuePath), request_body = QueueChange,
+    responses((status = 200, description = "The changed queue", body = Queue)))]
+pub(crate) async fn update(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+    body: Bytes,
+) -> Result<Json<QueueView>, Problem> {
+    let change: QueueChange = parse_object(&body)?;
+    if change.name.as_ref().is_some_and(|new| *new != name) {
+        return Err(Problem::bad_request("a queue cannot be renamed: leave the name out"));
+    }
+    let queue = store.queue(name.clone());
+    queue.configure(|settings| change.apply(&name, settings)).await?;
+    view(&queue).await
+}
+
+/// Deletes a queue with all its messages.
+#[utoipa::path(delete, path = "/messages/queues/{name}", params(QueuePath),
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn delete(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.queue(name.clone()).delete().await?;
+    Ok(DoneResponse::json(format!("the queue '{name}' is deleted")))
+}
+
+/// Deletes all messages of a queue.
+#[utoipa::path(post, path = "/messages/queues/{name}/purge", params(QueuePath),
+    responses((status = 200, description = "Done", body = DoneResponse)))]
+pub(crate) async fn purge(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+) -> Result<Json<DoneResponse>, Problem> {
+    store.queue(name.clone()).purge().await?;
+    Ok(DoneResponse::json(format!("the messages of '{name}' are deleted")))
+}
+
+/// Moves the ready messages of a dead-letter queue back to their source, or to another queue.
+#[utoipa::path(post, path = "/messages/queues/{name}/redrive", params(QueuePath),
+    request_body = Option<RedriveRequest>,
+    responses((status = 200, description = "The messages are being moved", body = RedriveResponse)))]
+pub(crate) async fn redrive(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(QueuePath { name }): Path<QueuePath>,
+    body: Bytes,
+) -> Result<Json<RedriveResponse>, Problem> {
+    let RedriveRequest { to } = parse_object(&body)?;
+    Ok(Json(RedriveResponse { moved: store.queue(name).redrive(to).await? }))
+}

@@ -1,0 +1,200 @@
+//! `/messages/topics` and `POST /messages/messages/topic/NAME`: lists, creates and deletes topics, and publishes.
+//!
+//! A topic exists as soon as it has a record, so creating one only puts it into the list. Deleting one hides its
+//! records from this interface. They stay in the log until retention removes them.
+
+use aklight_common::limits::HEADERS_MAX;
+use aklight_common::record::Record;
+use aklight_common::{Pattern, Topic};
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::{IntoParams, ToSchema};
+
+use super::content::{Encoding, MessageContent, one_or_many, parse_object};
+use crate::AuthenticatedStore;
+use crate::body::DoneResponse;
+use crate::problem::Problem;
+
+/// The maximum number of topics in a list. The response then has at most 16 MiB, like those of `/api`.
+const LISTED_MAX: usize = 30_000;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct TopicPath {
+    /// The name of the topic: levels with `/` between them.
+    #[param(example = "shop/orders")]
+    name: String,
+}
+
+/// Checks the name of a topic that a client wants to create, delete or publish to.
+fn topic(name: &str) -> Result<Topic, Problem> {
+    if name.starts_with('$') {
+        return Err(Problem::bad_request(
+            "topics that begin with '$' are the broker's own: for a queue, use /messages/messages/queue/NAME",
+        ));
+    }
+    Topic::new(name).map_err(|error| Problem::bad_request(error.to_string()))
+}
+
+pub(super) fn pattern(text: &str) -> Result<Pattern, Problem> {
+    Pattern::new(text).map_err(|error| Problem::bad_request(error.to_string()))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct TopicsQuery {
+    /// A pattern. `+` stands for one level, and `#` for all further levels.
+    #[param(default = "#")]
+    r#match: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Topics {
+    topics: Vec<ListedTopic>,
+    /// The number of topics that did not fit into the response. A narrower pattern shows them.
+    left_out: usize,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct ListedTopic {
+    name: String,
+    /// The number of records that the topic has.
+    records: u64,
+}
+
+/// Lists the topics that the account may read.
+#[utoipa::path(get, path = "/messages/topics", params(TopicsQuery),
+    responses((status = 200, description = "The topics, ordered by name", body = Topics)))]
+pub(crate) async fn list(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Query(params): Query<TopicsQuery>,
+) -> Result<Json<Topics>, Problem> {
+    let all = store.listed_topics(&pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
+    let left_out = all.len().saturating_sub(LISTED_MAX);
+    let topics = all.into_iter().map(|(name, records)| ListedTopic { name, records });
+    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), left_out }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewTopic {
+    #[schema(example = "shop/orders")]
+    name: String,
+}
+
+/// Creates a topic, which is then listed even while it has no records.
+///
+/// The first record also creates its topic.
+#[utoipa::path(post, path = "/messages/topics", request_body = NewTopic,
+    responses((status = 201, description = "The new topic", body = ListedTopic),
+        (status = 409, description = "The topic exists, or the cluster cannot remember another one")))]
+pub(crate) async fn create(
+    AuthenticatedStore(store): AuthenticatedStore,
+    body: Bytes,
+) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
+    let NewTopic { name } = parse_object(&body)?;
+    if !store.create_topic(&topic(&name)?).await? {
+        return Err(Problem::new(
+            StatusCode::CONFLICT,
+            format!("the topic '{name}' exists already"),
+        ));
+    }
+    Ok((StatusCode::CREATED, Json(ListedTopic { name, records: 0 })))
+}
+
+/// Removes a topic from the list, and its existing records from the event streams of `/messages`.
+///
+/// The records are not erased. The line protocol, `/api` and backups have them until retention removes them.
+#[utoipa::path(delete, path = "/messages/topics/{name}", params(TopicPath),
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 409, description = "The cluster cannot remember another deleted topic")))]
+pub(crate) async fn delete(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(TopicPath { name }): Path<TopicPath>,
+) -> Result<Json<DoneResponse>, Problem> {
+    if !store.delete_topic(&topic(&name)?).await? {
+        return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no topic '{name}'")));
+    }
+    Ok(DoneResponse::json(format!(
+        "the topic '{name}' is deleted; its records stay in the log until retention removes them"
+    )))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewRecord {
+    /// A text, or any other JSON, which is then stored as it was sent.
+    #[schema(value_type = Value, example = "order 17")]
+    data: Box<RawValue>,
+    /// Records with the same key keep their order. The default is the name of the topic.
+    key: Option<String>,
+    /// Pairs of a name and a value. Names may repeat.
+    #[serde(default)]
+    headers: Vec<(String, String)>,
+    #[serde(default)]
+    encoding: Encoding,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
+enum NewRecords {
+    One(NewRecord),
+    Many(Vec<NewRecord>),
+}
+
+impl NewRecord {
+    fn into_content(self, topic: &Topic) -> Result<MessageContent, Problem> {
+        if self.headers.len() > HEADERS_MAX {
+            return Err(Problem::bad_request(format!(
+                "a record has at most {HEADERS_MAX} headers"
+            )));
+        }
+        let has_key = self.key.is_some();
+        let content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
+        Ok(if has_key { content } else { MessageContent { key: topic.as_str().into(), ..content } })
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(crate) struct PublishResponse {
+    /// Where each record is stored, in the order of the request.
+    records: Vec<RecordLocation>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct RecordLocation {
+    partition: u32,
+    offset: u64,
+}
+
+/// Publishes one record, or an array of them.
+///
+/// After status 503, some of the records may be stored.
+#[utoipa::path(post, path = "/messages/messages/topic/{name}", params(TopicPath),
+    request_body = NewRecords,
+    responses((status = 200, description = "A majority of the brokers has the records", body = PublishResponse),
+        (status = 409, description = "The cluster has too many topics, or a broker is too old for headers")))]
+pub(crate) async fn publish(
+    AuthenticatedStore(store): AuthenticatedStore,
+    Path(TopicPath { name }): Path<TopicPath>,
+    body: Bytes,
+) -> Result<Json<PublishResponse>, Problem> {
+    let topic = topic(&name)?;
+    store.authorize_write(&name)?;
+    let contents = one_or_many(&body, |record: NewRecord| record.into_content(&topic))?;
+    let records = contents.iter().map(|MessageContent { key, payload, attributes }| Record {
+        attributes: attributes.get(),
+        ..Record::new(&name, key, payload)
+    });
+    let records: Vec<_> = records.collect();
+    let stored = store.write_all(&records).await?.into_iter();
+    let records = stored
+        .map(|(partition, offset)| RecordLocation { partition: partition.0, offset: offset.0 });
+    Ok(Json(PublishResponse { records: records.collect() }))
+}

@@ -1,0 +1,127 @@
+//! Writes the newest values of containers as Prometheus text.
+//!
+//! The names and the labels of the metrics are defined in the module `container_metrics`.
+//!
+//! A container is left out if it was removed, or if a user has hidden its host (`POST /api/forget`). A
+//! value is left out if its newest sample is older than a minute and also older than three measuring
+//! intervals of its source.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use aklight_common::metrics::number;
+use aklight_common::record::Record;
+use aklight_store::{StoreError, StoreHandle};
+use serde_json::Value;
+
+use super::exposition::{Exposition, Labels, MetricType};
+use crate::MetricNames;
+use crate::container_metrics::{
+    CONTAINER_METRICS, ContainerKey, ContainerRecord, INFO, container_of, labels, parse_payload,
+    readable_pattern,
+};
+
+/// A value is outdated when its newest sample is older than `STALE_US` microseconds, and also older than
+/// `INTERVALS_MISSED` measuring intervals of its source.
+const STALE_US: u64 = 60 * 1_000_000;
+const INTERVALS_MISSED: u64 = 3;
+
+/// Samples older than this many microseconds are not read. So a metric is shown only if it was measured within this
+/// time.
+const MAX_AGE_US: u64 = 3600 * 1_000_000;
+
+/// The maximum size of all payloads that one request holds in memory. It is enough for 20,000 containers.
+const PAYLOADS_BYTES_MAX: usize = 64 << 20;
+
+/// The topics of the containers' samples.
+pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
+
+/// The newest records of one container. The key is the kind of record, such as `cpu` or `info`. The value is the time
+/// at which the record was received, and its payload.
+type Container = BTreeMap<String, (u64, Vec<u8>)>;
+
+/// Returns the newest metrics of the containers that the principal may read, in the Prometheus text format.
+pub(super) fn text(store: &StoreHandle, names: MetricNames) -> Result<String, StoreError> {
+    let now_us = store.now_us();
+    let acl = store.principal().acl()?;
+    // Topics that the principal may not read are skipped without an error. So a principal that may read only the
+    // samples gets them without the labels from `info/`.
+    let find = |pattern| match readable_pattern(&acl, pattern) {
+        Some(pattern) => store.latest(&[pattern]),
+        None => Ok(Vec::new()),
+    };
+    // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
+    // removed days ago. Topics whose newest record is older than `MAX_AGE_US` are therefore skipped.
+    let mut selected = find(SAMPLES)?;
+    selected.retain(|sample| sample.time_us + MAX_AGE_US > now_us);
+    let name_of = |topic: &str| container_of(topic).map(|(name, _)| name);
+    let active: BTreeSet<_> = selected.iter().filter_map(|sample| name_of(&sample.topic)).collect();
+    let mut infos = find("info/docker/+/+")?;
+    infos.retain(|info| name_of(&info.topic).is_some_and(|name| active.contains(&name)));
+    selected.append(&mut infos);
+    selected.append(&mut find("info/docker/+")?);
+    let mut containers: BTreeMap<ContainerKey, Container> = BTreeMap::new();
+    let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
+    let mut bytes = 0;
+    let mut visit = |_, _, record: &Record<'_>| {
+        if let Some((name, source)) = container_of(record.topic) {
+            let is_selected = source == INFO || !is_stale(record, now_us);
+            bytes += if is_selected { record.payload.len() } else { 0 };
+            if is_selected && bytes <= PAYLOADS_BYTES_MAX {
+                let newest = (record.time_us, record.payload.to_vec());
+                containers.entry(name).or_default().insert(source.to_owned(), newest);
+            }
+        } else if let Some(producer) = record.topic.strip_prefix("info/docker/")
+            && number(record.payload, "value") == Some(0.0)
+        {
+            forgotten.insert(producer.to_owned(), record.time_us);
+        }
+    };
+    store.read_latest(&selected, &mut visit)?;
+    if bytes > PAYLOADS_BYTES_MAX {
+        return Err(StoreError::Unavailable(format!(
+            "the newest records of the containers have over {} MiB: scrape with a key that may read fewer of them",
+            PAYLOADS_BYTES_MAX >> 20
+        )));
+    }
+    let mut all = Exposition::default();
+    for (name, container) in &containers {
+        let samples = container.iter().filter(|(source, _)| *source != INFO);
+        let seen_us = samples.map(|(_, (time_us, _))| time_us).max();
+        if seen_us > forgotten.get(&name.0) {
+            expose(name, container, names, &mut all);
+        }
+    }
+    Ok(all.into_text())
+}
+
+/// Returns whether the next sample after this one is overdue.
+fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
+    let interval_us = (number(record.payload, "interval_ms").unwrap_or_default() * 1000.0) as u64;
+    let timeout_us = STALE_US.max(interval_us.saturating_mul(INTERVALS_MISSED));
+    record.time_us.saturating_add(timeout_us) <= now_us
+}
+
+/// Adds the values of a container, unless it was removed.
+fn expose(name: &ContainerKey, container: &Container, scheme: MetricNames, all: &mut Exposition) {
+    let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
+    let info: &Value = &info.unwrap_or_default();
+    if info["value"] == 0 {
+        return;
+    }
+    let labels = labels(scheme, name, info);
+    let labels =
+        labels.iter().fold(Labels::default(), |all, (name, value)| all.with_label(name, value));
+    for metric in
+        CONTAINER_METRICS.iter().filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
+    {
+        let Some((time_us, payload)) = container.get(metric.source) else { continue };
+        let kind = if metric.is_counter() { MetricType::Counter } else { MetricType::Gauge };
+        let (name, value) = metric.label.unwrap_or_default();
+        let record = ContainerRecord { payload, time_us: *time_us, info };
+        all.put(
+            (metric.name, kind, metric.help),
+            &labels.clone().with_label(name, value),
+            metric.value(&record),
+        );
+    }
+}

@@ -1,0 +1,193 @@
+//! `GET /metrics`: returns this broker's own metrics (`aklight_…`), then the newest values of every
+//! container in its log (`containers`), then queues and their workers (`queues`), then jobs (`jobs`).
+//!
+//! Every broker replicates all records, so all brokers report the same container values. So a scraper needs the
+//! container values of only one broker.
+//!
+//! The broker's own metrics describe all topics, so they need the permission `read #`. A principal with a narrower
+//! permission gets only the containers, queues, jobs and workers that it may see.
+//!
+//! The response is Prometheus text, version 0.0.4, which all scrapers can read. The library that we use writes
+//! the newer format, OpenMetrics, and `to_text` converts it to the older one.
+
+mod containers;
+mod exposition;
+mod jobs;
+mod queues;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+
+use aklight_auth::Permission;
+use aklight_common::Pattern;
+use aklight_store::stats::Stats;
+use aklight_store::{StoreError, StoreHandle};
+use axum::extract::{ConnectInfo, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::{Registry, Unit};
+use tokio::sync::Semaphore;
+
+use super::container_metrics::readable_pattern;
+use super::limits::ConnectionContext;
+use super::problem::Problem;
+use super::{AuthenticatedStore, SharedState};
+use crate::MetricNames;
+
+/// The maximum number of scrapes that read the log at once. Many scrapes at the same time must not slow down the
+/// broker.
+const CONCURRENT_READS_MAX: usize = 1;
+
+const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PartitionLabel {
+    partition: u32,
+}
+
+type Gauges = Family<PartitionLabel, Gauge<i64, AtomicI64>>;
+
+/// The state that all scrapes share.
+pub(super) struct MetricsState {
+    names: MetricNames,
+    registry: Registry,
+    offsets: Gauges,
+    starts: Gauges,
+    bytes: Gauges,
+    read_permits: Arc<Semaphore>,
+}
+
+impl MetricsState {
+    pub(super) fn new(stats: &Stats, names: MetricNames) -> Self {
+        let mut registry = Registry::with_prefix("aklight");
+        stats.register(&mut registry);
+        let (offsets, starts, bytes) = (Gauges::default(), Gauges::default(), Gauges::default());
+        registry.register(
+            "partition_end_offset",
+            "The next offset that readers will see",
+            offsets.clone(),
+        );
+        registry.register(
+            "partition_start_offset",
+            "The first offset that is kept",
+            starts.clone(),
+        );
+        registry.register_with_unit(
+            "partition_size",
+            "Size of the partition's log on disk",
+            Unit::Bytes,
+            bytes.clone(),
+        );
+        let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+        registry.register("build", "The broker's version", build);
+        let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
+        Self { names, registry, offsets, starts, bytes, read_permits }
+    }
+
+    fn update_partition_gauges(&self, store: &StoreHandle) {
+        let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        for partition in store.partitions() {
+            let label = PartitionLabel { partition: partition.id.0 };
+            self.offsets.get_or_create(&label).set(number(partition.end.0));
+            self.starts.get_or_create(&label).set(number(partition.start.0));
+            self.bytes.get_or_create(&label).set(number(partition.bytes));
+        }
+    }
+}
+
+/// Returns metrics for Prometheus.
+///
+/// The response has the broker's own metrics if the account has the permission `read #`. It also has the latest values
+/// of the containers that the account may read, under the names that `--metric-names` selects.
+#[utoipa::path(get, path = "/metrics",
+    responses((status = 200, description = "Prometheus text, version 0.0.4", body = String)))]
+pub(super) async fn handler(
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
+    ConnectInfo(conn): ConnectInfo<ConnectionContext>,
+) -> Result<Response, Problem> {
+    let metrics = &state.metrics;
+    let acl = store.principal().authorize("GET /metrics", "read metrics/docker/#", |acl| {
+        readable_pattern(acl, containers::SAMPLES).is_some()
+            || queues::can_read_any(acl)
+            || jobs::can_read_any(acl)
+    })?;
+    let mut broker_metrics = String::new();
+    if acl.has(Permission::Read, &Pattern::all()) {
+        metrics.update_partition_gauges(&store);
+        encode(&mut broker_metrics, &metrics.registry)
+            .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    }
+    let kind = [(header::CONTENT_TYPE, TEXT_FORMAT)];
+    let names = metrics.names;
+    let queues = store.queues().await?;
+    let permit = metrics.read_permits.clone().acquire_owned().await;
+    let task = tokio::task::spawn_blocking(move || {
+        // The permit is held until the read is done, even if the client no longer waits for the response.
+        let _permit = permit;
+        let text = containers::text(&store, names)? + &queues::text(&store, &queues)?;
+        Ok::<_, StoreError>(text + &jobs::text(&store)?)
+    });
+    let others = task.await.map_err(|_| Problem::unavailable("this broker is shutting down"))??;
+    let body =
+        state.api.response_budget.track((to_text(&broker_metrics) + &others).into(), conn.permit());
+    Ok((kind, body).into_response())
+}
+
+/// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both
+/// formats. The lines that describe a metric differ:
+///
+/// * OpenMetrics names a counter `x` in its description and `x_total` in its value lines. The older format
+///   uses `x_total` in both.
+/// * The older format has no type `info`. Such a metric becomes a gauge with the name `x_info`.
+/// * The older format has no `# UNIT` and `# EOF` lines. They are left out.
+fn to_text(openmetrics: &str) -> String {
+    let mut text = String::with_capacity(openmetrics.len());
+    let mut help = None;
+    for line in openmetrics.lines() {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            help = rest.split_once(' ');
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
+            let (suffix, kind) = match kind {
+                "counter" => ("_total", "counter"),
+                "info" => ("_info", "gauge"),
+                other => ("", other),
+            };
+            let help = help.take().map_or("", |(_, help)| help);
+            text += &format!("# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n");
+        } else if !line.starts_with('#') {
+            text += line;
+            text.push('\n');
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_those_of_their_values() {
+        let metrics = MetricsState::new(&Stats::default(), MetricNames::default());
+        metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
+        let mut openmetrics = String::new();
+        encode(&mut openmetrics, &metrics.registry).expect("encodes");
+        let text = to_text(&openmetrics);
+        for expect in [
+            "# HELP aklight_records_stored_total Records acknowledged to producers.\n# TYPE aklight_records_stored_total counter\naklight_records_stored_total 0\n",
+            "# TYPE aklight_partition_size_bytes gauge\naklight_partition_size_bytes{partition=\"0\"} 7\n",
+            "# TYPE aklight_build_info gauge\naklight_build_info{version=",
+        ] {
+            assert!(text.contains(expect), "{expect}\n{text}");
+        }
+        assert!(!text.contains("# EOF") && !text.contains("# UNIT"), "{text}");
+    }
+}

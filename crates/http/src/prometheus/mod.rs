@@ -1,0 +1,239 @@
+//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses
+//! it.
+//!
+//! ```text
+//! query ─▶ aklight_promql ─▶ catalog (which topics, with which labels) ─▶ samples (which records of the log)
+//! labels ───────────────────▶ catalog
+//! alerts ─▶ the newest records of alerts and consumers
+//! ```
+//!
+//! Nothing is kept in memory between requests. Labels are looked up in the newest record of each topic. A principal
+//! sees the series whose topics it may read.
+
+/// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
+/// call the given function, which writes the field `data` of the JSON response.
+macro_rules! endpoint {
+    ($(#[$doc:meta])* $get:ident, $post:ident, $path:literal, $fields:ty, $answer:ident $(, $name:literal)?) => {
+        $(#[$doc])*
+        #[utoipa::path(get, path = $path,
+            params($fields $(, ($name = String, Path, description = "The name of a label", example = "job"))?),
+            responses((status = 200, description = "The result", body = super::Success),
+                (status = 400, description = "The request is not valid", body = super::Failure),
+                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+        pub(crate) async fn $get(request: super::Request) -> axum::response::Response {
+            request.respond($answer).await
+        }
+
+        $(#[$doc])*
+        #[utoipa::path(post, path = $path,
+            params($(($name = String, Path, description = "The name of a label", example = "job"))?),
+            request_body(content = inline($fields), content_type = "application/x-www-form-urlencoded"),
+            responses((status = 200, description = "The result", body = super::Success),
+                (status = 400, description = "The request is not valid", body = super::Failure),
+                (status = 422, description = "The query cannot be computed", body = super::Failure)))]
+        pub(crate) async fn $post(request: super::Request) -> axum::response::Response {
+            request.respond($answer).await
+        }
+    };
+}
+
+pub(super) mod alerts;
+mod catalog;
+pub(super) mod labels;
+mod params;
+pub(super) mod query;
+mod samples;
+
+use std::io::{self, Write};
+
+use aklight_promql::Error;
+use aklight_store::StoreHandle;
+use axum::Json;
+use axum::extract::{ConnectInfo, FromRef, FromRequest, FromRequestParts, RawPathParams};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use params::QueryParams;
+use serde::Serialize;
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+use utoipa::ToSchema;
+
+use super::api::ApiLimits;
+use super::limits::ConnectionContext;
+use super::problem::Problem;
+use super::{AuthenticatedStore, SharedState, body};
+
+/// The maximum time of a request in seconds. It equals Grafana's default timeout. A limit is needed because only a few
+/// requests may read the log at a time.
+const SECONDS_MAX: u64 = 30;
+
+/// The maximum size of a response in bytes. It is enough for 100,000 series with ten labels each, or for 2.5 million
+/// points.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// The maximum length of an error text in characters. An error may quote labels, which a query can make very long.
+const ERROR_CHARS_MAX: usize = 4096;
+
+/// Ends a request when its time is over, or its client has left.
+#[derive(Clone, Copy)]
+struct Deadline<'a> {
+    store: &'a StoreHandle,
+    at_us: u64,
+    cancelled: &'a CancellationToken,
+}
+
+impl<'a> Deadline<'a> {
+    fn new(store: &'a StoreHandle, cancelled: &'a CancellationToken) -> Self {
+        Self { store, at_us: store.now_us() + SECONDS_MAX * 1_000_000, cancelled }
+    }
+
+    fn check(self) -> Result<(), Error> {
+        if self.cancelled.is_cancelled() {
+            return Err(Error::Failed("the client has closed the connection".to_owned()));
+        }
+        if self.store.now_us() > self.at_us {
+            let text = format!(
+                "the query takes over {SECONDS_MAX} s: select fewer series, or a shorter time"
+            );
+            return Err(Error::Failed(text));
+        }
+        Ok(())
+    }
+}
+
+/// A response of the Prometheus API.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it describes JSON that is written by hand")]
+struct Success {
+    /// Always `success`.
+    status: String,
+    /// As in Prometheus.
+    data: Value,
+    /// Notes, such as that only some samples were read.
+    #[schema(nullable = false)]
+    infos: Option<Vec<String>>,
+}
+
+/// An error of the Prometheus API.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Failure {
+    /// Always `error`.
+    status: String,
+    /// `bad_data` or `execution`.
+    error_type: String,
+    /// What is wrong, and what to do.
+    error: String,
+}
+
+/// A request with its parameters, collected from the path, the query string and the form in the body.
+pub(crate) struct Request {
+    api: ApiLimits,
+    store: StoreHandle,
+    conn: ConnectionContext,
+    params: QueryParams,
+}
+
+impl FromRequest<SharedState> for Request {
+    type Rejection = Problem;
+
+    async fn from_request(
+        request: axum::extract::Request,
+        state: &SharedState,
+    ) -> Result<Self, Problem> {
+        let (mut head, mut content) = request.into_parts();
+        let AuthenticatedStore(store) =
+            AuthenticatedStore::from_request_parts(&mut head, state).await?;
+        let conn = ConnectInfo::<ConnectionContext>::from_request_parts(&mut head, state).await;
+        let ConnectInfo(conn) =
+            conn.map_err(|error| Problem::new(error.status(), error.body_text()))?;
+        let path = RawPathParams::from_request_parts(&mut head, state).await;
+        let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
+        let form = body::read_up_to(&mut content, body::QUERY_BYTES_MAX).await?;
+        let texts = [&form[..], head.uri.query().unwrap_or_default().as_bytes()];
+        let decoded = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
+        let pairs =
+            path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(decoded);
+        Ok(Self {
+            api: ApiLimits::from_ref(state),
+            store,
+            conn,
+            params: QueryParams(pairs.collect()),
+        })
+    }
+}
+
+impl Request {
+    /// Responds with a success object whose field `data` is written by the function `data`, or with an error.
+    async fn respond(
+        self,
+        data: fn(Deadline<'_>, &QueryParams, &mut Vec<u8>) -> Result<(), Error>,
+    ) -> Response {
+        let Self { api, store, conn, params } = self;
+        let read = api.read(store, &conn, move |store, cancelled| {
+            let mut out = br#"{"status":"success","data":"#.to_vec();
+            data(Deadline::new(store, cancelled), &params, &mut out).map_err(problem)?;
+            if is_too_large(&out) {
+                return Err(problem(Error::Failed(format!(
+                    "the response has over {} MiB: select fewer series, or use a longer step",
+                    RESPONSE_BYTES_MAX >> 20
+                ))));
+            }
+            out.push(b'}');
+            Ok(out)
+        });
+        read.await.unwrap_or_else(|problem| {
+            let kind = match problem.status {
+                StatusCode::BAD_REQUEST => "bad_data",
+                StatusCode::UNPROCESSABLE_ENTITY => "execution",
+                _ => return problem.into_response(),
+            };
+            let (status, error) = ("error".to_owned(), problem.text.clone());
+            problem.with_body(Json(Failure { status, error_type: kind.to_owned(), error }))
+        })
+    }
+}
+
+fn problem(error: Error) -> Problem {
+    match error {
+        Error::Invalid(text) => Problem::bad_request(text),
+        Error::Failed(text) => {
+            let text: String = text.chars().take(ERROR_CHARS_MAX).collect();
+            Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text)
+        }
+        Error::Querier(error) => match error.downcast::<aklight_store::StoreError>() {
+            Ok(error) => (*error).into(),
+            Err(error) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        },
+    }
+}
+
+/// Wraps an error of the store in the error type of the PromQL evaluator.
+fn store_error(error: impl Into<aklight_store::StoreError>) -> Error {
+    Error::Querier(Box::new(error.into()))
+}
+
+/// Whether a response has passed the size limit. Writers then stop, and the client gets an error instead.
+const fn is_too_large(out: &[u8]) -> bool {
+    out.len() > RESPONSE_BYTES_MAX
+}
+
+/// Appends a value as JSON. Stops in the middle if the response [is too large](is_too_large).
+fn put(out: &mut Vec<u8>, value: &impl Serialize) {
+    let _ = serde_json::to_writer(LimitedWriter(out), value);
+}
+
+struct LimitedWriter<'a>(&'a mut Vec<u8>);
+
+impl Write for LimitedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if is_too_large(self.0) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,290 @@
+//! Finds the table that a name stands for, and stores the definitions of tables in the log.
+//!
+//! The newest record of `jobs/tables/NAME` is a [`TableDefinition`]. The record is empty if the table was dropped.
+//! Brokers write the record again before retention would delete it. Nothing is cached, so a change is seen by the next
+//! statement on every host.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_client::FetchRequest;
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::jobs::{Format, KEY, TABLES, Target, check_name};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use datafusion::arrow::array::{ArrayRef, RecordBatch, StringArray};
+use datafusion::arrow::datatypes::{DataType, Field, Schema};
+use datafusion::arrow::json::reader::infer_json_schema_from_iterator;
+use datafusion::catalog::{TableProvider, TableProviderFactory};
+use datafusion::common::{DFSchema, TableReference};
+use datafusion::config::{ConfigField, CsvOptions};
+use datafusion::datasource::listing::ListingTable;
+use datafusion::datasource::listing_table_factory::ListingTableFactory;
+use datafusion::logical_expr::CreateExternalTable;
+use serde::{Deserialize, Serialize};
+
+use super::inference;
+use super::session::Session;
+use crate::log::{Encoding, TopicTable, builtin};
+
+/// To infer the columns of a JSON table, up to this many records are read from each partition.
+const SAMPLE_RECORDS: u64 = 1_000;
+
+/// The definition of a table, from `CREATE EXTERNAL TABLE`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct TableDefinition {
+    /// Where the rows are stored: a URL, an absolute path, or `aklight:///` followed by a topic pattern.
+    location: String,
+    /// `CSV`, `JSON`, `PARQUET` or `ARROW`.
+    format: String,
+    /// The name and the Arrow type of each column. The list is empty if the columns are inferred from the files.
+    columns: Vec<(String, String)>,
+    /// Whether the columns were inferred from the records of topics.
+    #[serde(default)]
+    is_inferred: bool,
+    partitioned_by: Vec<String>,
+    options: BTreeMap<String, String>,
+}
+
+impl TableDefinition {
+    fn schema(&self) -> Result<Schema> {
+        let field = |(name, kind): &(String, String)| {
+            // The parser of types is recursive, and another account may have written the definition.
+            let step = |depth: &mut usize, c| {
+                *depth = (*depth + usize::from(c == '(')).saturating_sub((c == ')').into());
+                Some(*depth)
+            };
+            let is_shallow =
+                kind.chars().scan(0, step).all(|it| it <= super::limits::NESTED_TYPES_MAX);
+            anyhow::ensure!(is_shallow, "the type of the column {name} is nested too deeply");
+            Ok(Field::new(name, kind.parse::<DataType>()?, true))
+        };
+        Ok(Schema::new(self.columns.iter().map(field).collect::<Result<Vec<_>>>()?))
+    }
+
+    fn pattern(&self) -> Option<Result<Pattern>> {
+        let topics = self.location.strip_prefix("aklight:///")?;
+        Some(pattern_of(topics).with_context(|| self.location.clone()))
+    }
+}
+
+/// Parses `topics` as a topic pattern. A final slash stands for the topic and all topics below it.
+pub fn pattern_of(topics: &str) -> Result<Pattern> {
+    let is_prefix = topics.is_empty() || topics.ends_with('/');
+    Ok(Pattern::new(&format!("{topics}{}", if is_prefix { "#" } else { "" }))?)
+}
+
+fn columns_of(schema: &Schema) -> Vec<(String, String)> {
+    // `Utf8View` columns are stored as `Utf8`, because string views do not transfer well between workers.
+    let kind = |field: &Field| match field.data_type() {
+        DataType::Utf8View | DataType::Null => DataType::Utf8.to_string(),
+        other => other.to_string(),
+    };
+    schema.fields().iter().map(|field| (field.name().clone(), kind(field))).collect()
+}
+
+impl Session {
+    /// Returns the table that a name stands for: a built-in table, files, or a table that was defined.
+    pub(super) async fn table(&self, name: &str) -> Result<Arc<dyn TableProvider>> {
+        if let Some(table) = builtin::table(name, &self.snapshot).await? {
+            return Ok(Arc::new(table));
+        }
+        let definition = match Target::from_location(name) {
+            Target::File(location) => {
+                // The default is Parquet, because a path without an extension is most likely an exported directory.
+                let format = Format::from_extension(&location).unwrap_or(Format::Parquet);
+                let format = format!("{format:?}").to_uppercase();
+                TableDefinition { location, format, ..TableDefinition::default() }
+            }
+            _ => {
+                let mut definition = self.definition(name).await?.with_context(|| {
+                    format!("the table {name} does not exist: `aklight sql \"show tables\"` lists the tables")
+                })?;
+                match definition.pattern() {
+                    Some(pattern) if definition.is_inferred => {
+                        self.widen(&mut definition.columns, pattern?).await?;
+                    }
+                    Some(_) => {}
+                    None => self.engine.files.check_allowed(&self.dir, &definition.location)?,
+                }
+                definition
+            }
+        };
+        self.provider(&definition).await
+    }
+
+    /// Changes inferred integer columns to floating point if fractions have arrived since the table was created.
+    /// JavaScript writes 10.0 as 10, so the first records of a column of prices may all look like integers.
+    async fn widen(&self, columns: &mut [(String, String)], pattern: Pattern) -> Result<()> {
+        let (integer, float) = (DataType::Int64.to_string(), DataType::Float64.to_string());
+        if columns.iter().all(|(_, kind)| *kind != integer) {
+            return Ok(());
+        }
+        let objects = self.sample(pattern).await?;
+        for (name, kind) in columns.iter_mut().filter(|(_, kind)| *kind == integer) {
+            let mut numbers = objects.iter().filter_map(|object| object[name.as_str()].as_f64());
+            if numbers.any(|number| number.fract() != 0.0) {
+                kind.clone_from(&float);
+            }
+        }
+        Ok(())
+    }
+
+    async fn definition(&self, name: &str) -> Result<Option<TableDefinition>> {
+        let Ok(name) = check_name(name) else { return Ok(None) };
+        let newest = self.engine.journal.latest(&format!("{TABLES}/{name}")).await?;
+        Ok(newest.into_iter().next().map(|(_, definition)| definition))
+    }
+
+    async fn provider(&self, definition: &TableDefinition) -> Result<Arc<dyn TableProvider>> {
+        let schema = definition.schema()?;
+        let Some(pattern) = definition.pattern() else {
+            let location = self.locate(&definition.location)?;
+            let (name, schema) =
+                (TableReference::bare("files"), Arc::new(DFSchema::try_from(schema)?));
+            let mut command =
+                CreateExternalTable::builder(name, location, &definition.format, schema).build();
+            command.table_partition_cols.clone_from(&definition.partitioned_by);
+            command.options.extend(definition.options.clone());
+            let table = ListingTableFactory::new().create(&self.context.state(), &command).await?;
+            ensure!(!table.schema().fields().is_empty(), "{} has no files", definition.location);
+            let is_text = matches!(definition.format.as_str(), "CSV" | "JSON");
+            return match table.downcast_ref::<ListingTable>() {
+                Some(table) if is_text && definition.columns.is_empty() => {
+                    inference::with_text_columns(&self.context, table, definition.format == "CSV")
+                        .await
+                }
+                _ => Ok(table),
+            };
+        };
+        let encoding = match definition.format.as_str() {
+            "JSON" if definition.options.is_empty() => Encoding::Json,
+            "CSV" => {
+                let mut options = CsvOptions::default();
+                for (key, value) in &definition.options {
+                    options.set(key.strip_prefix("format.").unwrap_or(key), value)?;
+                }
+                ensure!(options.has_header != Some(true), "a topic has no header line");
+                Encoding::Csv(Box::new(options.with_has_header(false)))
+            }
+            _ => bail!("a table over topics is STORED AS CSV, or STORED AS JSON without options"),
+        };
+        let (patterns, snapshot) = (vec![pattern?], self.snapshot.clone());
+        Ok(Arc::new(TopicTable {
+            patterns,
+            encoding,
+            schema: schema.into(),
+            snapshot,
+            only_new: false,
+        }))
+    }
+
+    /// Executes `CREATE EXTERNAL TABLE`. The same definition may be given again, because a job may be repeated.
+    pub(super) async fn create_table(&self, command: &CreateExternalTable) -> Result<()> {
+        let name = command.name.to_string();
+        check_name(&name).map_err(|rule| anyhow!(rule))?;
+        let is_taken =
+            ["new", "last"].contains(&&*name) || builtin::names().any(|(it, _)| it == name);
+        ensure!(!is_taken, "the name {name} is reserved");
+        let [location] = &command.locations[..] else { bail!("a table has one location") };
+        let is_secret = |key: &&String| !key.starts_with("format.");
+        if let Some(key) = command.options.keys().find(is_secret) {
+            bail!(
+                "the option {key} is not stored in the log: give S3's settings in the environment"
+            );
+        }
+        let is_topic = location.starts_with("aklight:///");
+        let mut definition = TableDefinition {
+            location: if is_topic { location.clone() } else { self.locate(location)? },
+            format: command.file_type.to_uppercase(),
+            columns: columns_of(command.schema.as_arrow()),
+            is_inferred: false,
+            partitioned_by: command.table_partition_cols.clone(),
+            options: command.options.clone().into_iter().collect(),
+        };
+        if let Some(pattern) = definition.pattern().filter(|_| definition.columns.is_empty()) {
+            ensure!(
+                definition.format == "JSON",
+                "name the columns, as in: {name} (id INT, text VARCHAR)"
+            );
+            definition.columns = self.derive_columns(pattern?).await?;
+            definition.is_inferred = true;
+        }
+        self.provider(&definition).await?;
+        if matches!(definition.format.as_str(), "PARQUET" | "ARROW")
+            && !definition.columns.is_empty()
+        {
+            let undeclared = TableDefinition { columns: Vec::new(), ..definition.clone() };
+            // A table may be declared before its files exist.
+            if let Ok(files) = self.provider(&undeclared).await {
+                inference::check_declared(&definition.schema()?, &files.schema())?;
+            }
+        }
+        // Earlier releases did not store `is_inferred`.
+        let is_same = |existing: &TableDefinition| {
+            definition
+                == TableDefinition { is_inferred: definition.is_inferred, ..existing.clone() }
+                && (definition.is_inferred || !existing.is_inferred)
+        };
+        match self.definition(&name).await? {
+            Some(existing) if is_same(&existing) || command.if_not_exists => return Ok(()),
+            Some(_) if !command.or_replace => {
+                bail!("the table {name} exists: use CREATE OR REPLACE EXTERNAL TABLE")
+            }
+            _ => {}
+        }
+        self.engine.journal.write(&format!("{TABLES}/{name}"), &definition).await?;
+        Ok(())
+    }
+
+    /// Returns the JSON objects among the first records of each partition.
+    async fn sample(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
+        let mut objects = Vec::new();
+        for (id, offsets) in (0..).zip(self.snapshot.offsets(false).await?) {
+            let (offset, partition) = (Offset(offsets.start), Some(PartitionId(id)));
+            let (pattern, max) = (pattern.clone(), SAMPLE_RECORDS);
+            let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
+            let records = self.snapshot.pool.fetch(&request).await?.messages;
+            let values = records.iter().filter_map(|it| serde_json::from_slice(&it.payload).ok());
+            objects.extend(values.filter(serde_json::Value::is_object));
+        }
+        Ok(objects)
+    }
+
+    async fn derive_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
+        let objects = self.sample(pattern.clone()).await?;
+        ensure!(!objects.is_empty(), "{pattern} has no JSON objects yet: name the columns");
+        Ok(columns_of(&infer_json_schema_from_iterator(objects.into_iter().map(Ok))?))
+    }
+
+    /// Executes `DROP TABLE`. The records and files of the table stay.
+    pub(super) async fn drop_table(&self, name: &str, if_exists: bool) -> Result<()> {
+        if self.definition(name).await?.is_some() {
+            self.snapshot.pool.produce(&format!("{TABLES}/{name}"), KEY, b"").await?;
+        } else {
+            ensure!(if_exists, "the table {name} was not defined");
+        }
+        Ok(())
+    }
+
+    /// Returns the result of `SHOW TABLES`.
+    pub(super) async fn list_tables(&self) -> Result<RecordBatch> {
+        let mut rows: Vec<_> =
+            builtin::names().map(|(name, it)| [name, "built in".into(), it]).collect();
+        for record in self.snapshot.pool.last(&Pattern::new(&format!("{TABLES}/+"))?).await? {
+            if let Ok(TableDefinition { location, format, .. }) =
+                serde_json::from_slice(&record.payload)
+            {
+                rows.push([
+                    record.topic.levels().last().unwrap_or_default().into(),
+                    format,
+                    location,
+                ]);
+            }
+        }
+        let column = |at: usize| -> ArrayRef {
+            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| &row[at])))
+        };
+        let names = ["name", "format", "location"].into_iter().enumerate();
+        Ok(RecordBatch::try_from_iter(names.map(|(at, name)| (name, column(at))))?)
+    }
+}

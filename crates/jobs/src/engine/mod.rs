@@ -1,0 +1,230 @@
+//! Computes the rows of one run (one computation of a job or query), in this process or on workers.
+//!
+//! DataFusion plans and runs SQL. This module gives it a [`Session`] with AKLight's tables ([`catalog`]) and object
+//! stores ([`stores`]). If workers are present, they run the same plan. [`verify`] compares two results of one query.
+//! [`limits`] rejects SQL that would overflow the stack, and [`inference`] corrects the inferred types of files.
+
+pub mod catalog;
+mod inference;
+mod limits;
+mod session;
+mod stores;
+mod verify;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use aklight_client::ConnectionPool;
+use aklight_client::journal::Journal;
+use anyhow::{Result, ensure};
+use ballista_core::extension::SessionConfigExt;
+use ballista_core::optimizer::ballista_default_optimizer_rules;
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, SchemaRef, TimeUnit};
+use datafusion::catalog::{MemTable, MemorySchemaProvider};
+use datafusion::common::ScalarValue;
+use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryPool};
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use datafusion::execution::{SendableRecordBatchStream, SessionStateBuilder};
+use datafusion::logical_expr::{ColumnarValue, ScalarUDF, Volatility, create_udf};
+use datafusion::physical_plan::common::collect;
+use datafusion::physical_plan::memory::MemoryStream;
+use datafusion::prelude::{SessionConfig, SessionContext};
+use datafusion::sql::parser::Statement;
+pub use session::Session;
+pub use stores::FileAccess;
+
+use crate::decode::with_exact_scans;
+use crate::log::{LogStore, Snapshot, Window, builtin};
+use crate::programs::Programs;
+use crate::progress::Progress;
+use crate::workers::Scheduler;
+
+/// The state that all runs of a process share.
+#[derive(Clone)]
+pub struct Engine {
+    /// The client that reads and writes the records about jobs at the brokers.
+    pub journal: Journal,
+    /// The local files that jobs may use.
+    pub files: FileAccess,
+    /// The programs that jobs may run.
+    pub programs: Programs,
+    /// Runs plans on workers. It is `None` if this process accepts no workers.
+    pub scheduler: Option<Arc<Scheduler>>,
+    memory: Arc<dyn MemoryPool>,
+}
+
+/// The input of one run, which is one computation of a job or query.
+pub struct RunInput<'a> {
+    /// The directory from which relative paths start.
+    pub dir: &'a Path,
+    /// The range of offsets that the run reads in each partition.
+    pub window: Window,
+    /// The value of `now()`, in Unix milliseconds.
+    pub now_ms: u64,
+    /// The counters in which the run records its progress.
+    pub progress: Arc<Progress>,
+}
+
+/// The SQL of a run.
+pub struct Query<'a> {
+    /// The SQL statements, separated by semicolons.
+    pub sql: &'a str,
+    /// The name of a source table. The query sees the records added to it since the previous run as the table `new`.
+    pub from: Option<&'a str>,
+    /// The result of the job's previous run, which the query sees as the table `last`.
+    pub last: Option<(SchemaRef, Vec<RecordBatch>)>,
+    /// Whether the result is computed a second time and compared with the first (`--verify`).
+    pub verify: bool,
+}
+
+/// Where a plan runs.
+#[derive(Debug, Clone, Copy)]
+pub enum Placement {
+    /// In this process, on all processors.
+    Local,
+    /// In this process, as one task.
+    Serial,
+    /// On workers. Holds their total number of slots, which is the number of tasks that they can run at once.
+    Workers(usize),
+}
+
+/// Returns a builder for a DataFusion runtime that can access the log, S3 and local files.
+pub fn runtime(pool: ConnectionPool, progress: Arc<Progress>) -> RuntimeEnvBuilder {
+    let stores = stores::StoreRegistry(Arc::new(LogStore { pool, progress }));
+    RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
+}
+
+impl Engine {
+    /// Creates an engine without workers. Sorting and grouping spill to disk when they would take half of the memory.
+    pub fn new(pool: ConnectionPool, files: FileAccess, programs: Programs) -> Self {
+        let mut system = sysinfo::System::new();
+        system.refresh_memory();
+        let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
+        let memory = Arc::new(GreedyMemoryPool::new(bytes as usize / 2));
+        Self { journal: Journal { pool }, files, programs, scheduler: None, memory }
+    }
+
+    /// Chooses where a plan runs: on the workers if any are connected, and otherwise in this process.
+    pub async fn choose_placement(&self) -> Placement {
+        match &self.scheduler {
+            Some(scheduler) => scheduler.slots().await.map_or(Placement::Local, Placement::Workers),
+            None => Placement::Local,
+        }
+    }
+
+    /// Creates the session of a run. Each session has its own runtime, because a runtime caches file listings.
+    pub fn session(&self, input: &RunInput<'_>, placement: Placement) -> Result<Session> {
+        let pool = &self.journal.pool;
+        let runtime =
+            runtime(pool.clone(), input.progress.clone()).with_memory_pool(self.memory.clone());
+        let state = SessionStateBuilder::new()
+            .with_default_features()
+            .with_runtime_env(runtime.build_arc()?);
+        let state = match placement {
+            Placement::Local => state,
+            Placement::Serial => state.with_config(SessionConfig::new().with_target_partitions(1)),
+            Placement::Workers(slots) => state
+                .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
+                .with_optimizer_rules(ballista_default_optimizer_rules()),
+        };
+        let context = SessionContext::new_with_state(state.build());
+        context.register_udf(now(input.now_ms));
+        for catalog in context.catalog_names().iter().filter_map(|name| context.catalog(name)) {
+            catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
+        }
+        let snapshot = Snapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
+        Ok(Session {
+            context,
+            snapshot: snapshot.into(),
+            engine: self.clone(),
+            dir: input.dir.to_owned(),
+        })
+    }
+
+    /// Executes the statements, and returns the result of the last one.
+    pub async fn query(
+        &self,
+        input: &RunInput<'_>,
+        query: &Query<'_>,
+    ) -> Result<SendableRecordBatchStream> {
+        let (preceding, statement) = session::parse(query.sql)?;
+        ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
+        // Workers are not used after a COPY. A worker failure repeats all statements, and a COPY cannot be repeated.
+        let has_copied = preceding.iter().any(|it| matches!(it, Statement::CopyTo(_)));
+        for statement in preceding {
+            collect(self.run(input, query, statement, Placement::Local).await?).await?;
+        }
+        // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
+        let is_distributable = query.last.is_none()
+            && self.session(input, Placement::Local)?.is_distributable(&statement);
+        let placement = if is_distributable && !has_copied {
+            self.choose_placement().await
+        } else {
+            Placement::Local
+        };
+        let rows = self.run(input, query, statement.clone(), placement).await?;
+        if !query.verify {
+            return Ok(rows);
+        }
+        let (schema, first) = (rows.schema(), collect(rows).await?);
+        let second = collect(self.run(input, query, statement, Placement::Serial).await?).await?;
+        verify::compare(&first, &second)?;
+        Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
+    }
+
+    async fn run(
+        &self,
+        input: &RunInput<'_>,
+        query: &Query<'_>,
+        statement: Statement,
+        placement: Placement,
+    ) -> Result<SendableRecordBatchStream> {
+        let session = self.session(input, placement)?;
+        if let Some(from) = query.from {
+            session.define_new(from).await?;
+        }
+        if let Some((schema, rows)) = query.last.clone() {
+            session
+                .context
+                .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
+        }
+        let plan = session.plan(statement).await?;
+        self.execute(&session, SubmitPlan::Logical(plan), placement).await
+    }
+
+    /// Runs a plan in this process or on workers. `session` must have been created for the same placement.
+    pub async fn execute(
+        &self,
+        session: &Session,
+        plan: SubmitPlan,
+        placement: Placement,
+    ) -> Result<SendableRecordBatchStream> {
+        if let (Placement::Workers(_), Some(scheduler)) = (placement, &self.scheduler) {
+            return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
+        }
+        let plan = match plan {
+            SubmitPlan::Logical(plan) => {
+                session.context.state().create_physical_plan(&plan).await?
+            }
+            SubmitPlan::Physical(plan) => plan,
+        };
+        Ok(datafusion::physical_plan::execute_stream(
+            with_exact_scans(plan)?,
+            session.context.task_ctx(),
+        )?)
+    }
+}
+
+/// Creates the SQL function `now()`. It always returns the time `ms`, so that a run has the same input when it is
+/// repeated or verified.
+fn now(ms: u64) -> ScalarUDF {
+    let zone: Option<Arc<str>> = Some("+00:00".into());
+    let kind = DataType::Timestamp(TimeUnit::Nanosecond, zone.clone());
+    let now =
+        ScalarValue::TimestampNanosecond(i64::try_from(ms.saturating_mul(1_000_000)).ok(), zone);
+    let body = Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
+    create_udf("now", Vec::new(), kind, Volatility::Immutable, body)
+        .with_aliases(["current_timestamp"])
+}

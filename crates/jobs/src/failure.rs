@@ -1,0 +1,111 @@
+//! Turns errors into text for users, and decides whether a run that has failed is repeated.
+//!
+//! An error from a worker reaches the server only as text. So a temporary error is tagged by a marker in its text, and
+//! the same rule applies to errors from this process.
+
+use aklight_client::ClientError;
+use aklight_client::journal::JournalError;
+use aklight_protocol::wire::ErrorCode;
+
+/// The marker in the text of an error that will go away when the brokers or workers are available again.
+pub const TEMPORARY: &str = "temporary failure";
+
+/// Returns the text of an error from the brokers. If a retry may succeed, the text includes `TEMPORARY`.
+pub fn broker_error_text(error: &ClientError) -> String {
+    match error {
+        _ if error.is_retryable() => format!("{error} ({TEMPORARY})"),
+        ClientError::Rejected(rejection) if rejection.code == ErrorCode::OffsetOutOfRange => {
+            // Retention may have deleted records before the run read them. The next attempt reads those that are left.
+            format!(
+                "records of the input were deleted or are corrupt: {} ({TEMPORARY})",
+                rejection.text
+            )
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the text of any error, with its causes.
+pub fn error_text(error: &anyhow::Error) -> String {
+    if let Some(JournalError::Client(error)) = error.downcast_ref() {
+        return broker_error_text(error);
+    }
+    if let Some(error) = error.downcast_ref() {
+        return broker_error_text(error);
+    }
+    // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
+    error.chain().map(ToString::to_string).fold(String::new(), |all, cause| match all.as_str() {
+        "" => cause,
+        _ if all.contains(&cause) => all,
+        _ => format!("{all}: {cause}"),
+    })
+}
+
+/// Whether the text of an error says that it is temporary.
+pub fn is_temporary(text: &str) -> bool {
+    text.contains(TEMPORARY)
+}
+
+/// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in
+/// `Job failed …: ProgramTask failed due to …: DataFusionError(Execution("the message"))`.
+pub fn without_debug_format(error: &str) -> String {
+    let task = error.split_once("Task failed due to ").and_then(|(_, task)| task.split_once(": "));
+    // If several tasks have failed, each has a line.
+    task.map_or_else(
+        || error.to_owned(),
+        |(_, debug)| message_in(debug.lines().next().unwrap_or(debug)),
+    )
+}
+
+/// Returns the strings in the `Debug` form of an error. If it has none, returns the name of the innermost variant.
+fn message_in(debug: &str) -> String {
+    let (mut strings, mut chars) = (Vec::<String>::new(), debug.chars());
+    while chars.any(|next| next == '"') {
+        let mut string = String::new();
+        while let Some(next) = chars.next().filter(|next| *next != '"') {
+            string.extend(if next == '\\' { unescape(&mut chars) } else { Some(next) });
+        }
+        strings.extend((!string.is_empty()).then_some(string));
+    }
+    if !strings.is_empty() {
+        return strings.join(": ");
+    }
+    let variant = debug.split([',', ')']).next().and_then(|it| it.rsplit('(').next());
+    let words = variant
+        .unwrap_or(debug)
+        .chars()
+        .flat_map(|c| c.is_uppercase().then_some(' ').into_iter().chain(c.to_lowercase()));
+    words.collect::<String>().trim().to_owned()
+}
+
+/// Reads the part of an escape sequence that follows the backslash.
+fn unescape(chars: &mut std::str::Chars<'_>) -> Option<char> {
+    match chars.next()? {
+        'n' => Some('\n'),
+        'r' => Some('\r'),
+        't' => Some('\t'),
+        'u' => {
+            let code: String = chars.skip(1).take_while(|digit| *digit != '}').collect();
+            char::from_u32(u32::from_str_radix(&code, 16).ok()?)
+        }
+        other => Some(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_a_task_is_shown_without_its_types() {
+        for (debug, expected) in [
+            (r#"DataFusionError(Shared(Execution("no \"map\"\u{301}")))"#, "no \"map\"\u{301}"),
+            (r#"DataFusionError(ArrowError(DivideByZero, Some("")))"#, "divide by zero"),
+            (r#"IoError(Os { code: 28, message: "No space" })"#, "No space"),
+        ] {
+            let task = format!("Task failed due to runtime execution error: {debug}\n");
+            let error = format!("Job failed due to stage 1 failed: {task}{task}");
+            assert_eq!(without_debug_format(&error), expected);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Runs one job for the command `aklight`, which has started this process because no jobs server is present.
+//!
+//! The process works for one user, with that user's login. So it may use all files, and the programs in the job's
+//! directory. The job's definition comes only from the command, and never from a status in the log, which another
+//! account may have written.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use aklight_client::journal::LocalJobInput;
+use aklight_client::{ClientConfig, ConnectionPool};
+use aklight_common::clock::{Clock, SystemClock};
+use aklight_protocol::jobs::{Job, Status, Work};
+use anyhow::{Context, Result, bail};
+use futures::TryStreamExt;
+use parking_lot::Mutex;
+
+use crate::args::LocalArgs;
+use crate::engine::{Engine, FileAccess, Query, RunInput};
+use crate::log::Window;
+use crate::output;
+use crate::programs::Programs;
+use crate::runner::Runner;
+use crate::server::commands;
+
+/// Reads a job, as JSON, from standard input and runs it.
+pub async fn run(args: LocalArgs) -> Result<()> {
+    let local_input = serde_json::from_reader(io::stdin().lock());
+    let LocalJobInput { brokers, login, job, command } =
+        local_input.context("aklight and aklight-jobs must be of the same release")?;
+    let pool = ConnectionPool::new(ClientConfig { login, ..ClientConfig::new(brokers, "jobs") });
+    let files = FileAccess::All(Arc::new(Mutex::new(args.files.into_iter().collect())));
+    let engine = Engine::new(pool, files, Programs(Some(job.dir.clone())));
+    let Some((offset, action)) = command else { return print_query(&engine, &job).await };
+    let stored = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
+    let status = commands::apply(stored.clone(), offset, action, job.clone());
+    // `apply` returns `None` if a jobs server has already applied the command. The stored status is then used.
+    let status =
+        status.or(stored.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
+    Runner::new(engine, Status { job, ..status }, None).run().await
+}
+
+/// Writes the result of a query to standard output as it is computed.
+async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
+    let Work::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
+    // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
+    // ignored, because a query over files needs no broker.
+    let to = if *verify { engine.journal.ends().await.unwrap_or_default() } else { Vec::new() };
+    let (window, now_ms) = (Window { from: Vec::new(), to }, SystemClock::new().wall_us() / 1_000);
+    let input = RunInput { dir: &job.dir, window, now_ms, progress: Arc::default() };
+    let rows =
+        engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;
+    let mut out = BufWriter::with_capacity(64 << 10, Stdout);
+    output::write((rows.schema(), rows.err_into()), (job.format, true), &mut out).await?;
+    Ok(out.flush()?)
+}
+
+/// Standard output. The process exits without an error when the reader, such as `head`, closes the pipe.
+struct Stdout;
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut out = io::stdout().lock();
+        match out.write_all(bytes).and_then(|()| out.flush()) {
+            Ok(()) => Ok(bytes.len()),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
+            Err(error) => {
+                // The process exits here, because the CSV writer would panic if the error were returned.
+                eprintln!("aklight: the output cannot be written: {error}");
+                std::process::exit(1)
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! Map-reduce with programs in any language.
+//!
+//! The plan is `files → map → partition by key → sort → reduce`, which does what `cat x | map | sort | reduce` does.
+//! The engine moves and sorts the lines. [`operator`] feeds them to a program, [`process`] runs it, and [`bisect`]
+//! finds the lines for which it fails. Each such line is reported as a dead letter. Dead letters are part of the plan's
+//! output, so they count only if the run is committed.
+
+mod bisect;
+mod operator;
+mod process;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_protocol::jobs::{DeadLetter, Target};
+use anyhow::{Context, Result, ensure};
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
+use datafusion::datasource::listing::ListingTableUrl;
+use datafusion::datasource::memory::MemorySourceConfig;
+use datafusion::physical_expr::PhysicalSortExpr;
+use datafusion::physical_expr::expressions::col;
+use datafusion::physical_plan::repartition::RepartitionExec;
+use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::{ExecutionPlan, Partitioning};
+use futures::TryStreamExt;
+pub use operator::Codec;
+use operator::{ProgramExec, ProgramStep};
+pub use process::Programs;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::{Engine, Placement, RunInput, Session, catalog};
+use crate::failure::TEMPORARY;
+use crate::log::{LOG_URL, LineFormat};
+
+/// A run fails if its programs fail for more than this many records (dead letters). The user has then probably chosen
+/// the wrong program or input.
+const DEAD_LETTERS_MAX: usize = 1_000;
+
+/// The role of a program in a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// The program reads the job's input.
+    Map,
+    /// The program reads the sorted output of `map`.
+    Reduce,
+}
+
+/// An event that a task reports in addition to its output lines.
+#[derive(Debug, Serialize, Deserialize)]
+enum TaskEvent {
+    Dead(DeadLetter),
+    Retried,
+}
+
+/// The programs of a job.
+pub struct Pipeline<'a> {
+    /// The input: a pattern of topics, or the location of files.
+    pub from: &'a str,
+    /// The name of the program that reads the input.
+    pub map: &'a str,
+    /// The name of the program that reads the sorted output of `map`, if the job has one.
+    pub reduce: Option<&'a str>,
+    /// How long one process may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The result of the programs.
+#[derive(Debug, Default)]
+pub struct PipelineOutput {
+    /// The lines, without their line breaks. They are sorted if the job has `reduce`.
+    pub lines: Vec<Vec<u8>>,
+    /// The records for which a program has failed, each with its error.
+    pub dead: Vec<DeadLetter>,
+    /// How often a program was started again after a failure.
+    pub retries: u64,
+}
+
+/// Returns the part of a line before its first tab.
+fn key_of(line: &[u8]) -> &[u8] {
+    memchr::memchr(b'\t', line).map_or(line, |tab| &line[..tab])
+}
+
+impl Pipeline<'_> {
+    /// Runs the programs. It is an error if they write more than `bytes_max`.
+    pub async fn run(
+        &self,
+        engine: &Engine,
+        input: &RunInput<'_>,
+        bytes_max: usize,
+    ) -> Result<PipelineOutput> {
+        let placement = engine.choose_placement().await;
+        if matches!(placement, Placement::Local) {
+            let is_for_workers = engine.scheduler.is_some() && engine.programs.0.is_none();
+            ensure!(
+                !is_for_workers,
+                "waiting for a worker, because the server has no --programs ({TEMPORARY})"
+            );
+            for command in self.reduce.into_iter().chain([self.map]) {
+                engine.programs.find(command, Duration::ZERO)?;
+            }
+        }
+        let session = engine.session(input, placement)?;
+        let plan = self.plan(&session, &engine.programs).await?;
+        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), placement).await?;
+        let (mut all, mut bytes) = (PipelineOutput::default(), 0);
+        while let Some(batch) = rows.try_next().await? {
+            for line in batch.column(1).as_binary::<i32>().iter().flatten() {
+                bytes += line.len() + 1;
+                all.lines.push(line.to_vec());
+            }
+            ensure!(bytes <= bytes_max, "the programs have written over {} MiB", bytes_max >> 20);
+            for event in batch.column(2).as_string::<i32>().iter().flatten() {
+                match serde_json::from_str(event)? {
+                    TaskEvent::Dead(dead_letter) => all.dead.push(dead_letter),
+                    TaskEvent::Retried => all.retries += 1,
+                }
+            }
+        }
+        if let Some(DeadLetter { command, error, .. }) = all.dead.get(DEAD_LETTERS_MAX) {
+            anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
+        }
+        if self.reduce.is_some() {
+            all.lines.sort_unstable();
+        }
+        Ok(all)
+    }
+
+    async fn plan(&self, session: &Session, programs: &Programs) -> Result<Arc<dyn ExecutionPlan>> {
+        let tasks = session.context.copied_config().target_partitions();
+        let step = |role, command: &str| ProgramStep {
+            role,
+            command: command.into(),
+            timeout_ms: self.timeout_ms,
+        };
+        let batch = |urls: Vec<String>| {
+            let urls: ArrayRef = Arc::new(StringArray::from(urls));
+            Ok(vec![RecordBatch::try_from_iter([("url", urls)])?])
+        };
+        let urls =
+            self.urls(session, tasks).await?.into_iter().map(batch).collect::<Result<Vec<_>>>()?;
+        let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
+        let mapped = ProgramExec::new_exec(urls, step(Role::Map, self.map), programs.clone());
+        let Some(reduce) = self.reduce else { return Ok(mapped) };
+        let (key, line) = (col("key", &mapped.schema())?, col("line", &mapped.schema())?);
+        let by_key =
+            RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
+        let order = [key, line].map(PhysicalSortExpr::new_default).into();
+        let sorted = SortExec::new(order, Arc::new(by_key)).with_preserve_partitioning(true);
+        Ok(ProgramExec::new_exec(Arc::new(sorted), step(Role::Reduce, reduce), programs.clone()))
+    }
+
+    /// Divides the input among at most `tasks` tasks. Returns one list of URLs per task, and always at least one list.
+    async fn urls(&self, session: &Session, tasks: usize) -> Result<Vec<Vec<String>>> {
+        match Target::from_location(self.from) {
+            Target::Topic(topics) => {
+                let pattern = catalog::pattern_of(&topics).context("from")?;
+                let offsets = (0..).zip(session.snapshot.offsets(true).await?);
+                let ranges: Vec<_> =
+                    offsets.map(|(id, offsets)| (pattern.clone(), id, offsets)).collect();
+                let assigned =
+                    session.snapshot.assign_splits(LineFormat::Plain, &ranges, tasks).into_iter();
+                let url = |split: crate::log::LogSplit| format!("{LOG_URL}/{}", split.path());
+                Ok(assigned.map(|splits| splits.into_iter().map(url).collect()).collect())
+            }
+            _ => {
+                let (state, location) = (session.context.state(), session.locate(self.from)?);
+                let dir = ListingTableUrl::parse(&location)?;
+                let store = state.runtime_env().object_store(&dir)?;
+                let files: Vec<_> =
+                    dir.list_all_files(&state, &*store, "").await?.try_collect().await?;
+                ensure!(!files.is_empty(), "{location} has no files");
+                let mut assigned = vec![Vec::new(); tasks.min(files.len())];
+                for (task, file) in (0..assigned.len()).cycle().zip(files) {
+                    let mut url = url::Url::parse(dir.object_store().as_str())?;
+                    // Adding the path segment by segment escapes any backslash or percent sign in a name.
+                    url.path_segments_mut()
+                        .ok()
+                        .context("the URL has no path")?
+                        .clear()
+                        .extend(file.location.as_ref().split('/'));
+                    assigned[task].push(url.into());
+                }
+                Ok(assigned)
+            }
+        }
+    }
+}

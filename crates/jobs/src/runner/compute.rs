@@ -1,0 +1,187 @@
+//! Computes the output of one run, as the bytes that are sent to the job's target: a topic, a file or the client.
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+
+use aklight_protocol::jobs::{Commit, DeadLetter, Job, Target, Work};
+use anyhow::{Context, Result, ensure};
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::ipc::reader::StreamReader;
+use datafusion::arrow::ipc::writer::StreamWriter;
+use futures::StreamExt;
+
+use crate::engine::{Engine, Placement, Query, RunInput};
+use crate::output;
+use crate::programs::Pipeline;
+
+/// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
+const OUTPUT_BYTES_MAX: usize = 256 << 20;
+
+/// The output of a run.
+#[derive(Default)]
+pub struct RunOutput {
+    /// The bytes for the job's target.
+    pub bytes: Vec<u8>,
+    /// The number of rows in `bytes`.
+    pub rows: u64,
+    /// The data that a later run needs. [`Commit::retained`] describes it.
+    pub carried_state: Vec<u8>,
+    /// The records for which a program has failed, each with its error.
+    pub dead: Vec<DeadLetter>,
+    /// How often a program was started again after a failure.
+    pub retries: u64,
+}
+
+/// Computes a run. `prior` holds the job's previous commit, and the commit that this run repeats, if any.
+pub async fn compute(
+    engine: &Engine,
+    job: &Job,
+    input: &RunInput<'_>,
+    prior: PriorCommits<'_>,
+) -> Result<RunOutput> {
+    let carried_state = async |commit: Option<&Commit>| {
+        engine.journal.staged(commit.map_or(&[], |it| &it.retained)).await
+    };
+    match &job.work {
+        Work::Sql { sql, from, last, verify } => {
+            let last = match last {
+                Some(columns) => {
+                    let schema =
+                        engine.session(input, Placement::Local)?.schema_of(columns).await?;
+                    Some((schema, rows_in(&carried_state(prior.previous).await?)?))
+                }
+                None => None,
+            };
+            query(engine, job, input, &Query { sql, from: from.as_deref(), last, verify: *verify })
+                .await
+        }
+        Work::Programs { from, map, reduce, timeout_ms } => {
+            let pipeline =
+                Pipeline { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
+            let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
+            // A repeated run leaves out the lines that the original run has already published to the topic.
+            let published =
+                carried_state(prior.repeated.filter(|_| matches!(job.into, Target::Topic(_))))
+                    .await?;
+            let lines = without(&result.lines, &output::records(&published, false));
+            let needs_lines = !result.dead.is_empty() && matches!(job.into, Target::Topic(_));
+            let carried_state =
+                if needs_lines { [published, joined(&lines)].concat() } else { Vec::new() };
+            let (dead, retries) = (result.dead, result.retries);
+            Ok(RunOutput {
+                bytes: joined(&lines),
+                rows: lines.len() as u64,
+                carried_state,
+                dead,
+                retries,
+            })
+        }
+    }
+}
+
+/// The earlier commits that a run depends on. A commit is the stored result of one run of the job.
+#[derive(Clone, Copy)]
+pub struct PriorCommits<'a> {
+    /// The last commit of the job.
+    pub previous: Option<&'a Commit>,
+    /// Set if this run repeats an earlier run in which a program failed for some records. Holds that run's commit.
+    pub repeated: Option<&'a Commit>,
+}
+
+async fn query(
+    engine: &Engine,
+    job: &Job,
+    input: &RunInput<'_>,
+    query: &Query<'_>,
+) -> Result<RunOutput> {
+    let rows = engine.query(input, query).await?;
+    let (schema, mut bytes) = (rows.schema(), LimitedBuffer::default());
+    let mut last = match &query.last {
+        Some((schema, _)) => {
+            Some((StreamWriter::try_new(LimitedBuffer::default(), schema)?, schema))
+        }
+        None => None,
+    };
+    let rows = rows.map(|batch| {
+        let batch = batch?;
+        if let Some((writer, schema)) = &mut last {
+            writer.write(&as_last(&batch, schema)?)?;
+        }
+        Ok(batch)
+    });
+    let has_header = !matches!(job.into, Target::Topic(_));
+    let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
+    let carried_state =
+        last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
+    Ok(RunOutput { bytes: bytes.0, rows, carried_state: carried_state.0, ..RunOutput::default() })
+}
+
+/// Casts result rows to the column types of the table `last`, through which the next run reads this result.
+fn as_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
+    let (actual, expected) = (batch.num_columns(), schema.fields().len());
+    ensure!(actual == expected, "the query has {actual} columns, but last has {expected}");
+    let exactly = CastOptions { safe: false, ..CastOptions::default() };
+    let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
+        let mismatch = || format!("the result does not fit the column {} of last", field.name());
+        let converted =
+            cast_with_options(column, field.data_type(), &exactly).with_context(mismatch)?;
+        if field.data_type().is_integer() && column.data_type().is_numeric() {
+            let restored = cast_with_options(&converted, column.data_type(), &exactly)?;
+            ensure!(restored.to_data() == column.to_data(), "{}: it has a fraction", mismatch());
+        }
+        Ok(converted)
+    });
+    Ok(RecordBatch::try_new(schema.clone(), columns.collect::<Result<_>>()?)?)
+}
+
+fn rows_in(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
+    if bytes.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(StreamReader::try_new(bytes, None)?.collect::<Result<_, _>>()?)
+}
+
+/// Returns `lines` without those in `excluded`. Each item of `excluded` removes at most one line.
+fn without<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
+    let mut counts = HashMap::<&[u8], usize>::new();
+    excluded.iter().for_each(|line| *counts.entry(line).or_default() += 1);
+    let is_new = |line: &&[u8]| match counts.get_mut(*line) {
+        Some(count @ 1..) => {
+            *count -= 1;
+            false
+        }
+        _ => true,
+    };
+    lines.iter().map(Vec::as_slice).filter(is_new).collect()
+}
+
+fn joined(lines: &[&[u8]]) -> Vec<u8> {
+    lines.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat()
+}
+
+/// A buffer that takes at most [`OUTPUT_BYTES_MAX`].
+#[derive(Default)]
+struct LimitedBuffer(Vec<u8>);
+
+impl Write for LimitedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Only the write that crosses the limit returns an error. Later writes succeed, because the CSV writer panics
+        // if a flush fails.
+        let was_within = self.0.len() <= OUTPUT_BYTES_MAX;
+        self.0.extend_from_slice(bytes);
+        if was_within && self.0.len() > OUTPUT_BYTES_MAX {
+            let text = format!(
+                "the result has over {} MiB: use COPY (…) TO a file, or `aklight sql --local`",
+                OUTPUT_BYTES_MAX >> 20
+            );
+            return Err(io::Error::other(text));
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

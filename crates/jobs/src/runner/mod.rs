@@ -1,0 +1,387 @@
+//! Runs one job, so that its output reaches the target exactly once.
+//!
+//! A run has four steps. Its input is *frozen* as offsets. Its output is computed and *staged* in the log. A *commit*
+//! names the staged output, and PRODUCE_ONCE keeps only the first commit of each run. The output of that commit is then
+//! *published*: to a topic with PRODUCE_ONCE, where each row has its number as the sequence, or to a file, which is
+//! replaced.
+//!
+//! | the process dies | the next process |
+//! |---|---|
+//! | before the commit | computes the run again |
+//! | after the commit | publishes the same staged rows under the same sequences |
+//!
+//! Two processes may run a job at the same time. Both then continue from the commit that was stored first.
+//!
+//! A run may be what kills its server. So a server enters itself in the job's status before each run, and removes the
+//! entry afterwards. A server that finds the entries of two others fails the job.
+
+mod compute;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use aklight_client::Backoff;
+use aklight_client::journal::JournalError;
+use aklight_common::limits::LINE_BYTES_MAX;
+use aklight_protocol::jobs::{Commit, Format, Job, JobState, Status, Target, Work, unretried};
+use anyhow::{Result, anyhow, ensure};
+use compute::{PriorCommits, compute};
+use datafusion::datasource::listing::ListingTableUrl;
+use futures::FutureExt;
+use object_store::ObjectStoreExt;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::engine::{self, Engine, RunInput};
+use crate::log::Window;
+use crate::progress::Progress;
+use crate::{failure, output};
+
+/// The backoff before a run is retried after a temporary failure.
+const RETRY_BACKOFF: Backoff =
+    Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(5) };
+
+/// A job that runs only once fails after this many temporary failures in a row. The pauses between these attempts add
+/// up to two minutes. A continuous job keeps trying.
+const FAILURES_MAX: u32 = 30;
+
+/// How often a run's progress is checked. If it has changed, the job's status is written to the log.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The maximum size in bytes of a row that is published to a topic. It is just under half of a protocol line, because
+/// escaping may double the row's size.
+const ROW_BYTES_MAX: usize = LINE_BYTES_MAX / 2 - 1_024;
+
+/// The maximum length of the error in a status, in characters.
+const ERROR_CHARS_MAX: usize = 4_000;
+
+/// A job fails when this many servers have died during one run. [`Status::SERVERS_DIED`] names the number.
+const CRASHES_MAX: usize = 2;
+
+/// How long a run that is repeated after a crash waits for other such runs. The limit keeps a long run from delaying
+/// continuous jobs for long.
+const ISOLATION_WAIT: Duration = Duration::from_secs(10);
+
+/// The server process in which a job runs.
+#[derive(Clone)]
+pub struct ServerProcess {
+    /// Identifies the process.
+    pub instance: String,
+    /// Held by a run during which a server has died. Such runs are repeated one at a time, so that the run which
+    /// kills the server does not make the others fail.
+    pub isolation: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Runs one job in this process, and keeps the job's status.
+pub struct Runner {
+    engine: Engine,
+    job: Job,
+    server: Option<ServerProcess>,
+    status: Mutex<Status>,
+    has_ended: AtomicBool,
+}
+
+impl Runner {
+    /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
+    pub fn new(engine: Engine, status: Status, server: Option<ServerProcess>) -> Self {
+        let job = status.job.clone();
+        Self { engine, job, server, status: status.into(), has_ended: false.into() }
+    }
+
+    /// Returns the current status.
+    pub fn status(&self) -> Status {
+        self.status.lock().clone()
+    }
+
+    /// Whether the job has ended, and its final status is stored in the log.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// Runs the job until it ends, and stores its final status. An error means that the status could not be stored.
+    pub async fn run(&self) -> Result<()> {
+        let mut failures = 0;
+        while self.status().state == JobState::Running {
+            let runs = self.status().runs;
+            // A panic is turned into an error. Otherwise the client would wait for the job for ever.
+            let result = std::panic::AssertUnwindSafe(self.work()).catch_unwind().await;
+            let result = result
+                .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
+            let error = result.err().map(|error| failure::error_text(&error));
+            failures = if self.status().runs > runs { 1 } else { failures + 1 };
+            let should_retry = error.as_deref().is_some_and(failure::is_temporary)
+                && (failures < FAILURES_MAX || self.job.every_ms.is_some());
+            self.update_status(|status| {
+                status.state = match &error {
+                    None => JobState::Done,
+                    Some(_) if should_retry => JobState::Running,
+                    Some(_) => JobState::Failed,
+                };
+                status.retries += u64::from(should_retry);
+                status.is_retrying &= should_retry;
+                status
+                    .attempted_by
+                    .retain(|it| Some(it) != self.server.as_ref().map(|it| &it.instance));
+                status.error = error.as_ref().map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
+            });
+            if should_retry {
+                tracing::warn!(job = self.job.id, error, "retrying a run");
+                sleep(RETRY_BACKOFF.ceiling(failures - 1)).await;
+            }
+        }
+        let Status { state, error, .. } = self.status();
+        if self.job.name.is_some() {
+            tracing::info!(job = self.job.id, state = state.as_str(), error, "a job has ended");
+        }
+        let reported = loop {
+            match self.report().await {
+                Err(error) if failure::is_temporary(&failure::error_text(&error)) => {
+                    sleep(RETRY_BACKOFF.max).await
+                }
+                reported => break reported,
+            }
+        };
+        self.has_ended.store(true, Ordering::Relaxed);
+        reported
+    }
+
+    fn update_status(&self, change: impl FnOnce(&mut Status)) {
+        change(&mut self.status.lock());
+    }
+
+    async fn report(&self) -> Result<()> {
+        let journal = &self.engine.journal;
+        let ts = journal.pool.time_ms().await?;
+        journal.write(&self.job.status_topic(), &Status { ts, ..self.status() }).await?;
+        Ok(())
+    }
+
+    /// Executes a step that may kill the server, unless too many servers have died during it.
+    async fn attempt<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(server) = &self.server else { return step.await };
+        let crashes = self.status().attempted_by.len();
+        ensure!(
+            crashes < CRASHES_MAX,
+            "{}, so it is not repeated. The run may need too much memory: see the server's log",
+            Status::SERVERS_DIED
+        );
+        let _isolated = match crashes {
+            0 => None,
+            _ => timeout(ISOLATION_WAIT, server.isolation.lock()).await.ok(),
+        };
+        self.update_status(|status| status.attempted_by.push(server.instance.clone()));
+        self.report().await?;
+        let result = step.await?;
+        self.update_status(|status| status.attempted_by.clear());
+        Ok(result)
+    }
+
+    /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
+    /// continuous job, returns only after an error.
+    async fn work(&self) -> Result<()> {
+        let (journal, status) = (&self.engine.journal, self.status());
+        // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
+        // earlier commit when it proposes a new one.
+        let mut last =
+            if self.job.name.is_some() { journal.last_commit(&self.job).await? } else { None };
+        if self.job.name.is_some() || status.error.is_some() {
+            self.report().await?;
+        }
+        match &last {
+            Some(commit) if commit.run > status.runs => {
+                self.attempt(self.publish(commit)).await?;
+                self.report().await?;
+            }
+            None if status.runs > 0 && self.job.name.is_some() => {
+                return Err(JournalError::Gone(self.job.commit_topic()).into());
+            }
+            _ => {}
+        }
+        if status.is_retrying {
+            last = self.retry_dead_letters(last).await?;
+        }
+        // If a client has just started or retried the job, the first run starts at once, because the client is waiting
+        // for the result.
+        let mut is_requested =
+            status.is_retrying || last.as_ref().is_none_or(|it| it.next < self.job.ends);
+        loop {
+            match (&last, self.job.every_ms) {
+                (Some(_), None) => return Ok(()),
+                (Some(last), Some(every_ms)) if !is_requested => {
+                    let elapsed_ms = journal.pool.time_ms().await?.saturating_sub(last.ts);
+                    sleep(Duration::from_millis(every_ms.saturating_sub(elapsed_ms))).await;
+                }
+                _ => is_requested = false,
+            }
+            let prior = PriorCommits { previous: last.as_ref(), repeated: None };
+            last = Some(self.attempt(self.run_once(prior)).await?);
+            self.update_status(|status| status.is_retrying = false);
+            if self.job.every_ms.is_some() {
+                self.report().await?;
+            }
+        }
+    }
+
+    /// Repeats the runs in which a program failed for some records (dead letters). Returns the last commit of the job.
+    async fn retry_dead_letters(&self, mut last: Option<Commit>) -> Result<Option<Commit>> {
+        let journal = &self.engine.journal;
+        for repeated in unretried(journal.commits(&self.job).await?) {
+            let starts = self.starts().await?;
+            if repeated.from.iter().zip(&starts).any(|(from, start)| from < start) {
+                // The run is not repeated, because retention has deleted a part of its input.
+                ensure!(
+                    self.job.every_ms.is_some(),
+                    "retention has deleted records that the job has read: run it again"
+                );
+                continue;
+            }
+            let prior = PriorCommits { previous: last.as_ref(), repeated: Some(&repeated) };
+            last = Some(self.attempt(self.run_once(prior)).await?);
+        }
+        Ok(last)
+    }
+
+    /// Returns the first offset that is kept in each partition.
+    async fn starts(&self) -> Result<Vec<u64>> {
+        Ok(self.engine.journal.pool.partitions().await?.iter().map(|it| it.start.0).collect())
+    }
+
+    /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
+    /// first, that process's commit is returned.
+    async fn run_once(&self, prior: PriorCommits<'_>) -> Result<Commit> {
+        let (journal, progress) = (&self.engine.journal, Arc::<Progress>::default());
+        match &self.job.into {
+            Target::File(location) => drop(self.engine.files.locate(&self.job.dir, location)?),
+            Target::Topic(topic) => {
+                ensure!(!topic.starts_with("jobs/"), "the topics below jobs/ are reserved")
+            }
+            Target::Client => {}
+        }
+        let (ts, window) = (journal.pool.time_ms().await?, self.window(prior).await?);
+        let reads_topics = matches!(&self.job.work, Work::Programs { from, .. } if matches!(Target::from_location(from), Target::Topic(_)));
+        let from = if reads_topics && window.from.is_empty() {
+            self.starts().await?
+        } else {
+            window.from.clone()
+        };
+        let input = RunInput { dir: &self.job.dir, window, now_ms: ts, progress: progress.clone() };
+        let output = tokio::select! {
+            output = compute(&self.engine, &self.job, &input, prior) => output?,
+            failed = self.report_progress(&progress) => return Err(failed),
+        };
+        let mut stages = progress.stages();
+        stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
+        self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
+        if matches!(self.job.into, Target::Topic(_)) {
+            let longest =
+                self.records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
+            ensure!(
+                longest <= ROW_BYTES_MAX,
+                "a row has {longest} bytes, and a record at most {ROW_BYTES_MAX}"
+            );
+        }
+        let to = input.window.to;
+        let previous = prior.previous.cloned().unwrap_or_default();
+        let resolved = prior.repeated.map_or(0, |it| it.dead.len() as u64);
+        let commit = Commit {
+            run: previous.run + 1,
+            ts,
+            next: if prior.repeated.is_some() { previous.next } else { to.clone() },
+            from,
+            to,
+            repeats: prior.repeated.map(|it| it.run),
+            output: journal.stage(&output.bytes).await?,
+            retained: journal.stage(&output.carried_state).await?,
+            rows: output.rows,
+            rows_before: previous.rows_before + previous.rows,
+            dead_total: previous.dead_total.saturating_sub(resolved) + output.dead.len() as u64,
+            dead: output.dead,
+        };
+        let winner = journal.commit(&self.job, &commit).await?;
+        self.publish(&winner).await?;
+        Ok(winner)
+    }
+
+    /// Fixes the offsets that a run reads.
+    async fn window(&self, prior: PriorCommits<'_>) -> Result<Window> {
+        let journal = &self.engine.journal;
+        let mut window = match prior {
+            PriorCommits { repeated: Some(it), .. } => {
+                return Ok(Window { from: it.from.clone(), to: it.to.clone() });
+            }
+            PriorCommits { previous: Some(it), .. } => {
+                Window { from: it.next.clone(), to: journal.ends().await? }
+            }
+            PriorCommits { .. } => Window { from: Vec::new(), to: self.job.ends.clone() },
+        };
+        // A retry skips the records that retention has deleted. The user has already been notified of the loss.
+        if self.status().is_retrying {
+            let starts = self.starts().await?;
+            for (from, start) in window.from.iter_mut().zip(starts) {
+                *from = start.max(*from);
+            }
+        }
+        Ok(window)
+    }
+
+    /// Writes the status whenever the progress has changed. Returns only after an error.
+    async fn report_progress(&self, progress: &Progress) -> anyhow::Error {
+        let mut reported = Vec::new();
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            let stages = progress.stages();
+            if stages != reported {
+                self.update_status(|status| status.stages.clone_from(&stages));
+                reported = stages;
+                if let Err(error) = self.report().await {
+                    return error;
+                }
+            }
+        }
+    }
+
+    fn records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
+        let is_csv = matches!(self.job.work, Work::Sql { .. }) && self.job.format == Format::Csv;
+        output::records(bytes, is_csv)
+    }
+
+    /// Copies the output of a commit to the job's target. Calling this again for the same commit is harmless.
+    async fn publish(&self, commit: &Commit) -> Result<()> {
+        let journal = &self.engine.journal;
+        match &self.job.into {
+            Target::Client => self.update_status(|status| status.output.clone_from(&commit.output)),
+            Target::Topic(topic) => {
+                let bytes = journal.staged(&commit.output).await?;
+                // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
+                // with the same key go to only one worker at a time.
+                let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
+                let (producer, first) =
+                    (format!("jobs.{}.rows", self.job.id), commit.rows_before + 1);
+                let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
+                journal
+                    .pool
+                    .produce_once(&producer, first, destination, &self.records(&bytes))
+                    .await?;
+            }
+            Target::File(location) => {
+                let url =
+                    ListingTableUrl::parse(self.engine.files.locate(&self.job.dir, location)?)?;
+                ensure!(
+                    !url.is_collection(),
+                    "into must name a file, and {location} is a directory"
+                );
+                let store = engine::runtime(journal.pool.clone(), Arc::default())
+                    .build()?
+                    .object_store(&url)?;
+                store.put(url.prefix(), journal.staged(&commit.output).await?.into()).await?;
+            }
+        }
+        self.update_status(|status| {
+            (status.runs, status.rows) = (commit.run, commit.rows_before + commit.rows);
+            (status.result_ts, status.dead, status.error) =
+                (Some(commit.ts), commit.dead_total, None);
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Executes clients' commands to run, stop or retry jobs, while this server is active.
+//!
+//! The status of a job holds the offset of the last command that was applied to it. So a server that takes over reads
+//! the statuses, applies the later commands to them, and runs the jobs that are still in the state `Running`.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_client::journal::Position;
+use aklight_protocol::jobs::{COMMANDS, Job, JobAction, JobCommand, JobState, Lease, Status};
+use anyhow::Result;
+use datafusion::common::runtime::SpawnedTask;
+
+use super::Activity;
+use crate::engine::Engine;
+use crate::runner::{Runner, ServerProcess};
+
+/// After a takeover, the new server waits this long for a worker to reconnect. Then it runs jobs without workers.
+const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the status that a job has after a command, or `None` if the command has no effect.
+pub fn apply(stored: Option<Status>, offset: u64, action: JobAction, job: Job) -> Option<Status> {
+    if stored.as_ref().is_some_and(|stored| stored.command_offset >= offset) {
+        return None;
+    }
+    let stored = stored
+        .filter(|stored| stored.job.id == job.id)
+        .map(|it| Status { command_offset: offset, ..it });
+    let running = |stored| Status {
+        state: JobState::Running,
+        error: None,
+        attempted_by: Vec::new(),
+        ..stored
+    };
+    match (action, stored) {
+        (JobAction::Run, None) => Some(Status::new(job, offset)),
+        (JobAction::Run, Some(stored)) => Some(Status { job, ..running(stored) }),
+        (JobAction::Retry, Some(stored)) => Some(Status { is_retrying: true, ..running(stored) }),
+        (JobAction::Stop, Some(stored)) if stored.state == JobState::Running => {
+            Some(Status { state: JobState::Stopped, ..stored })
+        }
+        _ => None,
+    }
+}
+
+/// Returns the key under which a job is tracked: its name. A query has no name, so its id is used.
+fn key(job: &Job) -> String {
+    job.name.clone().unwrap_or_else(|| format!("/{}", job.id))
+}
+
+/// Executes commands until a request to the brokers fails. `lease` is the partition and offset of the lease record
+/// with which this server took over, and `previous` is the lease before it.
+pub async fn serve(
+    engine: &Engine,
+    activity: &Activity,
+    server: ServerProcess,
+    lease: Position,
+    previous: Option<Lease>,
+) -> Result<Infallible> {
+    let journal = &engine.journal;
+    let start = journal.recent(lease.0).await?;
+    let statuses = journal.queries().await?.into_iter().chain(journal.jobs().await?);
+    let mut stored: HashMap<_, _> = statuses.map(|it| (key(&it.job), (it, false))).collect();
+    let mut commands = journal.feed(COMMANDS, start);
+    for (offset, JobCommand { action, job, .. }) in commands.until(lease.1).await? {
+        let (key, old) = (key(&job), stored.get(&key(&job)).map(|(it, _)| it.clone()));
+        stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
+    }
+    let had_workers = previous.as_ref().is_some_and(|lease| !lease.workers.is_empty());
+    // Neither this process nor one that has released its lease has died.
+    let released = previous.filter(|lease| lease.valid_ms == 0).map(|lease| lease.instance);
+    for (status, _) in stored.values_mut() {
+        status.attempted_by.retain(|it| *it != server.instance && Some(it) != released.as_ref());
+    }
+    let mut running = RunningJobs { engine, activity, server, jobs: HashMap::new() };
+    let wait = if had_workers { WORKER_TIMEOUT } else { Duration::ZERO };
+    for (status, is_changed) in stored.into_values() {
+        if is_changed || status.state == JobState::Running {
+            running.start(status, wait);
+        }
+    }
+    loop {
+        let commands = commands.next().await?;
+        running.jobs.retain(|_, (runner, _)| !runner.has_ended());
+        for (offset, JobCommand { action, job, .. }) in commands {
+            let old = running.status_of(&job).await?;
+            if let Some(status) = apply(old, offset, action, job) {
+                running.start(status, Duration::ZERO);
+            }
+        }
+    }
+}
+
+/// The jobs that this server runs. Removing an entry from `jobs` aborts that job's task.
+struct RunningJobs<'a> {
+    engine: &'a Engine,
+    activity: &'a Activity,
+    server: ServerProcess,
+    jobs: HashMap<String, (Arc<Runner>, SpawnedTask<()>)>,
+}
+
+impl RunningJobs<'_> {
+    async fn status_of(&self, job: &Job) -> Result<Option<Status>> {
+        match self.jobs.get(&key(job)) {
+            Some((runner, _)) => Ok(Some(runner.status())),
+            None if job.name.is_none() => Ok(None),
+            None => {
+                Ok(self.engine.journal.latest(&job.status_topic()).await?.pop().map(|(_, it)| it))
+            }
+        }
+    }
+
+    fn start(&mut self, status: Status, worker_timeout: Duration) {
+        let (key, busy) = (key(&status.job), self.activity.begin(&status.job));
+        let runner = Arc::new(Runner::new(self.engine.clone(), status, Some(self.server.clone())));
+        self.jobs.remove(&key);
+        let (task_runner, activity) = (runner.clone(), self.activity.clone());
+        let task = SpawnedTask::spawn(async move {
+            let (_busy, status) = (busy, task_runner.status());
+            // Only a job that runs once waits for a permit. The results of a continuous job must stay fresh.
+            let is_once = status.job.every_ms.is_none() && status.state == JobState::Running;
+            let _permit =
+                if is_once { activity.acquire_permit(worker_timeout).await } else { None };
+            if let Err(error) = task_runner.run().await {
+                tracing::error!(job = status.job.id, %error, "cannot write the status of a job");
+            }
+        });
+        self.jobs.insert(key, (runner, task));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_protocol::jobs::{Format, Target, Work};
+
+    use super::*;
+
+    fn job(id: &str) -> Job {
+        let work = Work::Sql { sql: String::new(), from: None, last: None, verify: false };
+        let (id, name, ends, dir) = (id.into(), Some("top".into()), Vec::new(), "/".into());
+        Job { id, name, work, into: Target::Client, format: Format::Csv, every_ms: None, ends, dir }
+    }
+
+    #[test]
+    fn a_command_applies_once_and_only_to_its_job() {
+        let done = Status { state: JobState::Done, runs: 1, ..Status::new(job("a"), 10) };
+        let after = |offset, action, id| apply(Some(done.clone()), offset, action, job(id));
+        assert_eq!(after(10, JobAction::Run, "a"), None);
+        assert_eq!(after(9, JobAction::Run, "b"), None);
+        assert_eq!(after(11, JobAction::Stop, "a"), None);
+        assert_eq!(after(11, JobAction::Retry, "b"), None);
+        assert_eq!(after(11, JobAction::Run, "b"), Some(Status::new(job("b"), 11)));
+        let retried = after(11, JobAction::Retry, "a").expect("it counts");
+        assert_eq!(
+            (retried.state, retried.is_retrying, retried.runs),
+            (JobState::Running, true, 1)
+        );
+        let stopped = apply(Some(retried), 12, JobAction::Stop, job("a")).expect("it counts");
+        assert_eq!((stopped.state, stopped.command_offset), (JobState::Stopped, 12));
+    }
+}

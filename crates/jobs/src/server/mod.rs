@@ -1,0 +1,147 @@
+//! The jobs server. It keeps no state of its own: everything is in the log.
+//!
+//! Any number of servers may run. [`lease`] decides which one is active, and that one executes [`commands`]. The lease
+//! and the scheduler have a runtime of their own, so that a heavy query cannot delay a renewal or a heartbeat.
+
+pub mod commands;
+mod lease;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_client::ConnectionPool;
+use aklight_client::journal::Journal;
+use aklight_protocol::jobs::Job;
+use anyhow::{Context, Result};
+use lease::LeaseManager;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::args::{ServerArgs, shutdown_signal};
+use crate::engine::Engine;
+use crate::failure;
+use crate::runner::ServerProcess;
+use crate::workers::Scheduler;
+
+/// The maximum number of queries and one-time jobs that run at a time. Each may hold its whole output in memory.
+const RUNS_MAX: usize = 8;
+
+/// The current activity of a server: its workers, and its running jobs and queries.
+#[derive(Clone)]
+pub struct Activity {
+    scheduler: Option<Arc<Scheduler>>,
+    run_permits: Arc<Semaphore>,
+    /// Two reference counts that serve as counters. Each running query holds a clone of the first `Arc`, and each
+    /// running job holds a clone of the second.
+    running: Arc<[Arc<()>; 2]>,
+}
+
+impl Activity {
+    /// Counts a job as running until the returned value is dropped.
+    fn begin(&self, job: &Job) -> Arc<()> {
+        self.running[usize::from(job.name.is_some())].clone()
+    }
+
+    fn queries(&self) -> u64 {
+        Arc::strong_count(&self.running[0]) as u64 - 1
+    }
+
+    fn is_busy(&self) -> bool {
+        self.running.iter().any(|count| Arc::strong_count(count) > 1)
+    }
+
+    /// Waits up to `worker_timeout` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
+    async fn acquire_permit(&self, worker_timeout: Duration) -> Option<OwnedSemaphorePermit> {
+        if let Some(scheduler) = self.scheduler.as_ref().filter(|_| !worker_timeout.is_zero()) {
+            let joined = async {
+                while scheduler.slots().await.is_none() {
+                    sleep(Duration::from_millis(50)).await;
+                }
+            };
+            let _ = timeout(worker_timeout, joined).await;
+        }
+        self.run_permits.clone().acquire_owned().await.ok()
+    }
+}
+
+/// Serves until the process receives a shutdown signal. Jobs are computed on the runtime `compute`.
+pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
+    let mut engine = Engine::new(
+        ConnectionPool::new(args.shared.config()),
+        args.files(),
+        args.shared.programs(),
+    );
+    if let Some(address) = args.listen {
+        let listener = TcpListener::bind(address).await;
+        let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
+        let scheduler = Scheduler::start(listener, args.advertised(address), args.balance).await?;
+        if !address.ip().is_loopback() {
+            tracing::warn!(%address, "this port has no authentication: make sure that only workers can reach it");
+        }
+        engine.scheduler = Some(Arc::new(scheduler));
+    }
+    let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
+    let lease_manager = LeaseManager {
+        journal: Journal { pool: ConnectionPool::new(args.shared.config()) },
+        name: args.shared.name(),
+        instance: format!("{:016x}", rand::random::<u64>()),
+        activity: Activity { scheduler: engine.scheduler.clone(), run_permits, running },
+    };
+    tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
+    let terms = async {
+        let (mut is_new, mut last_error) = (true, String::new());
+        loop {
+            match term(&lease_manager, &engine, compute, &mut is_new).await {
+                Ok(other) => tracing::info!(server = other, "another jobs server has taken over"),
+                Err(error) => {
+                    let error = failure::error_text(&error);
+                    if error != last_error {
+                        tracing::warn!(error, "cannot serve jobs: trying again");
+                    }
+                    // After a permanent error, such as a missing permission, the lease is released so that another
+                    // server can take over.
+                    let is_permanent = !failure::is_temporary(&error);
+                    if is_permanent {
+                        let _ = lease_manager.release().await;
+                    }
+                    last_error = error;
+                    sleep(Duration::from_millis(if is_permanent { 10_000 } else { 500 })).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        result = shutdown_signal() => result?,
+        () = terms => {}
+    }
+    // A failure is ignored: if no broker responds, the lease simply expires.
+    let _ = timeout(Duration::from_secs(2), lease_manager.release()).await;
+    Ok(())
+}
+
+/// Waits for the lease, and serves until the lease is lost. Returns the name of the server that has taken over.
+async fn term(
+    lease_manager: &LeaseManager,
+    engine: &Engine,
+    compute: &Handle,
+    is_new: &mut bool,
+) -> Result<String> {
+    let (lease, previous) = lease_manager.acquire(*is_new).await?;
+    *is_new = false;
+    tracing::info!("lease acquired; this jobs server is now active");
+    let (engine, activity, mut task) =
+        (engine.clone(), lease_manager.activity.clone(), JoinSet::new());
+    let server =
+        ServerProcess { instance: lease_manager.instance.clone(), isolation: Arc::default() };
+    task.spawn_on(
+        async move { commands::serve(&engine, &activity, server, lease, previous).await },
+        compute,
+    );
+    tokio::select! {
+        other = lease_manager.renew_until_lost() => other,
+        Some(result) = task.join_next() => match result?? {},
+    }
+}

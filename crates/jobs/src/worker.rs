@@ -1,0 +1,163 @@
+//! A worker: Ballista's executor, which follows the active jobs server.
+//!
+//! The worker learns the server's address from the lease in the log. Ballista's executor serves one scheduler for the
+//! life of its process. So the worker replaces its process with a new one when another server takes over, or when the
+//! scheduler has declared the worker lost.
+
+use std::fs::{self, File};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_app::{file_mode, ports};
+use aklight_client::ConnectionPool;
+use aklight_client::journal::Journal;
+use aklight_protocol::jobs::Lease;
+use anyhow::{Context, Result};
+use ballista_core::config::TaskSchedulingPolicy;
+use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_process};
+use tokio::time::sleep;
+
+use crate::args::{WorkerArgs, shutdown_signal};
+use crate::programs::Codec;
+use crate::workers::{HEARTBEAT_S, MESSAGE_BYTES_MAX};
+use crate::{engine, failure};
+
+/// How often the worker reads the lease, the record that names the active jobs server.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs until the process receives a shutdown signal.
+pub async fn run(args: &WorkerArgs) -> Result<()> {
+    file_mode::set_private_umask();
+    let (dir, _lock) = work_dir(&args.work_dir).with_context(|| {
+        format!(
+            "{} cannot be used: choose another directory with --work-dir",
+            args.work_dir.display()
+        )
+    })?;
+    let journal = Journal { pool: ConnectionPool::new(args.shared.config()) };
+    let is_shutdown = tokio::select! {
+        // The shutdown signal is checked first. Otherwise Ballista, which also receives the signal, would wait for its
+        // running tasks. That is pointless, because the server repeats the whole run anyway.
+        biased;
+        result = shutdown_signal() => result.map(|()| true),
+        result = serve(args, &journal, &dir) => result.map(|()| false),
+    };
+    // An error is ignored, because the directory is cleared at the next start too.
+    let _ = fs::remove_dir_all(&dir);
+    if is_shutdown? {
+        return Ok(());
+    }
+    let mut arguments = std::env::args_os();
+    let mut reexec = std::process::Command::new("/proc/self/exe");
+    Err(reexec.arg0(arguments.next().unwrap_or_default()).args(arguments).exec())
+        .context("cannot restart the worker")
+}
+
+/// Works for one server, until another server takes over or the server deregisters this worker.
+async fn serve(args: &WorkerArgs, journal: &Journal, dir: &Path) -> Result<()> {
+    let (instance, address) = next_server(journal, None).await;
+    tracing::info!(server = address, "joining a jobs server");
+    let executor = async {
+        let config = config(args, &address, dir).await?;
+        anyhow::Ok(start_executor_process(Arc::new(config)).await?)
+    };
+    let next = next_server(journal, Some(&instance));
+    tokio::pin!(next);
+    tokio::select! {
+        _ = &mut next => return Ok(()),
+        result = executor => match result {
+            Ok(()) => tracing::warn!("the jobs server has deregistered this worker: rejoining"),
+            Err(error) => tracing::warn!(error = failure::error_text(&error), "cannot run tasks for the jobs server"),
+        },
+    }
+    // The pause keeps a worker that cannot reach the server from starting again and again.
+    let _ = tokio::time::timeout(Duration::from_secs(1), next).await;
+    Ok(())
+}
+
+/// Waits until the active server accepts workers and its instance id differs from `current`. Returns the server's
+/// instance id and address.
+async fn next_server(journal: &Journal, current: Option<&str>) -> (String, String) {
+    let mut last_logged = String::new();
+    loop {
+        let status = match journal.server().await {
+            Ok(Some(Lease { instance, .. })) if current == Some(&instance) => String::new(),
+            Ok(Some(Lease { instance, scheduler: Some(address), .. })) => {
+                return (instance, address);
+            }
+            Ok(Some(_)) => {
+                "the jobs server does not accept workers: start it with --listen".to_owned()
+            }
+            Ok(None) => "waiting for a jobs server".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        if status != last_logged && !status.is_empty() {
+            tracing::info!("{status}");
+        }
+        last_logged = status;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn config(args: &WorkerArgs, server: &str, dir: &Path) -> Result<ExecutorProcessConfig> {
+    let server =
+        tokio::net::lookup_host(server).await?.next().context("cannot resolve the host name")?;
+    let local_ip = local_address(server)?;
+    let host = |address: IpAddr| {
+        if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
+    };
+    let (port, grpc_port) = match args.port {
+        Some(port) => (port, port + 1),
+        None => (ports::reserve(0)?.port(), ports::reserve(0)?.port()),
+    };
+    let (pool, spills) = (ConnectionPool::new(args.shared.config()), dir.join("spills"));
+    let runtime = move |_: &_| {
+        engine::runtime(pool.clone(), Arc::default()).with_temp_file_path(&spills).build_arc()
+    };
+    Ok(ExecutorProcessConfig {
+        executor_id: format!("{}#{:08x}", args.shared.name(), rand::random::<u32>()),
+        bind_host: host(local_ip),
+        external_host: Some(host(local_ip)),
+        port,
+        grpc_port,
+        scheduler_host: host(server.ip()),
+        scheduler_port: server.port(),
+        vcores: args.slots.map_or(0, |slots| usize::from(slots.get())),
+        task_scheduling_policy: TaskSchedulingPolicy::PushStaged,
+        work_dir: Some(dir.to_string_lossy().into_owned()),
+        grpc_max_decoding_message_size: MESSAGE_BYTES_MAX,
+        grpc_max_encoding_message_size: MESSAGE_BYTES_MAX,
+        executor_heartbeat_interval_seconds: HEARTBEAT_S,
+        override_runtime_producer: Some(Arc::new(runtime)),
+        override_physical_codec: Some(Codec::new_shared(args.shared.programs())),
+        ..ExecutorProcessConfig::default()
+    })
+}
+
+/// Returns the address of this host on its route to the server. No packet is sent.
+fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
+    let socket = UdpSocket::bind(if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+    socket.connect(server)?;
+    Ok(socket.local_addr()?.ip())
+}
+
+/// Returns an empty directory that no other worker uses, and its lock. The directory of a dead worker is reused if
+/// possible.
+fn work_dir(parent: &Path) -> Result<(PathBuf, File)> {
+    fs::create_dir_all(parent)?;
+    for number in 1..=1_000 {
+        let dir = parent.join(format!("worker{number}"));
+        let lock = File::create(dir.with_extension("lock"))?;
+        if lock.try_lock().is_ok() {
+            if dir.exists() {
+                fs::remove_dir_all(&dir)?;
+            }
+            fs::create_dir_all(dir.join("spills"))?;
+            return Ok((dir, lock));
+        }
+    }
+    anyhow::bail!("no lock can be taken")
+}

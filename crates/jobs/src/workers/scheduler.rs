@@ -1,0 +1,277 @@
+//! Ballista's scheduler inside the jobs server. Plans are handed to it in memory, so only their tasks are encoded.
+//!
+//! Ballista's own recovery is not used. When Ballista 55.0 repeats stages after it has lost a worker, it sometimes
+//! returns rows twice. So a plan is given up at the first sign of a failure, and the whole run is repeated.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_protocol::jobs::{Stage, Worker};
+use anyhow::{Result, anyhow, ensure};
+use ballista_core::JobId;
+use ballista_core::client::BallistaClient;
+use ballista_core::config::TaskSchedulingPolicy;
+use ballista_core::serde::protobuf::{PartitionLocation, job_status, task_status};
+use ballista_scheduler::cluster::{BallistaCluster, JobState};
+use ballista_scheduler::config::{SchedulerConfig, TaskDistributionPolicy};
+use ballista_scheduler::scheduler_process::{create_scheduler, start_grpc_service_with_listener};
+use ballista_scheduler::scheduler_server::SchedulerServer;
+use ballista_scheduler::scheduler_server::event::SubmitPlan;
+use ballista_scheduler::state::execution_graph::ExecutionGraphBox;
+use ballista_scheduler::state::execution_stage::{ExecutionStage, TaskInfo};
+use datafusion::error::DataFusionError;
+use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::prelude::{SessionConfig, SessionContext};
+use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::net::TcpListener;
+
+use super::balance::{Balance, Balancer, running_tasks};
+use super::{LOST_AFTER_S, MESSAGE_BYTES_MAX};
+use crate::failure::{self, TEMPORARY};
+use crate::programs::{Codec, Programs};
+use crate::progress::Progress;
+
+/// The time between two checks of a running plan.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A waiting plan is given up if no worker has had a task for this long. The limit is needed because Ballista only logs
+/// some errors and then stalls.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// How long Ballista may take to cut a plan into stages. That includes listing the files of its tables.
+const PLANNING_MAX: Duration = Duration::from_secs(300);
+
+/// Ballista keeps the rows and the state of a finished plan for this many seconds. That is enough, because the server
+/// reads them at once.
+const RETENTION_S: u64 = 120;
+
+/// If an error from Ballista contains one of these phrases, a worker or the network has failed, and the plan is not at
+/// fault. The text must be searched, because Ballista reports errors only as text.
+const WORKER_FAILURE_MARKERS: [&str; 5] =
+    ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
+
+/// Runs plans on the workers that are connected to this server.
+pub struct Scheduler {
+    /// Where workers connect, as `host:port`.
+    pub address: String,
+    server: SchedulerServer<LogicalPlanNode, PhysicalPlanNode>,
+    jobs: Arc<dyn JobState>,
+    balancer: Arc<Balancer>,
+}
+
+impl Scheduler {
+    /// Starts the scheduler. Workers reach the listener's port at `host`.
+    pub async fn start(listener: TcpListener, host: String, balance: Balance) -> Result<Self> {
+        let mut config = SchedulerConfig {
+            external_host: host,
+            bind_port: listener.local_addr()?.port(),
+            // The scheduler pushes tasks to workers. If workers pulled them, a busy worker would report only every five
+            // seconds and would be considered lost.
+            scheduling_policy: TaskSchedulingPolicy::PushStaged,
+            executor_timeout_seconds: LOST_AFTER_S,
+            expire_dead_executor_interval_seconds: 1,
+            // The plan ends when the first task fails, so that the text of that task's error is kept.
+            task_max_failures: 1,
+            finished_job_data_clean_up_interval_seconds: RETENTION_S,
+            finished_job_state_clean_up_interval_seconds: RETENTION_S,
+            override_physical_codec: Some(Codec::new_shared(Programs(None))),
+            ..SchedulerConfig::default()
+        };
+        let cluster = BallistaCluster::new_from_config(&config).await?;
+        let balancer = Arc::new(Balancer::new(balance, cluster.cluster_state()));
+        config.task_distribution = TaskDistributionPolicy::Custom(balancer.clone());
+        let (address, jobs) = (config.scheduler_endpoint(), cluster.job_state());
+        let server = create_scheduler(cluster, Arc::new(config)).await?;
+        tokio::spawn(start_grpc_service_with_listener(listener, server.clone()));
+        Ok(Self { address, server, jobs, balancer })
+    }
+
+    /// Returns the settings of a session whose plans run on workers with this many slots.
+    pub fn settings(config: SessionConfig, slots: usize) -> SessionConfig {
+        // There are twice as many tasks as slots, so that a slow worker gets fewer tasks and a new worker finds work.
+        config
+            .with_target_partitions(2 * slots)
+            // The adaptive planner is off, because with it Ballista 55.0 can lose track of a stage after a failure.
+            .set_bool("ballista.planner.adaptive.enabled", false)
+            // Ballista would otherwise try for many seconds to fetch the rows of a dead worker.
+            .set_str("ballista.client.io_retries_times", "1")
+            .set_str("ballista.client.io_retry_wait_time_ms", "100")
+    }
+
+    /// Returns the connected workers.
+    pub async fn workers(&self) -> Vec<Worker> {
+        self.balancer.workers().await.into_iter().map(|(worker, ..)| worker).collect()
+    }
+
+    /// Returns the number of slots of all workers, if there are any.
+    pub async fn slots(&self) -> Option<usize> {
+        Some(self.workers().await.iter().map(|it| it.slots as usize).sum()).filter(|sum| *sum > 0)
+    }
+
+    /// Runs a plan to its end, and returns its rows. The plan is cancelled if the future is dropped.
+    pub async fn run(
+        self: &Arc<Self>,
+        context: &SessionContext,
+        plan: SubmitPlan,
+        progress: &Progress,
+    ) -> Result<SendableRecordBatchStream> {
+        let schema = match &plan {
+            SubmitPlan::Logical(plan) => context.state().optimize(plan)?.schema().inner().clone(),
+            SubmitPlan::Physical(plan) => plan.schema(),
+        };
+        let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
+        let mut running = RunningPlan { scheduler: self.clone(), id, has_ended: false };
+        let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
+        let locations = loop {
+            let status = self.server.state.task_manager.get_job_status(&running.id).await?;
+            let (is_intact, connected) =
+                (self.poll_progress(&running.id, progress).await?, self.balancer.ids().await);
+            workers.extend(connected.iter().cloned());
+            let has_lost = connected.is_empty() || connected.len() < workers.len();
+            ensure!(!has_lost && is_intact != Some(false), "a worker has failed ({TEMPORARY})");
+            let jobs = self.server.state.task_manager.get_running_job_cache();
+            idle = if running_tasks(&jobs).await.is_empty() {
+                idle + POLL_INTERVAL
+            } else {
+                Duration::ZERO
+            };
+            let idle_max = if is_intact.is_some() { IDLE_MAX } else { PLANNING_MAX };
+            ensure!(idle < idle_max, "the scheduler assigns no task ({TEMPORARY})");
+            match status.and_then(|status| status.status) {
+                Some(job_status::Status::Successful(job)) if is_intact.is_some() => {
+                    break Ok(job.partition_location);
+                }
+                Some(job_status::Status::Failed(job)) => break Err(classify_error(&job.error)),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        running.has_ended = true;
+        let rows = stream::iter(locations?).then(fetch).try_flatten().map_err(|error| {
+            DataFusionError::Execution(format!(
+                "a worker did not deliver its rows ({TEMPORARY}): {error}"
+            ))
+        });
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
+    }
+
+    /// Cancels a plan, and waits until it has ended. Ballista ignores a cancellation while it is still planning.
+    async fn cancel(&self, id: &JobId) -> Result<()> {
+        use job_status::Status::{Failed, Successful};
+        for _ in 0..PLANNING_MAX.as_secs() {
+            self.server.cancel_job(id.clone()).await?;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let status = self.server.state.task_manager.get_job_status(id).await?;
+            if matches!(status.and_then(|it| it.status), Some(Failed(_) | Successful(_))) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the progress of a plan, and the statistics of its workers. Returns whether Ballista has run each
+    /// task only once, or `None` if the plan has no stages yet.
+    async fn poll_progress(&self, id: &JobId, progress: &Progress) -> Result<Option<bool>> {
+        let inspect = |graph: &ExecutionGraphBox| {
+            let mut stages: Vec<_> = graph.stages().iter().collect();
+            stages.sort_by_key(|(number, _)| **number);
+            for (number, stage) in &stages {
+                self.balancer.record_finished_tasks(
+                    id,
+                    **number,
+                    stage.task_infos().unwrap_or_default(),
+                );
+            }
+            progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
+            // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
+            // precise than "a worker has failed".
+            let has_failed =
+                |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
+            matches!(graph.status().status, Some(job_status::Status::Failed(_)))
+                || stages.iter().any(has_failed)
+                || stages.iter().all(|(_, stage)| is_intact(stage))
+        };
+        Ok(match self.server.state.task_manager.get_running_job_cache().get(id) {
+            Some(job) => Some(inspect(&*job.execution_graph.read().await)),
+            None => self.jobs.get_execution_graph(id).await?.as_ref().map(inspect),
+        })
+    }
+}
+
+/// Whether a stage is in its first attempt, and no task of it is being repeated.
+fn is_intact(stage: &ExecutionStage) -> bool {
+    let attempt = match stage {
+        ExecutionStage::UnResolved(it) => it.stage_attempt_num,
+        ExecutionStage::Resolved(it) => it.stage_attempt_num,
+        ExecutionStage::Running(it) => it.stage_attempt_num,
+        ExecutionStage::Successful(it) => it.stage_attempt_num,
+        ExecutionStage::Failed(it) => it.stage_attempt_num,
+    };
+    let is_repeated = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
+    attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_repeated)
+}
+
+fn progress_of(stage: &ExecutionStage) -> Stage {
+    match stage {
+        ExecutionStage::Successful(it) => {
+            Stage { tasks: it.partitions as u64, done: it.partitions as u64 }
+        }
+        ExecutionStage::Running(it) => {
+            let done = it
+                .task_infos
+                .iter()
+                .filter(|it| matches!(it.task_status, task_status::Status::Successful(_)));
+            let done = done.map(|task| task.global_input_partition_ids.len() as u64).sum();
+            Stage { tasks: it.partitions as u64, done }
+        }
+        // The number of tasks is known only when the stages before have ended.
+        _ => Stage { tasks: 1, done: 0 },
+    }
+}
+
+fn classify_error(error: &str) -> anyhow::Error {
+    let text = failure::without_debug_format(error);
+    match WORKER_FAILURE_MARKERS.iter().any(|marker| error.contains(marker)) {
+        true => anyhow!("{text} ({TEMPORARY})"),
+        false => anyhow!("{text}"),
+    }
+}
+
+/// Reads one part of a result from the worker that has it.
+async fn fetch(
+    location: PartitionLocation,
+) -> datafusion::error::Result<SendableRecordBatchStream> {
+    let layout = location.layout();
+    let (Some(worker), Some(part)) = (location.executor_meta, location.partition_id) else {
+        return datafusion::common::internal_err!("a part of the result has no location");
+    };
+    let read = async {
+        let (port, bytes_max) = (worker.port as u16, MESSAGE_BYTES_MAX as usize);
+        let mut client =
+            BallistaClient::try_new(&worker.host, port, bytes_max, false, None, 1, 100, 0, 0)
+                .await?;
+        client.fetch_partition(&worker.id, &part.into(), location.file_id, layout, true).await
+    };
+    read.await.map_err(|error| error.into_datafusion())
+}
+
+/// A guard for a plan that runs on the workers. Dropping the guard cancels the plan unless the plan has ended.
+struct RunningPlan {
+    scheduler: Arc<Scheduler>,
+    id: JobId,
+    has_ended: bool,
+}
+
+impl Drop for RunningPlan {
+    fn drop(&mut self) {
+        let (scheduler, id, has_ended) = (self.scheduler.clone(), self.id.clone(), self.has_ended);
+        tokio::spawn(async move {
+            if !has_ended && let Err(error) = scheduler.cancel(&id).await {
+                tracing::warn!(%error, "cannot cancel a plan on the workers");
+            }
+            scheduler.balancer.forget(&id);
+        });
+    }
+}

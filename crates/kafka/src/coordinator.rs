@@ -1,0 +1,137 @@
+//! The groups that this broker coordinates, in memory.
+//!
+//! A stable group is also saved in the metadata. A new coordinator continues with it, so its members need not join
+//! again. There is no timer: each request checks the timeouts of its group, and a waiting request does so repeatedly.
+
+use std::collections::HashMap;
+
+use aklight_net::framed::millis;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::group::ConsumerGroup;
+
+/// The memory that the members of all groups may take, in bytes. The members of a single account may take at most three
+/// quarters of it.
+const BYTES_MAX: usize = 128 << 20;
+
+pub(super) struct Coordinator {
+    started: Instant,
+    /// The groups, or `None` while another broker is the coordinator.
+    term: Mutex<Option<CoordinatorTerm>>,
+    /// Wakes the requests that wait for other members.
+    pub(super) changed: Notify,
+}
+
+struct CoordinatorTerm {
+    /// The Raft term of the metadata. If it has changed, another broker may have been the coordinator in between.
+    number: u64,
+    /// When this broker became the coordinator. When a saved group is loaded, this time counts as the last heartbeat of
+    /// its members.
+    since_ms: u64,
+    groups: HashMap<String, ConsumerGroup>,
+}
+
+impl Coordinator {
+    pub(super) fn new() -> Self {
+        Self { started: Instant::now(), term: Mutex::new(None), changed: Notify::new() }
+    }
+
+    /// Drops all groups, because another broker is the coordinator.
+    pub(super) fn resign(&self) {
+        self.term.lock().take();
+    }
+
+    /// Calls `action` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
+    /// state. `number` is the Raft term of the metadata.
+    pub(super) fn with_group<T>(
+        &self,
+        (number, id): (u64, &str),
+        load: impl FnOnce() -> Option<ConsumerGroup>,
+        action: impl FnOnce(&mut ConsumerGroup, u64) -> T,
+    ) -> T {
+        let (now_ms, mut term) = (millis(self.started.elapsed()), self.term.lock());
+        term.take_if(|term| term.number < number);
+        let term = term.get_or_insert_with(|| CoordinatorTerm {
+            number,
+            since_ms: now_ms,
+            groups: HashMap::new(),
+        });
+        let (id, mut group) = term.groups.remove_entry(id).unwrap_or_else(|| {
+            let mut group = load().unwrap_or_default();
+            group.members.iter_mut().for_each(|member| member.last_heartbeat_ms = term.since_ms);
+            (id.to_owned(), group)
+        });
+        let (before, had_members) = ((group.generation, group.phase), !group.members.is_empty());
+        group.tick(now_ms);
+        let result = action(&mut group, now_ms);
+        group.tick(now_ms);
+        if before != (group.generation, group.phase) {
+            self.changed.notify_waiters();
+        }
+        // A group that has just lost its last member stays in memory. Otherwise the next request would load the old
+        // members from the saved state.
+        if had_members || !group.members.is_empty() {
+            term.groups.insert(id, group);
+        }
+        result
+    }
+
+    /// Removes the groups without members. Returns whether this account may use `bytes` more memory.
+    pub(super) fn has_capacity(&self, account: &str, bytes: usize) -> bool {
+        let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), bytes, bytes);
+        if let Some(term) = &mut *self.term.lock() {
+            term.groups.retain(|_, group| {
+                group.tick(now_ms);
+                for member in &group.members {
+                    used += member.bytes();
+                    own += if member.account == account { member.bytes() } else { 0 };
+                }
+                !group.members.is_empty()
+            });
+        }
+        used <= BYTES_MAX && own <= BYTES_MAX / 4 * 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::group::{GroupMember, OpaqueBytes};
+    use super::*;
+
+    fn saved(assignment_bytes: usize) -> Option<ConsumerGroup> {
+        let (mut group, assignment) =
+            (ConsumerGroup::default(), OpaqueBytes(vec![0; assignment_bytes]));
+        group.members.push(GroupMember {
+            account: "shop".into(),
+            session_ms: 10_000,
+            assignment,
+            ..GroupMember::default()
+        });
+        Some(group)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn members_get_a_new_session_timeout_in_each_term() {
+        let coordinator = Coordinator::new();
+        let members =
+            |term| coordinator.with_group((term, "g"), || saved(0), |it, _| it.members.len());
+        assert_eq!(members(1), 1);
+        tokio::time::advance(Duration::from_secs(11)).await;
+        assert_eq!(members(3), 1);
+        tokio::time::advance(Duration::from_secs(11)).await;
+        assert_eq!(members(3), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_account_cannot_use_all_memory() {
+        let coordinator = Coordinator::new();
+        coordinator.with_group((1, "g"), || saved(100 << 20), |_, _| ());
+        assert!(!coordinator.has_capacity("shop", 1));
+        assert!(coordinator.has_capacity("garden", 1));
+        assert!(!coordinator.has_capacity("garden", 30 << 20));
+    }
+}

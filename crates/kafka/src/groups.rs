@@ -1,0 +1,424 @@
+//! The requests about the members of groups. For access control, a group's id counts as an AKLight consumer id, so the
+//! client needs permission to use that id.
+
+use std::time::Duration;
+
+use aklight_net::framed::millis;
+use aklight_store::{ClientState, ClientStateHandle, StoreError};
+use tokio::time::timeout;
+
+use super::error::{
+    self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
+    INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, KafkaError, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR,
+    UNKNOWN_MEMBER_ID,
+};
+use super::group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
+use super::request::{JoinGroupRequest, MemberIdentity};
+use super::server::KafkaClient;
+use super::topics::OPERATIONS_OMITTED;
+use super::wire::{Encoder, List};
+
+/// The names under which a group's members and its committed offsets are saved in the cluster's metadata.
+const MEMBERS: &str = "kafka-members";
+pub(super) const OFFSETS: &str = "kafka-offsets";
+
+/// How long the saved members of a group are kept after the last heartbeat, in milliseconds.
+const MEMBERS_TTL_MS: u64 = 24 * 3600 * 1000;
+
+/// The session timeouts that are accepted, in milliseconds. Kafka's upper limit is the same.
+const SESSION_MS: std::ops::RangeInclusive<i32> = 1000..=1_800_000;
+
+/// The maximum length of a group's id in bytes, and the maximum number of protocols that a member offers.
+const ID_BYTES_MAX: usize = 255;
+const PROTOCOLS_MAX: usize = 32;
+
+/// The maximum size of a member's subscription, and of its assignment, in bytes. It is enough for 10,000 topics.
+const MEMBER_BYTES_MAX: usize = 1 << 20;
+
+/// How often a request that waits for other members checks their timeouts.
+const TICK: Duration = Duration::from_millis(100);
+
+impl KafkaClient {
+    /// Returns a handle to read and replace a group's saved state. `kind` is `MEMBERS` or `OFFSETS`.
+    pub(super) fn state_handle(
+        &self,
+        kind: &str,
+        group: &str,
+    ) -> Result<ClientStateHandle, ErrorCode> {
+        if !(1..=ID_BYTES_MAX).contains(&group.len()) {
+            return Err(INVALID_GROUP_ID);
+        }
+        self.handle.consumer_state(kind, group).map_err(|error| error::group_error_code(&error))
+    }
+
+    fn check_coordinator(&self) -> Result<(), ErrorCode> {
+        match self.coordinator() {
+            Some(node)
+                if node.id == self.own_node_id() && !self.handle.stopping().is_cancelled() =>
+            {
+                Ok(())
+            }
+            _ => {
+                self.server.coordinator.resign();
+                Err(NOT_COORDINATOR)
+            }
+        }
+    }
+
+    /// Calls `action` with a group and the time, if this broker is the coordinator and the client may see the group.
+    pub(super) fn with_group<T>(
+        &self,
+        id: &str,
+        action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
+        let stored = self
+            .handle
+            .get_consumer_state(MEMBERS, id)
+            .map_err(|error| error::group_error_code(&error))?;
+        self.check_coordinator()?;
+        let load = || serde_json::from_str(&stored?.value).ok();
+        self.server.coordinator.with_group((self.handle.metadata_term(), id), load, action)
+    }
+
+    /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client try again.
+    fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
+        let has_capacity = bytes == 0
+            || self.server.coordinator.has_capacity(self.handle.principal().name(), bytes);
+        if has_capacity { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
+    }
+
+    /// Calls `poll` with a group until it returns a value.
+    async fn wait_in_group<T>(
+        &self,
+        id: &str,
+        mut poll: impl FnMut(&mut ConsumerGroup, u64) -> Result<Option<T>, ErrorCode>,
+    ) -> Result<T, ErrorCode> {
+        loop {
+            let changed = self.server.coordinator.changed.notified();
+            if let Some(found) = self.with_group(id, &mut poll)? {
+                return Ok(found);
+            }
+            // The result is ignored, because the group is checked again after both a change and a timeout.
+            let _ = timeout(TICK, changed).await;
+        }
+    }
+
+    /// Saves a group if it is stable, or deletes it if it has no members. If saving fails, the members have to join
+    /// again when another broker becomes the coordinator.
+    async fn save_members(&self, id: &str, stored: &ClientStateHandle) {
+        let _guard = self.server.shared.lock_state(stored.key()).await;
+        let value = self.with_group(id, |group, _| {
+            let is_stable = group.phase == GroupPhase::Stable && !group.members.is_empty();
+            Ok(is_stable.then(|| serde_json::to_string(group).ok()).flatten())
+        });
+        let (Ok(value), old) = (value, stored.get()) else { return };
+        let new = value.map(|value| ClientState {
+            value,
+            keep_ms: MEMBERS_TTL_MS,
+            ..ClientState::default()
+        });
+        if old.as_ref().map(|it| &it.value) != new.as_ref().map(|it| &it.value)
+            && let Err(error) = stored.replace(old.as_deref(), new).await
+        {
+            tracing::debug!(%error, "the members of a group are not saved");
+        }
+    }
+
+    /// Saves a state again once half of its lifetime has passed. Otherwise it could expire while in use, because the
+    /// consumers of an idle topic commit no offsets.
+    async fn renew(&self, stored: &ClientStateHandle) -> Result<(), StoreError> {
+        let is_old = |state: &ClientState| {
+            state.has_expired(self.now_ms().cast_unsigned().saturating_add(state.keep_ms / 2))
+        };
+        if stored.get().is_some_and(|state| is_old(&state)) {
+            let _guard = self.server.shared.lock_state(stored.key()).await;
+            let state = stored.get();
+            stored.replace(state.as_deref(), state.as_deref().cloned()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns how long committed offsets are kept without a member, in milliseconds.
+    pub(super) fn offsets_ttl_ms(&self) -> u64 {
+        millis(self.handle.consumer_expiry()).min(u64::MAX / 2)
+    }
+}
+
+/// Handles FindCoordinator.
+pub(super) fn find_coordinator(client: &KafkaClient, is_transactional: bool, out: &mut Encoder) {
+    let found = match client.coordinator() {
+        _ if is_transactional => Err(KafkaError::transactions_unsupported()),
+        Some(node) => Ok(node),
+        None => {
+            Err(KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader"))
+        }
+    };
+    let (code, text) = error::split(&found);
+    out.throttle(1).i16(code).since(1).nullable_string(text);
+    match &found {
+        Ok(node) => out.i32(node.id).string(&node.host).i32(node.port),
+        Err(_) => out.i32(-1).string("").i32(-1),
+    };
+}
+
+/// A guard that removes a new member if its connection ends before it has received its id. Otherwise the member would
+/// be assigned partitions that nobody reads.
+struct NewMemberGuard<'a>(&'a KafkaClient, Option<MemberIdentity<'a>>);
+
+impl Drop for NewMemberGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(identity) = self.1 {
+            let _ = self.0.with_group(identity.group, |group, now| {
+                Ok(group.remove(now, |it| it.id == identity.member))
+            });
+        }
+    }
+}
+
+/// Handles JoinGroup, when the next generation begins.
+pub(super) async fn join(
+    client: &KafkaClient,
+    client_id: &str,
+    join: JoinGroupRequest<'_>,
+    out: &mut Encoder,
+) {
+    let is_new = join.identity.member.is_empty();
+    let id = if is_new {
+        format!("{client_id:.64}-{:032x}", rand::random::<u128>())
+    } else {
+        join.identity.member.to_owned()
+    };
+    let identity = MemberIdentity { member: &id, ..join.identity };
+    let mut guard = NewMemberGuard(client, None);
+    let joined = async {
+        add_member(client, client_id, &join, &id)?;
+        guard.1 = is_new.then_some(identity);
+        let respond = |group: &mut ConsumerGroup, now_ms| {
+            let nth = group.touch(identity, now_ms)?;
+            if group.members[nth].has_joined {
+                return Ok(None);
+            }
+            out.throttle(2).i16(NONE).i32(group.generation).string(&group.protocol);
+            let members = if nth == 0 { &group.members[..] } else { &[] };
+            out.string(group.leader()).string(&id).count(members.len());
+            for member in members {
+                out.string(&member.id).since(5).nullable_string(member.instance.as_deref());
+                out.bytes(member.metadata(&group.protocol).unwrap_or_default());
+            }
+            Ok(Some(()))
+        };
+        client.wait_in_group(identity.group, respond).await
+    };
+    match joined.await {
+        Ok(()) => guard.1 = None,
+        Err(code) => {
+            _ = out
+                .throttle(2)
+                .i16(code)
+                .i32(-1)
+                .string("")
+                .string("")
+                .string(join.identity.member)
+                .count(0)
+        }
+    }
+}
+
+fn add_member(
+    client: &KafkaClient,
+    client_id: &str,
+    join: &JoinGroupRequest<'_>,
+    id: &str,
+) -> Result<(), ErrorCode> {
+    client.state_handle(MEMBERS, join.identity.group)?;
+    if !SESSION_MS.contains(&join.session_ms) {
+        return Err(INVALID_SESSION_TIMEOUT);
+    }
+    let protocols = join.protocols.clone().take(PROTOCOLS_MAX);
+    let member = GroupMember {
+        id: id.to_owned(),
+        instance: join.identity.instance.map(str::to_owned),
+        client_id: client_id.to_owned(),
+        host: client.host.clone(),
+        account: client.handle.principal().name().to_owned(),
+        session_ms: join.session_ms.unsigned_abs().into(),
+        rebalance_ms: join.rebalance_ms.max(*SESSION_MS.start()).unsigned_abs().into(),
+        protocols: protocols
+            .map(|(name, bytes)| (name.to_owned(), OpaqueBytes(bytes.to_vec())))
+            .collect(),
+        ..GroupMember::default()
+    };
+    if member.bytes() > MEMBER_BYTES_MAX {
+        return Err(GROUP_MAX_SIZE_REACHED);
+    }
+    if join.identity.member.is_empty() || member.subscription_bytes() > RESERVED_BYTES {
+        client.check_capacity(member.bytes())?;
+    }
+    client.with_group(join.identity.group, |group, now| {
+        group.join(join.identity, join.protocol_type, member, now)
+    })
+}
+
+/// Handles SyncGroup, when the leader has sent the assignments.
+pub(super) async fn sync(
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
+    assignments: List<'_, (&str, &[u8])>,
+    out: &mut Encoder,
+) {
+    let synced = async {
+        let stored = client.state_handle(MEMBERS, identity.group)?;
+        if assignments.clone().any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX) {
+            return Err(GROUP_MAX_SIZE_REACHED);
+        }
+        client.check_capacity(
+            assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES)).sum(),
+        )?;
+        let sync =
+            |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
+        let assignment = client.wait_in_group(identity.group, sync).await?;
+        // The group is saved when its leader sends the assignments. It is also saved for a static member (one with an
+        // instance id), because a restart changes that member's id without a rebalance.
+        if assignments.len() > 0 || identity.instance.is_some() {
+            client.save_members(identity.group, &stored).await;
+        }
+        Ok(assignment)
+    };
+    match synced.await {
+        Ok(assignment) => out.throttle(1).i16(NONE).bytes(&assignment),
+        Err(code) => out.throttle(1).i16(code).bytes(&[]),
+    };
+}
+
+/// Handles Heartbeat.
+pub(super) async fn heartbeat(
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
+    out: &mut Encoder,
+) {
+    let result = async {
+        let states = [
+            client.state_handle(MEMBERS, identity.group)?,
+            client.state_handle(OFFSETS, identity.group)?,
+        ];
+        client.with_group(identity.group, |group, now_ms| group.heartbeat(identity, now_ms))?;
+        for stored in &states {
+            // A failure is ignored, because the next heartbeat tries again.
+            let _ = client.renew(stored).await;
+        }
+        Ok(())
+    };
+    let code = result.await.err().unwrap_or(NONE);
+    out.throttle(1).i16(code);
+}
+
+/// Handles LeaveGroup.
+pub(super) async fn leave(
+    client: &KafkaClient,
+    group: &str,
+    members: List<'_, (&str, Option<&str>)>,
+    out: &mut Encoder,
+) {
+    let result = async {
+        let stored = client.state_handle(MEMBERS, group)?;
+        let codes = client.with_group(group, |group, now_ms| {
+            let leave = |(id, instance): (&str, Option<&str>)| {
+                let is_leaving = |member: &GroupMember| match id {
+                    "" => instance.is_some() && member.instance.as_deref() == instance,
+                    id => member.id == id,
+                };
+                if group.remove(now_ms, is_leaving) { NONE } else { UNKNOWN_MEMBER_ID }
+            };
+            Ok(members.clone().map(leave).collect::<Vec<_>>())
+        })?;
+        client.save_members(group, &stored).await;
+        Ok(codes)
+    };
+    let (code, codes) = result.await.map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
+    if out.version < 3 {
+        out.throttle(1).i16(codes.first().copied().unwrap_or(code));
+        return;
+    }
+    out.throttle(1).i16(code).count(codes.len());
+    for ((id, instance), code) in members.zip(codes) {
+        out.string(id).nullable_string(instance).i16(code);
+    }
+}
+
+/// Handles ListGroups. Clients query every broker, so only the coordinator lists any.
+pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
+    let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| client.check_coordinator().is_ok());
+    let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
+    let ids: std::collections::BTreeSet<_> = ids.collect();
+    out.throttle(1).i16(NONE).count(ids.len());
+    for id in ids {
+        let kind = client.with_group(&id, |group, _| Ok(protocol_type(group).to_owned()));
+        out.string(&id).string(&kind.unwrap_or_default());
+    }
+}
+
+fn protocol_type(group: &ConsumerGroup) -> &str {
+    if group.members.is_empty() { "consumer" } else { &group.protocol_type }
+}
+
+/// Handles DescribeGroups.
+pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
+    out.throttle(1).count(ids.len());
+    for id in ids {
+        let has_offsets =
+            client.handle.get_consumer_state(OFFSETS, id).is_ok_and(|state| state.is_some());
+        let described = client.with_group(id, |group, _| {
+            let state = match group.phase {
+                _ if group.members.is_empty() && has_offsets => "Empty",
+                _ if group.members.is_empty() => "Dead",
+                GroupPhase::Stable => "Stable",
+                GroupPhase::Joining { .. } => "PreparingRebalance",
+                GroupPhase::Syncing { .. } => "CompletingRebalance",
+            };
+            out.i16(NONE).string(id).string(state).string(protocol_type(group));
+            out.string(&group.protocol).count(group.members.len());
+            for member in &group.members {
+                out.string(&member.id).since(4).nullable_string(member.instance.as_deref());
+                out.string(&member.client_id).string(&member.host);
+                out.bytes(member.metadata(&group.protocol).unwrap_or_default());
+                out.bytes(&member.assignment.0);
+            }
+            Ok(())
+        });
+        if let Err(code) = described {
+            out.i16(code).string(id).string("").string("").string("").count(0);
+        }
+        out.since(3).i32(OPERATIONS_OMITTED);
+    }
+}
+
+/// Handles DeleteGroups.
+pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
+    out.throttle(0).count(ids.len());
+    for id in ids {
+        let deleted = async {
+            let (members, offsets) =
+                (client.state_handle(MEMBERS, id)?, client.state_handle(OFFSETS, id)?);
+            if client.with_group(id, |group, _| Ok(!group.members.is_empty()))? {
+                return Err(NON_EMPTY_GROUP);
+            }
+            let had_members = members.get().is_some();
+            client.save_members(id, &members).await;
+            let _guard = client.server.shared.lock_state(offsets.key()).await;
+            let Some(old) = offsets.get() else {
+                return if had_members { Ok(()) } else { Err(GROUP_ID_NOT_FOUND) };
+            };
+            let is_deleted = offsets.replace(Some(&old), None).await;
+            if is_deleted.map_err(|error| error::group_error_code(&error))? {
+                Ok(())
+            } else {
+                Err(NOT_COORDINATOR)
+            }
+        };
+        let code = deleted.await.err().unwrap_or(NONE);
+        if code == NONE {
+            client.handle.audit(&format!("delete the Kafka group {id}"));
+        }
+        out.string(id).i16(code);
+    }
+}

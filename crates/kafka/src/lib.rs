@@ -1,0 +1,48 @@
+//! The protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged fields.
+//!
+//! ```text
+//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `decompress`, `first_sequence`)
+//!                                  ├─ fetch      records of a topic or a pattern, and their offsets
+//!                                  ├─ topics     metadata, created and deleted topics
+//!                                  ├─ groups     the coordinator (`coordinator`, `group`)
+//!                                  └─ offsets    committed offsets
+//! ```
+//!
+//! A Kafka topic is an AKLight topic or pattern (`names`). Every valid name exists, and has all partitions of the
+//! cluster. Every broker accepts writes and reads for every partition. `docs/kafka.md` lists what differs from Kafka.
+// The futures of the store are nested more deeply than the default limit allows.
+#![recursion_limit = "256"]
+
+pub mod batch;
+mod connection;
+mod coordinator;
+mod decompress;
+mod error;
+mod fetch;
+mod first_sequence;
+mod group;
+mod groups;
+mod login;
+mod names;
+mod offsets;
+mod produce;
+pub mod request;
+mod server;
+mod topics;
+pub mod wire;
+
+use std::sync::Arc;
+
+use aklight_net::framed::Listener;
+pub use connection::serve_connection;
+pub use server::KafkaServer;
+
+/// Accepts Kafka clients until the broker shuts down.
+pub async fn serve(listener_config: Listener, server: Arc<KafkaServer>) {
+    let store = server.shared.store.clone();
+    listener_config
+        .serve(store, "kafka", move |link, listener| {
+            serve_connection(link, server.clone(), listener)
+        })
+        .await;
+}

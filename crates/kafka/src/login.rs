@@ -1,0 +1,115 @@
+//! The beginning of a connection: ApiVersions, and the login with SASL/PLAIN (RFC 4616).
+//!
+//! A client may log in even if authentication is off. Any other request ends this phase. If authentication is required,
+//! the broker refuses such a request.
+
+use std::io;
+use std::net::IpAddr;
+
+use aklight_auth::{AuthError, ConnectionGuard};
+use aklight_net::framed::{Frame, FrameReader, FrameWriter, SharedState};
+use aklight_store::StoreHandle;
+
+use super::error::{
+    NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM, UNSUPPORTED_VERSION,
+};
+use super::request::{self, Request, RequestHeader, SUPPORTED_APIS};
+use super::wire::Encoder;
+
+const PLAIN: &str = "PLAIN";
+
+/// Decodes a request, or returns the error that ends the connection.
+pub(super) fn decode(frame: &[u8]) -> io::Result<(RequestHeader<'_>, Request<'_>)> {
+    request::decode(frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Begins the response to a request.
+pub(super) fn begin_response(header: RequestHeader<'_>) -> Encoder {
+    let mut out = Encoder::new(header.version);
+    out.i32(header.correlation_id);
+    out
+}
+
+/// Writes a response.
+pub(super) async fn send(output: &mut FrameWriter, out: Encoder) -> io::Result<()> {
+    let too_large =
+        || io::Error::new(io::ErrorKind::InvalidData, "the response would be too large");
+    output.send_only(out.finish().ok_or_else(too_large)?).await
+}
+
+/// Handles ApiVersions. If the request's version is too new (`is_known` is false), the response is written in the
+/// format of version 0. The client then retries with an older version.
+pub(super) fn api_versions(is_known: bool, out: &mut Encoder) {
+    out.i16(if is_known { NONE } else { UNSUPPORTED_VERSION }).count(SUPPORTED_APIS.len());
+    for (key, lowest, highest) in SUPPORTED_APIS {
+        out.i16(key).i16(lowest).i16(highest);
+    }
+    if is_known {
+        out.throttle(1);
+    }
+}
+
+/// Authenticates a client. Also returns its first request, if it has sent one without logging in.
+pub(super) async fn authenticate(
+    shared: &SharedState,
+    peer_ip: IpAddr,
+    input: &mut FrameReader,
+    output: &mut FrameWriter,
+) -> io::Result<((StoreHandle, ConnectionGuard), Option<Frame>)> {
+    let to_io_error = |auth_error| io::Error::new(io::ErrorKind::PermissionDenied, auth_error);
+    loop {
+        let frame = input.next().await?;
+        let (header, request) = decode(&frame.bytes)?;
+        let mut out = begin_response(header);
+        match request {
+            Request::ApiVersions { is_known } => api_versions(is_known, &mut out),
+            Request::SaslHandshake(mechanism) => {
+                let code = if mechanism == PLAIN { NONE } else { UNSUPPORTED_SASL_MECHANISM };
+                out.i16(code).count(1).string(PLAIN);
+                // After a handshake of version 0, the SASL token and its response are sent as frames without a header.
+                if header.version == 0 && code == NONE {
+                    send(output, out).await?;
+                    let token = input.next().await?.bytes;
+                    let authenticated =
+                        plain(shared, peer_ip, &token[4..]).await.map_err(to_io_error)?;
+                    return send(output, Encoder::new(0)).await.map(|()| (authenticated, None));
+                }
+            }
+            Request::SaslAuthenticate(token) => {
+                let authenticated = plain(shared, peer_ip, token).await;
+                match &authenticated {
+                    Ok(_) => out.i16(NONE).nullable_string(None),
+                    // A temporary refusal closes the connection without a reply. Clients then try again, whereas they
+                    // give up after a failed login.
+                    Err(
+                        auth_error @ (AuthError::Unavailable(_) | AuthError::RateLimited { .. }),
+                    ) => {
+                        return Err(to_io_error(auth_error.clone()));
+                    }
+                    Err(auth_error) => {
+                        out.i16(SASL_AUTHENTICATION_FAILED).string(&auth_error.to_string())
+                    }
+                };
+                out.bytes(&[]).since(1).i64(0);
+                send(output, out).await?;
+                return Ok((authenticated.map_err(to_io_error)?, None));
+            }
+            _ => {
+                let authenticated =
+                    shared.authenticate(peer_ip, "send a Kafka request without SASL", None).await;
+                return Ok((authenticated.map_err(to_io_error)?, Some(frame)));
+            }
+        }
+        send(output, out).await?;
+    }
+}
+
+async fn plain(
+    shared: &SharedState,
+    peer_ip: IpAddr,
+    token: &[u8],
+) -> Result<(StoreHandle, ConnectionGuard), AuthError> {
+    let mut parts = token.splitn(3, |byte| *byte == 0).skip(1);
+    let user = parts.next().and_then(|user| std::str::from_utf8(user).ok());
+    shared.authenticate(peer_ip, "log in with SASL/PLAIN", user.zip(parts.next())).await
+}

@@ -1,0 +1,174 @@
+//! OffsetCommit and OffsetFetch. All offsets of a group are one saved state in the metadata, so they survive the loss
+//! of any broker. A commit may move an offset backwards.
+
+use std::collections::BTreeMap;
+
+use aklight_common::Pattern;
+use aklight_net::account_semaphore::AccountPermit;
+use aklight_store::{ClientState, run_blocking};
+
+use super::error::{
+    self, ErrorCode, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
+};
+use super::groups::OFFSETS;
+use super::names::{to_kafka_name, to_pattern};
+use super::request::{MemberIdentity, Topics};
+use super::server::{KafkaClient, LARGE_BYTES};
+use super::wire::Encoder;
+
+/// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
+const METADATA_BYTES_MAX: usize = 4096;
+
+/// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and the text that the
+/// client committed with it.
+type Offsets = BTreeMap<String, BTreeMap<i32, (i64, String)>>;
+
+fn parse_offsets(state: Option<&ClientState>) -> Offsets {
+    state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default()
+}
+
+/// Waits for a permit if a group has many offsets. Even a request of a few bytes then has to parse all of them.
+async fn permit_for(client: &KafkaClient, state: Option<&ClientState>) -> Option<AccountPermit> {
+    state.filter(|state| state.value.len() > LARGE_BYTES)?;
+    Some(client.server.large_groups.acquire(client.handle.principal().name()).await)
+}
+
+/// Runs `work`, and keeps it from delaying other clients if it needed a permit.
+fn run<T>(permit: Option<&AccountPermit>, work: impl FnOnce() -> T) -> T {
+    if permit.is_some() { run_blocking(work) } else { work() }
+}
+
+fn readable(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
+    let check = |pattern: Pattern| {
+        client.handle.authorize_read(std::slice::from_ref(&pattern))?;
+        Ok(pattern)
+    };
+    to_pattern(name).and_then(check).map_err(|error| error.code)
+}
+
+/// Handles OffsetCommit.
+pub(super) async fn commit(
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
+    topics: Topics<'_, (i32, i64, &str)>,
+    out: &mut Encoder,
+) {
+    let (mut new, mut codes) = (Offsets::new(), Vec::new());
+    let partitions = client.server.shared.store.partitions();
+    for (name, offsets) in topics.clone() {
+        let pattern = readable(client, name);
+        for (index, offset, text) in offsets {
+            codes.push(match &pattern {
+                Err(code) => *code,
+                _ if !usize::try_from(index).is_ok_and(|index| index < partitions) => {
+                    UNKNOWN_TOPIC_OR_PARTITION
+                }
+                _ if text.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
+                Ok(pattern) => {
+                    new.entry(pattern.to_string())
+                        .or_default()
+                        .insert(index, (offset, text.to_owned()));
+                    NONE
+                }
+            });
+        }
+    }
+    let (failure, mut codes) = (save_offsets(client, identity, new).await.err(), codes.into_iter());
+    out.throttle(3).count(topics.len());
+    for (name, offsets) in topics {
+        out.string(name).count(offsets.len());
+        for ((index, ..), code) in offsets.zip(&mut codes) {
+            out.i32(index).i16(failure.unwrap_or(code));
+        }
+    }
+}
+
+async fn save_offsets(
+    client: &KafkaClient,
+    identity: MemberIdentity<'_>,
+    new: Offsets,
+) -> Result<(), ErrorCode> {
+    let saved = client.state_handle(OFFSETS, identity.group)?;
+    let _guard = client.server.shared.lock_state(saved.key()).await;
+    client.with_group(identity.group, |group, now_ms| group.check_commit(identity, now_ms))?;
+    if new.is_empty() {
+        return Ok(());
+    }
+    let old = saved.get();
+    let permit = permit_for(client, old.as_deref()).await;
+    let value = run(permit.as_ref(), || {
+        let mut offsets = parse_offsets(old.as_deref());
+        for (topic, partitions) in new {
+            offsets.entry(topic).or_default().extend(partitions);
+        }
+        serde_json::to_string(&offsets).unwrap_or_default()
+    });
+    let new = ClientState { value, keep_ms: client.offsets_ttl_ms(), ..ClientState::default() };
+    match saved.replace(old.as_deref(), Some(new)).await {
+        Ok(true) => Ok(()),
+        // The saved offsets have changed since they were read. Only another coordinator can have done that.
+        Ok(false) => Err(NOT_COORDINATOR),
+        Err(error) => Err(error::group_error_code(&error)),
+    }
+}
+
+/// Handles OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read.
+pub(super) async fn fetch(
+    client: &KafkaClient,
+    group: &str,
+    topics: Option<Topics<'_, i32>>,
+    out: &mut Encoder,
+) {
+    let state = client
+        .handle
+        .refresh_states()
+        .await
+        .and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
+    let failure = state.as_ref().err().map(error::group_error_code);
+    let state = state.unwrap_or_default();
+    let permit = permit_for(client, state.as_deref()).await;
+    run(permit.as_ref(), || {
+        put_offsets(client, &parse_offsets(state.as_deref()), topics, failure, out)
+    });
+}
+
+fn put_offsets(
+    client: &KafkaClient,
+    offsets: &Offsets,
+    topics: Option<Topics<'_, i32>>,
+    failure: Option<ErrorCode>,
+    out: &mut Encoder,
+) {
+    let put = |out: &mut Encoder, index, found: Option<&(i64, String)>, code| {
+        let (offset, text) = found.map_or((-1, ""), |(offset, text)| (*offset, text));
+        out.i32(index).i64(offset).since(5).i32(-1).string(text).i16(code);
+    };
+    out.throttle(3);
+    if let Some(topics) = topics {
+        out.count(topics.len());
+        for (name, partitions) in topics {
+            let pattern = readable(client, name);
+            let committed = pattern.as_ref().ok().and_then(|pattern| offsets.get(pattern.as_str()));
+            let code = failure.or(pattern.err()).unwrap_or(NONE);
+            out.string(name).count(partitions.len());
+            partitions
+                .for_each(|index| put(out, index, committed.and_then(|it| it.get(&index)), code));
+        }
+    } else {
+        let permissions = client.handle.principal().acl().ok();
+        let may_read = |topic: &str| {
+            permissions
+                .as_ref()
+                .zip(Pattern::new(topic).ok())
+                .is_some_and(|(permissions, it)| !permissions.readable(&it).is_empty())
+        };
+        let readable_offsets: Vec<_> =
+            offsets.iter().filter(|(topic, _)| may_read(topic)).collect();
+        out.count(readable_offsets.len());
+        for (topic, partitions) in readable_offsets {
+            out.string(&to_kafka_name(topic)).count(partitions.len());
+            partitions.iter().for_each(|(index, found)| put(out, *index, Some(found), NONE));
+        }
+    }
+    out.since(2).i16(failure.unwrap_or(NONE));
+}

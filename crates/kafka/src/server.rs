@@ -1,0 +1,137 @@
+//! The state that all Kafka connections share, and the state of one client.
+
+use std::io;
+use std::sync::Arc;
+
+use aklight_common::BrokerId;
+use aklight_net::account_semaphore::AccountSemaphore;
+use aklight_net::framed::SharedState;
+use aklight_net::{Limits, host_of};
+use aklight_store::{Store, StoreHandle};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::coordinator::Coordinator;
+use super::first_sequence::FirstSequences;
+
+/// The memory that all connections may use for large Fetch responses, in bytes.
+const FETCH_BUDGET_BYTES: usize = 128 << 20;
+
+/// The memory that all connections may use for large requests and responses that hold no records, in bytes.
+const OTHER_BUDGET_BYTES: usize = 128 << 20;
+
+/// A request or a response counts as large above this size, in bytes.
+pub(super) const LARGE_BYTES: usize = 64 << 10;
+
+/// The number of Produce requests that may be decoded at once. Even a small request can expand to 48 MiB of memory
+/// until its records are stored.
+const DECODES_MAX: usize = 8;
+
+/// How many of these requests may be compressed, in total and for one account. Each takes a thread. Both limits are
+/// below `DECODES_MAX`, so that requests without compression never wait for a decompression.
+const DECOMPRESSIONS_MAX: usize = 6;
+const ACCOUNT_DECOMPRESSIONS_MAX: usize = 2;
+
+/// The number of requests that may process the offsets of a large group at once. One account gets one of them.
+const LARGE_GROUPS_MAX: usize = 2;
+
+/// The state that all Kafka connections share.
+pub struct KafkaServer {
+    pub(super) shared: SharedState,
+    pub(super) coordinator: Coordinator,
+    pub(super) fetch_budget: Arc<Semaphore>,
+    other_budget: Arc<Semaphore>,
+    pub(super) decodes: Semaphore,
+    pub(super) decompressions: AccountSemaphore,
+    pub(super) large_groups: AccountSemaphore,
+    /// For each listener of this broker, the `host:port` advertised to clients.
+    advertised: Vec<String>,
+}
+
+impl KafkaServer {
+    /// Creates the server. `advertised` holds a `host:port` for each listener.
+    #[must_use]
+    pub fn new(store: Arc<Store>, limits: Limits, advertised: Vec<String>) -> Arc<Self> {
+        let (shared, fetch_budget) =
+            (SharedState::new(store, limits), Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)));
+        Arc::new(Self {
+            shared,
+            coordinator: Coordinator::new(),
+            fetch_budget,
+            other_budget: Arc::new(Semaphore::new(OTHER_BUDGET_BYTES)),
+            decodes: Semaphore::new(DECODES_MAX),
+            decompressions: AccountSemaphore::new(DECOMPRESSIONS_MAX, ACCOUNT_DECOMPRESSIONS_MAX),
+            large_groups: AccountSemaphore::new(LARGE_GROUPS_MAX, 1),
+            advertised,
+        })
+    }
+
+    /// Reserves memory for a request or a response without records, if it is large. The bytes are already in memory,
+    /// so waiting would not help. An error closes the connection instead, and the client tries again.
+    pub(super) fn reserve(&self, bytes: usize) -> io::Result<Option<OwnedSemaphorePermit>> {
+        let acquire = || self.other_budget.clone().try_acquire_many_owned(bytes as u32);
+        (bytes > LARGE_BYTES).then(acquire).transpose().map_err(|_| {
+            let text = "other clients use all memory for large requests and responses";
+            io::Error::new(io::ErrorKind::InvalidData, text)
+        })
+    }
+}
+
+/// An authenticated client.
+pub(super) struct KafkaClient {
+    pub(super) server: Arc<KafkaServer>,
+    pub(super) handle: StoreHandle,
+    /// The index of the listener that the client has connected to.
+    pub(super) listener: usize,
+    /// The client's IP address.
+    pub(super) host: String,
+    pub(super) first_sequences: Mutex<FirstSequences>,
+}
+
+/// A broker's id, and the address at which a client reaches it.
+pub(super) struct KafkaNode {
+    pub(super) id: i32,
+    pub(super) host: String,
+    pub(super) port: i32,
+}
+
+pub(super) fn node_id(broker: BrokerId) -> i32 {
+    i32::try_from(broker.0).unwrap_or(i32::MAX)
+}
+
+impl KafkaClient {
+    /// Returns the live brokers that serve Kafka clients, ordered by id. Each address is that of the listener with the
+    /// same index as the client's listener. So a client outside a container network gets the outside addresses.
+    pub(super) fn nodes(&self) -> Vec<KafkaNode> {
+        let own_id = self.handle.broker_and_leader().0;
+        let mut brokers = self.handle.kafka_addresses();
+        // The metadata may not have this broker's present addresses yet.
+        brokers.retain(|(id, _)| *id != own_id);
+        brokers.push((own_id, self.server.advertised.clone()));
+        brokers.sort_by_key(|(id, _)| *id);
+        let node = |(id, addresses): (BrokerId, Vec<String>)| {
+            let address = addresses.get(self.listener).or(addresses.first())?;
+            let port = address.rsplit_once(':')?.1.parse().ok()?;
+            Some(KafkaNode { id: node_id(id), host: host_of(address).to_owned(), port })
+        };
+        brokers.into_iter().filter_map(node).collect()
+    }
+
+    /// Returns the coordinator of all groups: the leader of the metadata, or the first broker that serves Kafka clients
+    /// if the leader does not.
+    pub(super) fn coordinator(&self) -> Option<KafkaNode> {
+        let (leader, mut nodes) = (node_id(self.handle.broker_and_leader().1?), self.nodes());
+        let nth = nodes.iter().position(|node| node.id == leader).unwrap_or_default();
+        (nth < nodes.len()).then(|| nodes.swap_remove(nth))
+    }
+
+    /// Returns this broker's id.
+    pub(super) fn own_node_id(&self) -> i32 {
+        node_id(self.handle.broker_and_leader().0)
+    }
+
+    /// Returns the time in Unix milliseconds.
+    pub(super) fn now_ms(&self) -> i64 {
+        (self.handle.now_us() / 1000).cast_signed()
+    }
+}

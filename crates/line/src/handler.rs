@@ -1,0 +1,460 @@
+//! Sends the replies of a connection. This task processes the client's commands in order. Between two
+//! commands, it sends the records of the client's subscriptions.
+
+use std::io;
+use std::sync::Arc;
+
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_net::connection_limit::ConnectionPermit;
+use aklight_net::fanout_cache::SubscriberGuard;
+use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
+use aklight_store::reading::{SUBSCRIPTIONS_MAX, SubscriptionSet};
+use aklight_store::{
+    AppendOutcome, AppendResult, ClusterChange, Consumer, StartPosition, StoreError, StoreHandle,
+};
+use bytes::Bytes;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::fetch::{self, CommandError, FetchRequest};
+use super::produce::{ProducedRun, ReplySlot, RunText, sequence_gap, sequence_too_old};
+use super::push::PushEncoder;
+use super::reader::{QueuedWork, WorkItem};
+use super::worker::QueueWorker;
+use super::write_buffer::WriteBuffer;
+use super::{LineServer, errors};
+
+/// Sends the replies of one connection until the connection ends.
+pub(super) struct CommandHandler {
+    server: Arc<LineServer>,
+    store: StoreHandle,
+    out: WriteBuffer,
+    mode: ProducerMode,
+    // The writers of ACK lines, one for each partition.
+    ack_lines: Box<[AckLineEncoder]>,
+    consumer: Option<Consumer>,
+    subscriptions: SubscriptionSet,
+    push_encoder: PushEncoder,
+    worker: QueueWorker,
+    // Set while the client has subscriptions.
+    subscriber: Option<SubscriberGuard>,
+    // Whether the last command was a SUBSCRIBE.
+    subscribing: bool,
+    // The number that the store returned for the last ACK on this connection, whichever consumer the ACK was for. A
+    // PING uses it to wait until that ACK is durable.
+    last_ack: u64,
+    permit: Arc<ConnectionPermit>,
+    // Cancelled when the client disconnects or the broker shuts down, so that no FETCH goes on waiting.
+    closed: CancellationToken,
+}
+
+/// Whether the connection stays open after a command.
+enum AfterCommand {
+    Continue,
+    Close,
+}
+
+/// The next action of the connection's task: process a command, send records to subscriptions, or end.
+enum NextAction {
+    Work(QueuedWork),
+    Push,
+    End,
+}
+
+impl CommandHandler {
+    pub(super) fn new(
+        server: Arc<LineServer>,
+        store: StoreHandle,
+        worker: QueueWorker,
+        out: WriteBuffer,
+        permit: Arc<ConnectionPermit>,
+        closed: CancellationToken,
+    ) -> Self {
+        let partitions = (0..).map(PartitionId).take(server.store.partitions());
+        Self {
+            ack_lines: partitions.map(AckLineEncoder::new).collect(),
+            store,
+            server,
+            out,
+            mode: ProducerMode::PerRecord,
+            consumer: None,
+            subscriptions: SubscriptionSet::default(),
+            push_encoder: PushEncoder::default(),
+            worker,
+            subscriber: None,
+            subscribing: false,
+            last_ack: 0,
+            permit,
+            closed,
+        }
+    }
+
+    /// Processes the queued work until the queue is closed, or the client sends QUIT or disconnects.
+    pub(super) async fn run(mut self, queue: mpsc::Receiver<QueuedWork>) -> io::Result<()> {
+        let result = self.handle_all(queue).await;
+        // The worker's messages are not returned to their queues if the broker itself ends the connection. The worker
+        // may be alive, and can finish them on another connection.
+        let keep_in_flight =
+            result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
+                || self.server.store.stopping().is_cancelled()
+                || self.permit.evicted().is_cancelled()
+                || self.store.principal().acl().is_err();
+        if self.worker.has_in_flight() && !keep_in_flight {
+            Box::pin(self.worker.nack_in_flight()).await;
+        }
+        result?;
+        if let Err(auth_error) = self.store.principal().acl() {
+            self.out.push(&Reply::Err(errors::from_auth_error(&auth_error)));
+        } else if self.permit.evicted().is_cancelled() {
+            self.out.push(&Reply::Err(ErrorCode::Busy.with_message(
+                "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
+            )));
+        }
+        self.out.flush().await?;
+        self.out.close().await;
+        Ok(())
+    }
+
+    async fn handle_all(&mut self, mut queue: mpsc::Receiver<QueuedWork>) -> io::Result<()> {
+        let mut commits = self.store.commits();
+        let mut is_behind = false;
+        loop {
+            match self.next(&mut queue, &mut commits, is_behind).await? {
+                NextAction::End => break,
+                NextAction::Push => {}
+                NextAction::Work((work, _permit)) => {
+                    if let AfterCommand::Close = self.execute(work).await? {
+                        break;
+                    }
+                }
+            }
+            // `is_behind` is cleared when the last subscription has ended. Otherwise this task would spin instead of
+            // waiting.
+            is_behind &= !self.subscriptions.is_empty();
+            // After a SUBSCRIBE, records are delayed until the command queue is empty, because more SUBSCRIBEs may
+            // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
+            // unacknowledged records in offset order.
+            if !self.subscriptions.is_empty() && (queue.is_empty() || !self.subscribing) {
+                commits.borrow_and_update();
+                is_behind = self.push_offloaded().await;
+                // If the subscriber is far behind, this task yields, so that the long catch-up does not keep other
+                // tasks waiting. Otherwise it does not yield, because that would delay the records in the output
+                // buffer.
+                if is_behind {
+                    tokio::task::yield_now().await;
+                }
+            }
+            self.out.flush_when_large().await?;
+        }
+        Ok(())
+    }
+
+    async fn next(
+        &mut self,
+        queue: &mut mpsc::Receiver<QueuedWork>,
+        commits: &mut watch::Receiver<u64>,
+        is_behind: bool,
+    ) -> io::Result<NextAction> {
+        let queued = queue.try_recv();
+        if queued.is_err() && self.worker.has_pending_done() {
+            self.flush_done(b"").await;
+        }
+        match queued {
+            Ok(queued) => return Ok(NextAction::Work(queued)),
+            Err(mpsc::error::TryRecvError::Disconnected) => return Ok(NextAction::End),
+            Err(mpsc::error::TryRecvError::Empty) if is_behind => return Ok(NextAction::Push),
+            Err(mpsc::error::TryRecvError::Empty) => {}
+        }
+        // There is nothing to do, so the client gets the buffered replies before this task sleeps.
+        self.out.flush().await?;
+        let subscribed = !self.subscriptions.is_empty();
+        self.permit.set_busy(subscribed || self.worker.has_in_flight());
+        let wake = tokio::select! {
+            biased;
+            queued = queue.recv() => queued.map_or(NextAction::End, NextAction::Work),
+            Ok(()) = commits.changed(), if subscribed => NextAction::Push,
+        };
+        self.permit.set_busy(true);
+        Ok(wake)
+    }
+
+    /// Sends the client the next records of its subscriptions. If this may take long, other connections are served on
+    /// other threads in the meantime. Returns whether more records can be pushed immediately.
+    async fn push_offloaded(&mut self) -> bool {
+        if !self.subscriptions.is_expensive() {
+            return self.push();
+        }
+        let store = self.server.store.clone();
+        store.blocking_executor().run(|| self.push()).await
+    }
+
+    /// Pushes the next records of the client's subscriptions. Returns whether more records can be pushed immediately.
+    fn push(&mut self) -> bool {
+        let LineServer { store, fanout, .. } = &*self.server;
+        match self.push_encoder.push(&mut self.subscriptions, &self.store, fanout, &mut self.out) {
+            Ok(pushed) => {
+                store.stats().records_pushed.inc_by(pushed.records);
+                for gap in pushed.gaps {
+                    store.events().warn("gap", format!("a subscriber skips records: {gap}"));
+                }
+                pushed.more
+            }
+            // The credential was revoked, and the connection is about to end.
+            Err(StoreError::Denied(_)) => false,
+            Err(error) => {
+                // Reading the log failed. The subscriptions keep their position, so the read is tried again after the
+                // next commit.
+                store.events().error("read", error.to_string());
+                false
+            }
+        }
+    }
+
+    async fn execute(&mut self, work: WorkItem) -> io::Result<AfterCommand> {
+        self.subscribing = false;
+        if self.worker.has_pending_done()
+            && !matches!(&work, WorkItem::Done(queue, receipts) if self.worker.can_batch_done(queue, receipts))
+        {
+            self.flush_done(if let WorkItem::Command(line) = &work { line } else { b"" }).await;
+        }
+        match work {
+            WorkItem::Done(queue, receipts) => self.worker.batch_done(queue, &receipts),
+            WorkItem::Produced(run) => self.reply_to_run(run).await?,
+            WorkItem::Refused(error) => self.reply_error(error),
+            WorkItem::Command(line) => return self.handle_line(&line).await,
+        }
+        Ok(AfterCommand::Continue)
+    }
+
+    /// Executes and replies to the DONE commands that `QueueWorker::batch_done` has collected. The future is boxed, so
+    /// that it does not enlarge the task of every connection.
+    async fn flush_done(&mut self, next: &[u8]) {
+        let refused = Box::pin(self.worker.flush_done(next, &mut self.out)).await;
+        self.server.store.stats().commands_refused.inc_by(refused);
+    }
+
+    fn reply_error(&mut self, error: WireError) {
+        self.server.store.stats().commands_refused.inc();
+        self.out.push(&Reply::Err(error));
+    }
+
+    async fn reply_to_run(&mut self, run: ProducedRun) -> io::Result<()> {
+        let ProducedRun { text, slots, errors, appends } = run;
+        let mut results: Vec<Option<Result<AppendResult, WireError>>> =
+            vec![None; self.ack_lines.len()];
+        for mut append in appends {
+            let partition = append.partition;
+            let result = match append.try_result() {
+                Some(result) => result,
+                None => {
+                    // The replies that are ready are sent before this task waits for `append`. Otherwise they would
+                    // stay in the buffer `out` for a long time if the client sends commands without a pause.
+                    self.out.flush().await?;
+                    append.wait().await
+                }
+            };
+            results[partition.0 as usize] =
+                Some(result.map_err(|error| errors::from_store_error(&error)));
+        }
+        let mut stored = 0;
+        let result = self.reply_to_slots(&text, slots, errors, &results, &mut stored).await;
+        self.server.store.stats().records_stored.inc_by(stored);
+        result
+    }
+
+    async fn reply_to_slots(
+        &mut self,
+        text: &RunText,
+        slots: Vec<ReplySlot>,
+        errors: Vec<WireError>,
+        results: &[Option<Result<AppendResult, WireError>>],
+        stored: &mut u64,
+    ) -> io::Result<()> {
+        // The number of records that have been replied to so far, for each partition.
+        let mut replied = vec![0; results.len()];
+        let mut errors = errors.into_iter();
+        for slot in slots {
+            match slot {
+                ReplySlot::Batch { partition, topic } => {
+                    let number = partition.0 as usize;
+                    let nth = replied[number];
+                    replied[number] += 1;
+                    match &results[number] {
+                        Some(Ok(results)) => match results.get(nth) {
+                            Some(AppendOutcome::Stored(offset)) => {
+                                *stored += 1;
+                                match self.mode {
+                                    ProducerMode::PerRecord => {
+                                        let lines = &mut self.ack_lines[number];
+                                        self.out.push_ack(lines, text.topic(topic), offset);
+                                    }
+                                    ProducerMode::Cumulative => self.out.push_cumulative_ack(),
+                                }
+                            }
+                            Some(AppendOutcome::TooOld(upto)) => {
+                                self.reply_error(sequence_too_old(upto))
+                            }
+                            Some(AppendOutcome::OutOfOrder(next)) => {
+                                self.reply_error(sequence_gap(next))
+                            }
+                            None => self.reply_error(unknown_outcome()),
+                        },
+                        Some(Err(error)) => self.reply_error(error.clone()),
+                        None => self.reply_error(unknown_outcome()),
+                    }
+                }
+                ReplySlot::Refused => {
+                    self.reply_error(errors.next().unwrap_or_else(unknown_outcome))
+                }
+            }
+            self.out.flush_when_large().await?;
+        }
+        Ok(())
+    }
+
+    async fn handle_line(&mut self, line: &Bytes) -> io::Result<AfterCommand> {
+        let result = match Command::decode(line) {
+            Ok(Command::Quit) => {
+                self.out.push(&Reply::Bye);
+                return Ok(AfterCommand::Close);
+            }
+            Ok(command) => self.handle_command(command).await,
+            Err(error) => Err(error.into()),
+        };
+        match result {
+            Ok(()) => Ok(AfterCommand::Continue),
+            Err(CommandError::Refused(error)) => {
+                self.reply_error(error);
+                Ok(AfterCommand::Continue)
+            }
+            Err(CommandError::Disconnected(error)) => Err(error),
+        }
+    }
+
+    async fn handle_command(&mut self, command: Command<'_>) -> Result<(), CommandError> {
+        match command {
+            Command::RegisterProducer { mode, .. } => {
+                self.mode = mode;
+                self.out.push(&Reply::Ok);
+            }
+            Command::RegisterConsumer { id, persistent } => {
+                self.register_consumer(id, persistent).await?;
+            }
+            Command::ForgetConsumer { id } => {
+                self.store.change_cluster(ClusterChange::DeleteConsumer(id.to_owned())).await?;
+                self.out.push(&Reply::Ok);
+            }
+            Command::Subscribe { pattern } => {
+                self.subscribe(&parse_pattern(pattern)?).await?;
+                self.subscribing = true;
+            }
+            Command::Unsubscribe { pattern } => {
+                self.subscriptions.unsubscribe(&parse_pattern(pattern)?);
+                self.subscriber.take_if(|_| self.subscriptions.is_empty());
+                self.out.push(&Reply::Ok);
+            }
+            Command::Ack { offset, partition, .. } => self.ack(partition, offset).await?,
+            Command::Fetch { pattern, offset, partition, max, wait_ms } => {
+                let pattern = parse_pattern(pattern)?;
+                let request = FetchRequest { pattern, offset, partition, max, wait_ms };
+                fetch::fetch(&self.store, &request, &self.closed, &mut self.out).await?;
+            }
+            Command::Last { pattern } => {
+                fetch::last(&self.store, &parse_pattern(pattern)?, &mut self.out).await?;
+            }
+            Command::Topics { pattern } => {
+                fetch::topics(&self.store, &parse_pattern(pattern)?, &mut self.out).await?;
+            }
+            Command::Receive { .. } | Command::Return { .. } | Command::Hold { .. } => {
+                Box::pin(self.worker.handle(command, &mut self.out)).await?;
+            }
+            Command::Cluster => fetch::cluster(&self.store, &mut self.out).await,
+            Command::Ping { token } => {
+                self.store.wait_for_ack(self.last_ack).await?;
+                self.out.push(&Reply::Pong(token));
+            }
+            Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
+            Command::Since { ms } => {
+                let offsets =
+                    self.store.positions(StartPosition::Time(ms.saturating_mul(1000))).await?;
+                self.out.push(&Reply::OkPositions((0..).map(PartitionId).zip(offsets).collect()));
+            }
+            // With authentication off, any token is accepted, so that clients need no special case.
+            Command::Auth { .. } if self.server.store.authenticator().allows_anonymous() => {
+                self.out.push(&Reply::Ok)
+            }
+            Command::Auth { .. } => {
+                let text =
+                    "this connection has already logged in: open another one for another key";
+                return Err(ErrorCode::BadCommand.with_message(text).into());
+            }
+            Command::Headers => {
+                self.out.show_headers();
+                self.out.push(&Reply::Ok);
+            }
+            Command::Produce { .. }
+            | Command::ProduceOnce { .. }
+            | Command::ProduceWith { .. }
+            | Command::Done { .. }
+            | Command::Quit => {
+                return Err(ErrorCode::Internal
+                    .with_message("this command is not handled here")
+                    .into());
+            }
+        }
+        Ok(())
+    }
+
+    async fn register_consumer(&mut self, id: &str, persistent: bool) -> Result<(), CommandError> {
+        let (consumer, positions) = self.store.register(id, persistent).await?;
+        self.consumer = Some(consumer);
+        let positions = (0..).map(PartitionId).zip(positions).collect();
+        self.out.push(&Reply::OkPositions(positions));
+        Ok(())
+    }
+
+    async fn subscribe(&mut self, pattern: &Pattern) -> Result<(), WireError> {
+        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX {
+            return Err(ErrorCode::Busy.with_message(&format!(
+                "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions: use a wildcard, or another connection"
+            )));
+        }
+        self.store
+            .authorize_read(std::slice::from_ref(pattern))
+            .map_err(|e| errors::from_store_error(&e))?;
+        if self.consumer.is_none() && self.subscriptions.is_empty() {
+            // A new subscription starts at the end of the log. This broker's replica may lag behind, so wait
+            // until it is up to date.
+            self.store.read_barrier(None).await;
+        }
+        let committed = self.consumer.as_ref().and_then(Consumer::positions);
+        self.subscriptions.subscribe(pattern, committed.unwrap_or_else(|| self.store.ends()));
+        self.subscriber.get_or_insert_with(|| self.server.fanout.register());
+        self.out.push(&Reply::Ok);
+        Ok(())
+    }
+
+    async fn ack(&mut self, partition: PartitionId, offset: Offset) -> Result<(), CommandError> {
+        let Some(consumer) = &self.consumer else {
+            let text = "ACK needs REGISTER_CONSUMER|id|1 before it on this connection";
+            return Err(ErrorCode::NotRegistered.with_message(text).into());
+        };
+        if let Some(number) =
+            consumer.acknowledge(&mut self.subscriptions, partition, offset).await?
+        {
+            self.last_ack = number;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a record whose batch has no result. It is then unknown whether the record is
+/// stored.
+fn unknown_outcome() -> WireError {
+    ErrorCode::Internal
+        .with_message("this record may or may not be stored: repeat it with PRODUCE_ONCE")
+}
+
+fn parse_pattern(pattern: &str) -> Result<Pattern, WireError> {
+    Pattern::new(pattern).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
+}

@@ -1,0 +1,232 @@
+//! Selects the MESSAGE lines that match the subscriptions of one connection.
+//!
+//! The lines are encoded once for all subscribers ([`FanoutCache`]). This module sends ranges of these lines, and
+//! matches each topic against the subscriptions only once. A test checks that it selects the same records as the
+//! simpler [`PendingRecords::deliver_to`], which checks each record.
+
+use aklight_common::Offset;
+use aklight_net::fanout_cache::{BatchLines, FanoutCache, TopicIds};
+use aklight_store::reading::{PendingRecords, PushResult, SubscriptionSet};
+use aklight_store::{StoreError, StoreHandle};
+
+use super::write_buffer::WriteBuffer;
+
+/// One connection's cache of which topics match its subscriptions.
+#[derive(Default)]
+pub(super) struct PushEncoder {
+    matches: MatchCache,
+    // This connection's own table of numeric topic ids. It is used for batches that no other connection is expected to
+    // read. All other batches use the topic ids of `FanoutCache`.
+    topic_ids: TopicIds,
+}
+
+impl PushEncoder {
+    /// Writes a MESSAGE line to `out` for each new record that matches this connection's subscriptions. Reads from each
+    /// partition's log at most once.
+    ///
+    /// # Errors
+    /// When the log cannot be read at all.
+    pub(super) fn push(
+        &mut self,
+        subscription_set: &mut SubscriptionSet,
+        store: &StoreHandle,
+        cache: &FanoutCache,
+        out: &mut WriteBuffer,
+    ) -> Result<PushResult, StoreError> {
+        store.push_batches(subscription_set, &mut |pending, batch| {
+            let lines = cache.message_lines(
+                (pending.partition, out.shows_headers()),
+                batch,
+                pending.end,
+                &mut self.topic_ids,
+            )?;
+            Ok(self.write_matching(pending, &lines, out))
+        })
+    }
+
+    /// Selects the lines of a batch that this connection must receive, and writes them to `out`. Adjacent
+    /// lines are written as one range. Returns the number of written lines, and the offset after the last line
+    /// that was checked.
+    fn write_matching(
+        &mut self,
+        pending: &PendingRecords<'_>,
+        lines: &BatchLines,
+        out: &mut WriteBuffer,
+    ) -> (u64, Offset) {
+        let matches = &mut self.matches;
+        matches.validate(lines.table_id(), pending.generation());
+        let is_even = pending.is_aligned();
+        let offset = |line: usize| Offset(lines.base().0 + line as u64);
+        let mut should_send = |line: usize, topic| {
+            let name = || lines.topic(line);
+            if is_even {
+                return matches.is_match(topic, || pending.is_subscribed(name()));
+            }
+            pending.should_deliver(offset(line), name())
+        };
+        let first = pending.from.0.saturating_sub(lines.base().0) as usize;
+        let (mut sent, mut begin, mut end_line) = (0, None, first);
+        for (line, topic) in lines.topics().enumerate().skip(first) {
+            end_line = line + 1;
+            if should_send(line, topic) {
+                sent += 1;
+                begin.get_or_insert(line);
+            } else if let Some(begin) = begin.take() {
+                out.push_shared(lines.text(), lines.start(begin)..lines.start(line));
+            }
+            if pending.is_over_budget() {
+                break;
+            }
+        }
+        if let Some(begin) = begin {
+            out.push_shared(lines.text(), lines.start(begin)..lines.start(end_line));
+        }
+        (sent, offset(end_line))
+    }
+}
+
+/// Caches, for each topic, whether the connection subscribes to it. The cache is indexed by a numeric topic id, which
+/// is assigned when MESSAGE lines are encoded.
+#[derive(Default)]
+struct MatchCache {
+    /// Two version numbers. The cached results in `wanted` are valid only while both are unchanged. The first changes
+    /// when the topics are renumbered. The second changes when the connection's subscriptions change.
+    state: Option<(u64, u64)>,
+    results: Vec<Option<bool>>,
+}
+
+impl MatchCache {
+    fn validate(&mut self, table_id: u64, changes: u64) {
+        let state = Some((table_id, changes));
+        if self.state != state {
+            *self = Self { state, results: Vec::new() };
+        }
+    }
+
+    fn is_match(&mut self, topic: u32, decide: impl FnOnce() -> bool) -> bool {
+        let topic = topic as usize;
+        match self.results.get(topic) {
+            Some(Some(matched)) => *matched,
+            _ => {
+                let matched = decide();
+                self.results.resize(self.results.len().max(topic + 1), None);
+                self.results[topic] = Some(matched);
+                matched
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::io;
+    use std::pin::Pin;
+    use std::sync::{Arc, Mutex};
+    use std::task::{Context, Poll};
+    use std::time::Duration;
+
+    use aklight_common::{PartitionId, Pattern};
+    use aklight_protocol::wire::Reply;
+    use aklight_store::reading::MATCH_NODES_MAX;
+    use aklight_testkit::batches::{batch, records};
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use tokio::io::AsyncWrite;
+
+    use super::super::fetch::message;
+    use super::*;
+
+    /// A fake socket. Its first field is the maximum number of bytes that it accepts in one write.
+    struct ShortWriter(usize, Arc<Mutex<Vec<u8>>>);
+
+    impl AsyncWrite for ShortWriter {
+        fn poll_write(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            let taken = bytes.len().min(self.0);
+            self.1.lock().expect("no panic").extend_from_slice(&bytes[..taken]);
+            Poll::Ready(Ok(taken))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    fn pattern() -> impl Strategy<Value = Pattern> {
+        let pattern = prop::sample::select(vec!["#", "a/#", "a/+", "+/b", "a/b", "c", "x/#"]);
+        pattern.prop_map(|text| Pattern::new(text).expect("a pattern"))
+    }
+
+    proptest! {
+        #[test]
+        fn lines_are_sent_for_the_pending_records_that_match(
+            batches in vec(records(), 1..6),
+            subscriptions in vec((pattern(), 0..60_u64, 0..6_usize), 1..5),
+            unsubscribed in vec(any::<prop::sample::Index>(), 0..2),
+            taken in 1..6_000_usize,
+            is_expensive: bool,
+        ) {
+            let match_work = Cell::new(0);
+            let (mut subscription_set, mut encoder) = (SubscriptionSet::default(), PushEncoder::default());
+            let (cache, got) = (Arc::new(FanoutCache::default()), Arc::default());
+            let _subscribers = [cache.register(), cache.register()];
+            let mut out = WriteBuffer::new(Box::new(ShortWriter(taken, Arc::clone(&got))), Duration::MAX);
+            let (mut expect, mut base) = (Vec::new(), 0);
+            for (nth, records) in batches.iter().enumerate() {
+                for (pattern, start, from) in &subscriptions {
+                    // The test subscribes to each pattern before batch 0, and again before batch `from`. It may
+                    // unsubscribe in between. This covers a client that resubscribes in the middle of the log.
+                    if *from == nth || nth == 0 {
+                        subscription_set.subscribe(pattern, vec![Offset(*start)]);
+                    }
+                }
+                if let Some(index) = unsubscribed.get(nth) {
+                    subscription_set.unsubscribe(&index.get(&subscriptions).0);
+                }
+                let batch = batch(nth as u64, 1, base, records);
+                base = batch.header.end_offset().0;
+                // `from` is the first offset that the subscriber may still need. It can lie in the middle of the batch,
+                // because a new subscription may start at any offset.
+                let partition = PartitionId(0);
+                let from = subscription_set.next(partition).min(batch.header.end_offset());
+                let mut show = |partition, offset, record: &aklight_common::record::Record<'_>| {
+                    let line: Reply<'_> = message(partition, offset, record);
+                    line.encode(&mut expect);
+                };
+                let end = batch.header.end_offset();
+                let pending = |from| subscription_set.pending_records(partition, from, end, &match_work);
+                let shown = pending(from).deliver_to(&batch, &mut show).expect("decodes");
+                // In the first pass, `shared.of` only encodes the batch as protocol lines. The second pass finds these
+                // lines in the cache and sends them.
+                for is_sent in [false, true] {
+                    let lines = cache.message_lines((partition, false), &batch, end, &mut encoder.topic_ids);
+                    if is_sent {
+                        let lines = lines.expect("decodes");
+                        let (mut sent, mut from) = (0, from);
+                        while from < end {
+                            // `match_work` counts the work spent on matching patterns. Starting it at its limit
+                            // simulates expensive patterns, so that `share` stops in the middle of a batch.
+                            match_work.set(if is_expensive { MATCH_NODES_MAX } else { 0 });
+                            let (more, upto) = encoder.write_matching(&pending(from), &lines, &mut out);
+                            prop_assert!(upto > from);
+                            (sent, from) = (sent + more, upto);
+                        }
+                        prop_assert_eq!(sent, shown);
+                    }
+                }
+                subscription_set.advance_to(partition, end.max(subscription_set.next(partition)));
+            }
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+            runtime.expect("a runtime").block_on(out.flush()).expect("it takes all");
+            prop_assert_eq!(&*got.lock().expect("no panic"), &expect);
+        }
+    }
+}

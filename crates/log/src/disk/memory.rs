@@ -1,0 +1,610 @@
+//! A disk in memory for tests and simulation. It remembers what was synced, and it can fail.
+//!
+//! Each file has two versions: the one that a process sees, and the durable one on the simulated disk. The unsynced
+//! changes between the two versions are kept too. File names are kept in the same way. [`MemoryDisk::crash`] returns
+//! the disk that the next start would find. Each 512-byte sector of an unsynced write may or may not survive the
+//! crash. A directory's unsynced name changes survive in order, up to a random point. Files that are open on the
+//! crashed disk keep working, but have no effect on the new disk.
+//!
+//! The result is deterministic: the caller's seed decides which changes reach the disk, and files are processed in the
+//! order of their names. The same history and the same seed give the same disk.
+//!
+//! A failed sync behaves as on Linux: the bytes stay readable, but no later sync makes them durable. (A file's length
+//! is an exception, because it is stored in the file system's journal. If the journal fails, the file system accepts no
+//! more writes.)
+//!
+//! Not simulated: directories (every path's directory exists and is durable; it is listed once it holds a file),
+//! permissions, and corruption other than flipped bits and truncated files.
+
+mod block_sync;
+mod change;
+mod fault;
+mod op;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use change::{DirEntryChange, FileChange, FileState, SeededRng};
+use fault::Faults;
+pub use op::DiskOp;
+use parking_lot::{Condvar, Mutex};
+
+use super::{Disk, DiskFile, DiskLock};
+
+/// A disk in memory. Clones share it.
+#[derive(Clone, Default)]
+pub struct MemoryDisk {
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    inner: Mutex<Inner>,
+    sync_condvar: Condvar,
+}
+
+/// The maximum number of disk operations in the trace. This is more than a log's writer performs at
+/// once. When the trace is full, the oldest operations are dropped. Otherwise a simulation that never
+/// reads the trace would fill the memory.
+const TRACE_OPS_MAX: usize = 100_000;
+
+#[derive(Default)]
+struct Inner {
+    files: BTreeMap<u64, FileState>,
+    next_id: u64,
+    names: BTreeMap<PathBuf, u64>,
+    durable_names: BTreeMap<PathBuf, u64>,
+    /// The changes to names since the last sync of their directory, by directory.
+    pending_names: BTreeMap<PathBuf, Vec<DirEntryChange>>,
+    locks: BTreeSet<PathBuf>,
+    trace: VecDeque<DiskOp>,
+    faults: Faults,
+    write_bytes_max: Option<usize>,
+    capacity: Option<u64>,
+    syncs_blocked: bool,
+    syncs_waiting: usize,
+    /// Files that cannot be read.
+    unreadable: BTreeSet<u64>,
+}
+
+impl MemoryDisk {
+    /// Returns an empty disk of unlimited size.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns this disk as the shared trait object that a log takes.
+    #[must_use]
+    pub fn shared(&self) -> Arc<dyn Disk> {
+        Arc::new(self.clone())
+    }
+
+    /// Returns the disk operations since the last call of this function.
+    pub fn take_trace(&self) -> Vec<DiskOp> {
+        std::mem::take(&mut self.shared.inner.lock().trace).into()
+    }
+
+    /// Makes one operation fail. Only operations of the given `kind`, on files whose names contain `name_contains`, are
+    /// counted. The first `operations_before` of them succeed, and the next one fails. `kind` is the name of a
+    /// [`DiskOp`]: `write`, `sync`, `create`, `remove`, `rename`, `size`, `reserve` or `sync names`.
+    pub fn fail(
+        &self,
+        kind: &'static str,
+        name_contains: &str,
+        operations_before: usize,
+        error: io::ErrorKind,
+    ) {
+        let mut inner = self.shared.inner.lock();
+        inner.faults.add_one_shot(kind, name_contains, operations_before, error);
+    }
+
+    /// Makes operations fail until [`Self::clear_faults`] is called. An operation fails if its kind is in
+    /// `kinds` and its path, which may be a directory, contains `path_contains`. If `kinds` is empty, all
+    /// operations that change something fail. The fault also survives a crash, because a broken disk stays
+    /// broken.
+    pub fn fail_always(
+        &self,
+        kinds: &'static [&'static str],
+        path_contains: &str,
+        error: io::ErrorKind,
+    ) {
+        self.shared.inner.lock().faults.add_permanent(kinds, path_contains, error);
+    }
+
+    /// Lets the given number of modifying operations succeed, and makes all later ones fail. A test can use this to
+    /// simulate a crash at every possible point.
+    pub fn stop_after(&self, operations: usize) {
+        self.shared.inner.lock().faults.stop_after(operations);
+    }
+
+    /// Removes all faults that were set.
+    pub fn clear_faults(&self) {
+        self.shared.inner.lock().faults = Faults::default();
+    }
+
+    /// Makes every write stop after `bytes_max` bytes.
+    pub fn shorten_writes(&self, bytes_max: usize) {
+        self.shared.inner.lock().write_bytes_max = Some(bytes_max);
+    }
+
+    /// Limits the size of the disk. If the existing files already exceed the limit, they are kept but cannot
+    /// grow.
+    pub fn set_capacity(&self, bytes: u64) {
+        self.shared.inner.lock().capacity = Some(bytes);
+    }
+
+    /// Removes the size limit.
+    pub fn clear_capacity(&self) {
+        self.shared.inner.lock().capacity = None;
+    }
+
+    /// Returns every file with its size in bytes, as a process sees it, in the order of the paths.
+    #[must_use]
+    pub fn files(&self) -> Vec<(PathBuf, u64)> {
+        let inner = self.shared.inner.lock();
+        let len = |id| inner.files.get(id).map_or(0, |file| file.visible.len() as u64);
+        inner.names.iter().map(|(path, id)| (path.clone(), len(id))).collect()
+    }
+
+    /// Returns the bytes of a file, as a process sees them.
+    #[must_use]
+    pub fn contents(&self, path: &Path) -> Option<Vec<u8>> {
+        let inner = self.shared.inner.lock();
+        let id = inner.names.get(path)?;
+        inner.files.get(id).map(|file| file.visible.clone())
+    }
+
+    /// Makes a file unreadable, as if the disk had lost one of its sectors.
+    ///
+    /// # Panics
+    /// When there is no such file.
+    pub fn lose_sector(&self, path: &Path) {
+        let mut inner = self.shared.inner.lock();
+        let id = *inner.names.get(path).expect("the file is there");
+        inner.unreadable.insert(id);
+    }
+
+    /// Flips one bit of a file. The durable version of the file is changed too, so the corruption survives a
+    /// crash. Does nothing if the bit is past the file's end.
+    pub fn flip_bit(&self, path: &Path, bit: usize) {
+        self.edit(path, |bytes| {
+            if let Some(byte) = bytes.get_mut(bit / 8) {
+                *byte ^= 1 << (bit % 8);
+            }
+        });
+    }
+
+    /// Truncates a file. The durable version of the file is truncated too, so the corruption survives a crash.
+    pub fn truncate(&self, path: &Path, bytes_left: usize) {
+        self.edit(path, |bytes| bytes.truncate(bytes_left));
+    }
+
+    /// Corrupts a file. A later simulated crash may apply unsynced writes over the corruption. To avoid this, corrupt
+    /// the disk right after a crash, when it has no unsynced writes.
+    fn edit(&self, path: &Path, edit: impl Fn(&mut Vec<u8>)) {
+        let mut inner = self.shared.inner.lock();
+        let Some(id) = inner.names.get(path).copied() else { return };
+        if let Some(file) = inner.files.get_mut(&id) {
+            edit(&mut file.visible);
+            edit(&mut file.durable);
+        }
+    }
+
+    /// Returns the disk that is found after a power loss at this point. `seed` decides which unsynced changes have
+    /// reached the disk. The size limit and the permanent faults are kept.
+    #[must_use]
+    pub fn crash(&self, seed: u64) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let inner = self.shared.inner.lock();
+        let mut names = inner.durable_names.clone();
+        for pending in inner.pending_names.values() {
+            let persisted = rng.below(pending.len() as u64 + 1);
+            for change in pending.iter().take(usize::try_from(persisted).unwrap_or(0)) {
+                change.apply(&mut names);
+            }
+        }
+        let mut files = BTreeMap::new();
+        for id in names.values() {
+            let Some(file) = inner.files.get(id) else { continue };
+            let mut bytes = file.durable.clone();
+            for change in &file.pending {
+                change.apply_torn(&mut bytes, &mut rng);
+            }
+            let persisted_file = FileState {
+                path: file.path.clone(),
+                visible: bytes.clone(),
+                durable: bytes,
+                pending: Vec::new(),
+                synced_changes: 0,
+            };
+            files.insert(*id, persisted_file);
+        }
+        let after = Inner {
+            files,
+            next_id: inner.next_id,
+            durable_names: names.clone(),
+            names,
+            ..inner.restarted()
+        };
+        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
+    }
+
+    /// Returns the disk that is found after a crash of only the process. No written data is lost.
+    #[must_use]
+    pub fn kill(&self) -> Self {
+        let inner = self.shared.inner.lock();
+        let after = Inner {
+            files: inner.files.clone(),
+            next_id: inner.next_id,
+            names: inner.names.clone(),
+            durable_names: inner.durable_names.clone(),
+            pending_names: inner.pending_names.clone(),
+            ..inner.restarted()
+        };
+        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
+    }
+}
+
+impl Inner {
+    /// Returns the state of the disk after a restart: its permanent faults and its size limit, but no files.
+    fn restarted(&self) -> Self {
+        Self { faults: self.faults.after_restart(), capacity: self.capacity, ..Self::default() }
+    }
+
+    /// Adds an operation to the trace, unless a fault makes it fail.
+    fn check_and_trace(&mut self, op: DiskOp, path: &Path) -> io::Result<()> {
+        self.faults.check(&op, path)?;
+        if self.trace.len() == TRACE_OPS_MAX {
+            self.trace.pop_front();
+        }
+        self.trace.push_back(op);
+        Ok(())
+    }
+
+    fn rename_or_remove(&mut self, change: DirEntryChange) {
+        change.apply(&mut self.names);
+        let dir = change.path().parent().unwrap_or(Path::new("")).to_owned();
+        self.pending_names.entry(dir).or_default().push(change);
+    }
+
+    fn used(&self) -> u64 {
+        self.names
+            .values()
+            .filter_map(|id| self.files.get(id))
+            .map(|f| f.visible.len() as u64)
+            .sum()
+    }
+
+    fn check_capacity(&self, grows_by: usize) -> io::Result<()> {
+        match self.capacity {
+            Some(capacity) if self.used() + grows_by as u64 > capacity => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn file(&mut self, id: u64) -> io::Result<&mut FileState> {
+        self.files.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
+impl Disk for MemoryDisk {
+    fn create_dir_all(&self, _dir: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let inner = self.shared.inner.lock();
+        let below = inner.names.keys().filter_map(|path| path.strip_prefix(dir).ok());
+        let firsts = below.filter_map(|path| path.components().next());
+        let mut names: Vec<_> =
+            firsts.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect();
+        // Paths are sorted by their components, so equal names are next to one another.
+        names.dedup();
+        Ok(names)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let inner = self.shared.inner.lock();
+        let id = *inner.names.get(path).ok_or(io::ErrorKind::NotFound)?;
+        Ok(Arc::new(MemoryFile { shared: self.shared.clone(), id }))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let mut inner = self.shared.inner.lock();
+        inner.check_and_trace(DiskOp::Create(name_of(path)), path)?;
+        // Emptying an existing file is simulated by replacing it with a new one.
+        let id = inner.next_id;
+        inner.next_id += 1;
+        inner.files.insert(id, FileState { path: path.to_owned(), ..FileState::default() });
+        inner.rename_or_remove(DirEntryChange::Set(path.to_owned(), id));
+        Ok(Arc::new(MemoryFile { shared: self.shared.clone(), id }))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        if !inner.names.contains_key(path) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        inner.check_and_trace(DiskOp::Remove(name_of(path)), path)?;
+        inner.rename_or_remove(DirEntryChange::Remove(path.to_owned()));
+        Ok(())
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        let id = *inner.names.get(from).ok_or(io::ErrorKind::NotFound)?;
+        inner.check_and_trace(DiskOp::Rename(name_of(from), name_of(to)), from)?;
+        inner.file(id)?.path = to.to_owned();
+        inner.rename_or_remove(DirEntryChange::Set(to.to_owned(), id));
+        inner.rename_or_remove(DirEntryChange::Remove(from.to_owned()));
+        Ok(())
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        inner.check_and_trace(DiskOp::SyncDir, dir)?;
+        for change in inner.pending_names.remove(dir).unwrap_or_default() {
+            change.apply(&mut inner.durable_names);
+        }
+        Ok(())
+    }
+
+    fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
+        let inner = self.shared.inner.lock();
+        Ok(inner.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(inner.used())))
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
+        if !self.shared.inner.lock().locks.insert(path.to_owned()) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        Ok(Box::new(MemoryLock { shared: self.shared.clone(), path: path.to_owned() }))
+    }
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+struct MemoryLock {
+    shared: Arc<Shared>,
+    path: PathBuf,
+}
+
+impl DiskLock for MemoryLock {}
+
+impl Drop for MemoryLock {
+    fn drop(&mut self) {
+        self.shared.inner.lock().locks.remove(&self.path);
+    }
+}
+
+struct MemoryFile {
+    shared: Arc<Shared>,
+    id: u64,
+}
+
+impl MemoryFile {
+    fn change(&self, op: impl FnOnce(String) -> DiskOp, change: FileChange) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        let file = inner.file(self.id)?;
+        let (path, size) = (file.path.clone(), file.visible.len());
+        inner.check_and_trace(op(name_of(&path)), &path)?;
+        let size_after = match &change {
+            FileChange::Write(at, bytes) => at + bytes.len(),
+            FileChange::Size(size) => *size,
+        };
+        inner.check_capacity(size_after.saturating_sub(size))?;
+        let file = inner.file(self.id)?;
+        change.apply(&mut file.visible);
+        file.pending.push(change);
+        Ok(())
+    }
+}
+
+impl DiskFile for MemoryFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.shared.inner.lock().file(self.id)?.visible.len() as u64)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+        let mut inner = self.shared.inner.lock();
+        if inner.unreadable.contains(&self.id) {
+            return Err(io::Error::other("Input/output error"));
+        }
+        let bytes = &inner.file(self.id)?.visible;
+        let at = index(at)?.min(bytes.len());
+        let read = buffer.len().min(bytes.len() - at);
+        buffer[..read].copy_from_slice(&bytes[at..at + read]);
+        Ok(read)
+    }
+
+    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+        let mut bytes = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
+        parts.iter().for_each(|part| bytes.extend_from_slice(part));
+        if let Some(max) = self.shared.inner.lock().write_bytes_max {
+            bytes.truncate(max);
+        }
+        let written = bytes.len();
+        self.change(|name| DiskOp::Write(name, at, written), FileChange::Write(index(at)?, bytes))?;
+        Ok(written)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let mut inner = self.shared.inner.lock();
+        // This sync covers only the changes made so far, and not those made while it is blocked. A real disk
+        // gives no guarantee for such later changes either.
+        let file = inner.file(self.id)?;
+        let end = file.synced_changes + file.pending.len();
+        self.shared.wait_while_blocked(&mut inner);
+        let path = inner.file(self.id)?.path.clone();
+        let allowed = inner.check_and_trace(DiskOp::Sync(name_of(&path)), &path);
+        let file = inner.file(self.id)?;
+        let later =
+            file.pending.split_off(end.saturating_sub(file.synced_changes).min(file.pending.len()));
+        let mut pending = std::mem::replace(&mut file.pending, later);
+        file.synced_changes += pending.len();
+        if let Err(error) = allowed {
+            pending.retain(|change| matches!(change, FileChange::Size(_)));
+            file.synced_changes -= pending.len();
+            pending.append(&mut file.pending);
+            file.pending = pending;
+            return Err(error);
+        }
+        for change in pending {
+            change.apply(&mut file.durable);
+        }
+        Ok(())
+    }
+
+    fn set_size(&self, bytes: u64) -> io::Result<()> {
+        self.change(|name| DiskOp::SetSize(name, bytes), FileChange::Size(index(bytes)?))
+    }
+
+    fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
+        let size = index(from + bytes)?.max(index(self.size()?)?);
+        self.change(|name| DiskOp::Preallocate(name, from, bytes), FileChange::Size(size))
+    }
+}
+
+fn index(position: u64) -> io::Result<usize> {
+    usize::try_from(position).map_err(|_| io::ErrorKind::FileTooLarge.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(disk: &MemoryDisk, bytes: &[u8]) -> Arc<dyn DiskFile> {
+        let file = disk.create(Path::new("/d/a")).expect("created");
+        file.write_at(&[IoSlice::new(bytes)], 0).expect("written");
+        file
+    }
+
+    #[test]
+    fn a_crash_keeps_what_was_synced_and_may_lose_the_rest() {
+        let disk = MemoryDisk::new();
+        let file = written(&disk, b"synced");
+        file.sync().expect("synced");
+        disk.sync_dir(Path::new("/d")).expect("synced");
+        file.write_at(&[IoSlice::new(b"!")], 6).expect("written");
+        let after: Vec<_> = (0..64)
+            .map(|seed| disk.crash(seed).contents(Path::new("/d/a")).expect("kept"))
+            .collect();
+        assert!(after.iter().all(|bytes| bytes.starts_with(b"synced")));
+        assert!(after.iter().any(|bytes| bytes.len() == 6));
+        assert!(after.iter().any(|bytes| bytes.len() == 7));
+    }
+
+    #[test]
+    fn a_name_that_was_not_synced_may_be_lost() {
+        let disk = MemoryDisk::new();
+        written(&disk, b"x").sync().expect("synced");
+        let survives = |seed| disk.crash(seed).contents(Path::new("/d/a")).is_some();
+        assert!((0..64).any(survives) && !(0..64).all(survives));
+    }
+
+    #[test]
+    fn data_of_a_failed_sync_is_not_saved_by_a_later_sync() {
+        let disk = MemoryDisk::new();
+        let file = written(&disk, b"x");
+        disk.sync_dir(Path::new("/d")).expect("synced");
+        disk.fail("sync", "a", 0, io::ErrorKind::Other);
+        assert!(file.sync().is_err());
+        file.sync().expect("synced");
+        assert_eq!(disk.contents(Path::new("/d/a")), Some(b"x".to_vec()));
+        assert_eq!(disk.crash(1).contents(Path::new("/d/a")), Some(Vec::new()));
+    }
+
+    fn put(disk: &MemoryDisk, path: &str, bytes: &[u8]) -> io::Result<()> {
+        let file = disk.create(Path::new(path))?;
+        file.write_at(&[IoSlice::new(bytes)], 0)?;
+        file.sync()
+    }
+
+    #[test]
+    fn syncing_one_directory_does_not_sync_another() {
+        let disk = MemoryDisk::new();
+        put(&disk, "/a/x", b"x").expect("written");
+        put(&disk, "/b/x", b"x").expect("written");
+        disk.sync_dir(Path::new("/a")).expect("synced");
+        let has = |seed, path| disk.crash(seed).contents(Path::new(path)).is_some();
+        assert!((0..64).all(|seed| has(seed, "/a/x")));
+        assert!((0..64).any(|seed| has(seed, "/b/x")) && !(0..64).all(|seed| has(seed, "/b/x")));
+    }
+
+    #[test]
+    fn the_same_history_and_seed_give_the_same_disk() {
+        let history = || {
+            let disk = MemoryDisk::new();
+            for n in 0..20 {
+                let file = disk.create(Path::new(&format!("/d{}/f{n}", n % 3))).expect("created");
+                file.write_at(&[IoSlice::new(&[n; 3000])], 0).expect("written");
+                if n % 4 == 0 {
+                    disk.sync_dir(Path::new("/d1")).expect("synced");
+                }
+            }
+            disk
+        };
+        let whole = |disk: &MemoryDisk| -> Vec<_> {
+            let files = disk.files().into_iter();
+            files.map(|(path, _)| (disk.contents(&path), path)).collect()
+        };
+        let (one, two) = (history(), history());
+        for seed in 0..50 {
+            assert_eq!(whole(&one.crash(seed)), whole(&two.crash(seed)), "seed {seed}");
+        }
+        assert!((0..50).any(|seed| whole(&one.crash(seed)) != whole(&one.crash(seed + 1))));
+    }
+
+    #[test]
+    fn files_and_directories_are_listed_in_order() {
+        let disk = MemoryDisk::new();
+        for (path, bytes) in [("/d/b", 3), ("/d/p_0/x", 1), ("/d/p_0/y", 2), ("/d/a", 0)] {
+            put(&disk, path, &vec![0; bytes]).expect("written");
+        }
+        assert_eq!(disk.list(Path::new("/d")).expect("listed"), ["a", "b", "p_0"]);
+        assert_eq!(disk.list(Path::new("/d/p_0")).expect("listed"), ["x", "y"]);
+        assert_eq!(disk.list(Path::new("/d/p")).expect("listed"), Vec::<String>::new());
+        let sizes: Vec<_> = disk.files().into_iter().map(|(_, bytes)| bytes).collect();
+        assert_eq!(sizes, [0, 3, 1, 2]);
+    }
+
+    #[test]
+    fn a_permanent_fault_survives_a_crash_until_it_is_cleared() {
+        let disk = MemoryDisk::new();
+        disk.fail_always(&["write", "sync"], "/p_0/", io::ErrorKind::Other);
+        for disk in [disk.clone(), disk.crash(1), disk.kill()] {
+            for _ in 0..3 {
+                assert!(put(&disk, "/d/p_0/x", b"x").is_err());
+            }
+            put(&disk, "/d/p_1/x", b"x").expect("another directory");
+            disk.clear_faults();
+            put(&disk, "/d/p_0/x", b"x").expect("fault cleared");
+        }
+        disk.fail_always(&[], "", io::ErrorKind::Other);
+        assert!(disk.create(Path::new("/d/z")).is_err() && disk.sync_dir(Path::new("/d")).is_err());
+        assert_eq!(disk.contents(Path::new("/d/p_1/x")), Some(b"x".to_vec()), "reads go on");
+    }
+
+    #[test]
+    fn a_full_disk_stays_full_after_a_crash_until_it_grows() {
+        let disk = MemoryDisk::new();
+        put(&disk, "/d/a", &[1; 100]).expect("written");
+        disk.sync_dir(Path::new("/d")).expect("synced");
+        disk.set_capacity(120);
+        let disk = disk.crash(1);
+        let full = put(&disk, "/d/b", &[1; 21]).expect_err("full");
+        assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+        put(&disk, "/d/b", &[1; 20]).expect("what fits");
+        disk.set_capacity(200);
+        put(&disk, "/d/c", &[1; 80]).expect("space again");
+        disk.clear_capacity();
+        put(&disk, "/d/e", &[1; 8000]).expect("unlimited space");
+    }
+}

@@ -1,0 +1,514 @@
+//! The handle of a log, with the operations that callers use.
+//!
+//! An append checks its batches, assigns their offsets and positions, makes them readable in the tail cache, and
+//! queues them for the writer. The append holds one lock (`submit`) during all these steps. So operations enter the
+//! queue in the order in which they changed the state. Their callbacks are called in that order too, unless an
+//! operation waits for a background sync. Reading does not take this lock: see `read`.
+//!
+//! ```text
+//! Log ─(clones)─ Inner ── submit ── queue ──▶ writer, run by a thread or by the owner
+//!                  └───────── Shared ◀────────────┘   state, status, indexes
+//! ```
+//!
+//! Dropping the last handle closes the log: it waits until everything queued is durable. A log without a thread is not
+//! closed in this way, and operations that are still queued may be lost: see `writer_thread`.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{fmt, io};
+
+use aklight_common::clock::SharedClock;
+use aklight_common::{Offset, RaftIndex, Term};
+use crossbeam_channel::{Sender, bounded};
+use parking_lot::Mutex;
+
+use crate::checkpoint;
+use crate::chunk::BatchChunk;
+use crate::disk::Disk;
+use crate::error::{DiskSpaceError, LogError, OpenError, ReadError};
+use crate::format::Batch;
+use crate::open::open_recovered;
+use crate::options::{Fsync, LogOptions, Retention};
+use crate::recovery::recover;
+use crate::report::OpenReport;
+use crate::search::{TimestampRange, TopicCounts, TopicSearch};
+use crate::state::{LogBounds, LogHealth, Shared};
+use crate::writer::{DoneCallback, WriterOp};
+use crate::writer_thread::{WakeFn, WriterDriver, WriterHandle, driven_queue, threaded_queue};
+
+/// The maximum length of a vote in bytes: two numbers and a flag, plus a margin.
+pub const VOTE_BYTES_MAX: usize = 64;
+
+/// The maximum length, in bytes, of the committed position that the caller saves with `save_committed`.
+pub const COMMITTED_BYTES_MAX: usize = 64;
+
+/// An append-only log that is split into segments. All clones share one log, which is closed when the last clone is
+/// dropped.
+#[derive(Clone)]
+pub struct Log {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    shared: Arc<Shared>,
+    queue: Sender<WriterOp>,
+    /// Locked while an append gets its offsets, and while an operation enters the queue. So operations enter the queue
+    /// in the order in which they change the log's state. The value is `true` once the log is closed.
+    submit: Mutex<bool>,
+    writer_handle: WriterHandle,
+    checkpoint: Mutex<()>,
+}
+
+impl Log {
+    /// Opens the log in a directory, or creates one there.
+    ///
+    /// Corruption is not an error: the log opens without the corrupt parts, and the report lists what was lost.
+    ///
+    /// # Errors
+    /// When another process uses the directory, a file system operation fails, or the vote or the purge mark cannot be
+    /// read.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: LogOptions,
+        clock: SharedClock,
+    ) -> Result<(Self, OpenReport), OpenError> {
+        let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
+        let queue = threaded_queue(&options);
+        let (shared, writer, queue, report, lock) =
+            open_recovered(recovered, disk, dir, options, clock, queue)?;
+        let writer_handle = WriterHandle::spawn(writer, lock).map_err(|source| OpenError::Io {
+            operation: "start the writer thread for",
+            path: dir.to_owned(),
+            source,
+        })?;
+        Ok((Self::new(shared, queue, writer_handle), report))
+    }
+
+    /// Opens a log that has no writer thread. The caller runs the writer through the [`WriterDriver`], and `wake`
+    /// is called when there is work for the writer. Calls that would otherwise wait for the writer run it
+    /// themselves. These are truncations, purges past the end, checkpoints, closing the log, and calls that
+    /// find the queue full. This mode is for simulations, where everything runs in one thread.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::open`].
+    pub fn open_driven(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: LogOptions,
+        clock: SharedClock,
+        wake: WakeFn,
+    ) -> Result<(Self, OpenReport, WriterDriver), OpenError> {
+        let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
+        let (shared, writer, queue, report, lock) =
+            open_recovered(recovered, disk, dir, options, clock, driven_queue())?;
+        let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
+        Ok((Self::new(shared, queue, writer_handle), report, driver))
+    }
+
+    fn new(shared: Arc<Shared>, queue: Sender<WriterOp>, writer_handle: WriterHandle) -> Self {
+        let inner = Inner {
+            shared,
+            queue,
+            submit: Mutex::new(false),
+            writer_handle,
+            checkpoint: Mutex::new(()),
+        };
+        Self { inner: Arc::new(inner) }
+    }
+
+    /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `done` is
+    /// called when they are as durable as the log's options require. If the write queue is full, the call waits for the
+    /// writer thread to drain it. If there is no writer thread, the call performs queued writes itself.
+    ///
+    /// # Errors
+    /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
+    /// `done` is not called.
+    pub fn append(&self, batches: Vec<Batch>, done: DoneCallback) -> Result<(), LogError> {
+        self.append_in_order(batches, done, Some)
+    }
+
+    /// Like [`Self::append`], but may wait for the disk. If the disk has been fast, a short append is written in the
+    /// calling thread, and synced there if the options require it.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::append`].
+    pub fn append_inline(&self, batches: Vec<Batch>, done: DoneCallback) -> Result<(), LogError> {
+        self.append_in_order(batches, done, |op| self.inner.writer_handle.try_run_inline(op))
+    }
+
+    /// Appends batches. The append is first offered to `try_inline`, which may perform it in the calling thread. Any
+    /// work that remains is returned by `try_inline` and queued for the log's writer.
+    fn append_in_order(
+        &self,
+        batches: Vec<Batch>,
+        done: DoneCallback,
+        try_inline: impl FnOnce(WriterOp) -> Option<WriterOp>,
+    ) -> Result<(), LogError> {
+        let closed = self.inner.submit.lock();
+        if *closed {
+            return Err(LogError::Closed);
+        }
+        let shared = &self.inner.shared;
+        if let LogHealth::Failed(reason) = shared.health() {
+            return Err(LogError::Failed(reason));
+        }
+        let writes = {
+            let mut state = shared.state.write();
+            state.check(&batches)?;
+            state.plan(batches, &shared.dir, shared.options.segment_bytes)
+        };
+        let bytes = writes.iter().map(|write| write.batch.header.stored_len()).sum();
+        shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
+            self.inner.queue.send(op).map_err(|_| LogError::Closed)?;
+        }
+        drop(closed);
+        self.inner.writer_handle.drain_excess();
+        Ok(())
+    }
+
+    /// Saves Raft's vote, at most [`VOTE_BYTES_MAX`] bytes. `done` is called when the vote is durable. Earlier
+    /// operations finish before that, and are as durable as the log's options require.
+    pub fn save_vote(&self, vote: Vec<u8>, done: DoneCallback) {
+        if vote.len() > VOTE_BYTES_MAX {
+            let text = format!("a vote has at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
+            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, text)));
+        }
+        self.submit(WriterOp::Vote { vote, done });
+    }
+
+    /// Returns the Raft vote that was saved last.
+    ///
+    /// # Errors
+    /// None at present, because a log whose vote cannot be read does not open.
+    pub fn read_vote(&self) -> Result<Option<Vec<u8>>, LogError> {
+        Ok(self.inner.shared.status.lock().vote.clone())
+    }
+
+    /// Saves the caller's commit position, which states up to which entry the log is committed. The caller chooses the
+    /// format of `bytes`, whose length is at most [`COMMITTED_BYTES_MAX`]. The bytes are written soon, without a sync.
+    /// The call does not wait.
+    pub fn save_committed(&self, bytes: Vec<u8>) {
+        debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
+        let was_new = {
+            let mut committed = self.inner.shared.committed.lock();
+            committed.bytes = Some(bytes);
+            std::mem::replace(&mut committed.is_new, true)
+        };
+        if !was_new && let Some(wake) = self.inner.writer_handle.try_run_inline(WriterOp::Wake) {
+            // A failure to send is ignored. If the queue is full, the writer is already awake and will see the new
+            // `committed.bytes` anyway.
+            let _ = self.inner.queue.try_send(wake);
+            self.inner.writer_handle.drain_excess();
+        }
+    }
+
+    /// Returns the bytes that [`Self::save_committed`] saved last, which state up to which entry the log was committed.
+    #[must_use]
+    pub fn read_committed(&self) -> Option<Vec<u8>> {
+        self.inner.shared.committed.lock().bytes.clone()
+    }
+
+    /// Durably saves the state machine's checkpoint, which replaces the previous checkpoint. `index` is the
+    /// last entry that the checkpoint includes. The log's entries are made durable first, so a checkpoint is
+    /// never ahead of the log.
+    ///
+    /// # Errors
+    /// Returns the file system's error. The previous checkpoint then remains.
+    pub fn save_checkpoint(&self, index: RaftIndex, bytes: Vec<u8>) -> io::Result<()> {
+        let _guard = self.inner.checkpoint.lock();
+        self.submit_and_wait(|done| WriterOp::Sync { done })?;
+        let shared = &self.inner.shared;
+        checkpoint::write(&*shared.disk, &shared.dir, index, &bytes)
+    }
+
+    /// The last checkpoint. `None` if no checkpoint was written yet, or if it is corrupt.
+    ///
+    /// # Errors
+    /// When the file system refuses to read it.
+    pub fn read_checkpoint(&self) -> Result<Option<(RaftIndex, Vec<u8>)>, LogError> {
+        let shared = &self.inner.shared;
+        checkpoint::read(&*shared.disk, &shared.dir)
+            .map_err(|source| LogError::Io { path: checkpoint::path(&shared.dir), source })
+    }
+
+    /// Removes every entry after `last`; their offsets will be assigned again. The call returns when the entries are no
+    /// longer visible and everything queued before is written. The caller may then append at once. `done` is called
+    /// when the truncation is durable.
+    pub fn truncate_after(&self, last: Option<RaftIndex>, done: DoneCallback) {
+        let (applied_tx, applied_rx) = bounded(0);
+        let queued = {
+            let closed = self.inner.submit.lock();
+            let queued = self.queue(*closed, WriterOp::Truncate { last, done, applied_tx });
+            queued.inspect(|()| self.inner.writer_handle.wait_until_applied(&applied_rx))
+        };
+        self.finish_submit(queued);
+    }
+
+    /// Removes every entry up to and including `upto`, which the log must hold. The log then starts after `upto`, but
+    /// only whole segments are deleted. `done` is called when the purge is durable.
+    pub fn purge(&self, upto: RaftIndex, done: DoneCallback) {
+        self.purge_with(upto, None, None, done);
+    }
+
+    /// Like `purge`, but `upto` may be past the log's end, as happens when a snapshot replaces the entries. In that
+    /// case `end_offset` is required: the log becomes empty, and its next record gets this offset. Otherwise
+    /// `end_offset` is an optional check: nothing is purged if entry `upto` ends at a different offset.
+    pub fn purge_to(
+        &self,
+        term: Term,
+        upto: RaftIndex,
+        end_offset: Option<Offset>,
+        done: DoneCallback,
+    ) {
+        self.purge_with(upto, Some(term), end_offset, done);
+    }
+
+    /// Hides the records before `end` from readers until the log is closed. Installing a snapshot raises the high
+    /// watermark before the log is purged. Readers must not get the log's old, uncommitted records in between.
+    pub fn hide_before(&self, end: Offset) {
+        let mut state = self.inner.shared.state.write();
+        state.hidden = state.hidden.max(end);
+    }
+
+    fn purge_with(
+        &self,
+        upto: RaftIndex,
+        term: Option<Term>,
+        end_offset: Option<Offset>,
+        done: DoneCallback,
+    ) {
+        let closed = self.inner.submit.lock();
+        let last = self.inner.shared.state.read().last;
+        let is_past_end = last.is_none_or(|last| upto > last.1);
+        if is_past_end && (term.is_none() || end_offset.is_none()) {
+            drop(closed);
+            let text = format!(
+                "cannot purge up to entry {upto}: the log ends before it, \
+                 and its term and offset were not supplied"
+            );
+            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, text)));
+        }
+        // A purge past the end of the log changes where the next append goes, so this function waits until that purge
+        // has taken effect.
+        let (applied_tx, applied_rx) = bounded(0);
+        let applied_tx = is_past_end.then_some(applied_tx);
+        let queued =
+            self.queue(*closed, WriterOp::Purge { upto, term, end_offset, done, applied_tx });
+        if is_past_end && queued.is_ok() {
+            self.inner.writer_handle.wait_until_applied(&applied_rx);
+        }
+        drop(closed);
+        self.finish_submit(queued);
+    }
+
+    /// Returns where the log begins and ends.
+    #[must_use]
+    pub fn bounds(&self) -> LogBounds {
+        self.inner.shared.bounds()
+    }
+
+    /// Waits until the log has acknowledged an entry as written; returns `false` on a timeout.
+    ///
+    /// # Errors
+    /// When the log refuses writes, because the entry will then not be acknowledged.
+    pub fn wait_flushed(&self, index: RaftIndex, timeout: Duration) -> io::Result<bool> {
+        self.inner.writer_handle.drain();
+        let shared = &self.inner.shared;
+        let mut marks = shared.status.lock();
+        shared.status_changed.wait_while_for(
+            &mut marks,
+            |marks| marks.flushed < Some(index) && marks.failed.is_none(),
+            timeout,
+        );
+        if marks.flushed >= Some(index) {
+            return Ok(true);
+        }
+        marks.failed.clone().map_or(Ok(false), |reason| Err(io::Error::other(reason)))
+    }
+
+    /// Reads entries from `from` up to, but not including, `to`. Returns at most as many entries as fit into
+    /// `bytes_max`, but at least one if there is one.
+    ///
+    /// # Errors
+    /// When `from` is purged, past the end or corrupt, or the disk cannot be read.
+    pub fn read_indexes(
+        &self,
+        from: RaftIndex,
+        to: RaftIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<Batch>, ReadError> {
+        self.inner.shared.read_indexes(from, to, bytes_max)
+    }
+
+    /// Reads the chunk of a large batch that holds the offset `at`. Meant for callers that need just a few records.
+    /// Returns `None` if there is no such chunk, or if it extends beyond the offset `to` or cannot be read. The caller
+    /// then reads the whole batch.
+    #[must_use]
+    pub fn read_chunk(&self, at: Offset, to: Offset) -> Option<BatchChunk> {
+        self.inner.shared.read_chunk(at, to)
+    }
+
+    /// Reads batches of records, from the one that holds `from` up to, but not including, `to`. Returns at most as many
+    /// batches as fit into `bytes_max`, but at least one if there is one. A batch that extends past `to` is not read.
+    ///
+    /// # Errors
+    /// When `from` is purged, past the end or corrupt, or the disk cannot be read.
+    pub fn read_offsets(
+        &self,
+        from: Offset,
+        to: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<Batch>, ReadError> {
+        self.inner.shared.read_offsets(from, to, bytes_max)
+    }
+
+    /// Returns the offset of the first record between `from` and `to` with a matching topic, or `to` if there is none.
+    /// Only the indexes are searched, so the result may lie before that record. A corrupt range counts as a match, so
+    /// that the reader notices it.
+    pub fn next_with_topics(
+        &self,
+        from: Offset,
+        to: Offset,
+        filter: &dyn Fn(&str) -> bool,
+    ) -> Offset {
+        self.inner.shared.next_with_topics(from, to, filter)
+    }
+
+    /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
+    #[must_use]
+    pub fn topic_search<'a>(
+        &'a self,
+        filter: &'a (dyn Fn(&str) -> bool + Sync),
+    ) -> TopicSearch<'a> {
+        TopicSearch::new(&self.inner.shared, filter)
+    }
+
+    /// Returns the ranges of the log within which timestamps never decrease, in order. Empty if the log has no records.
+    #[must_use]
+    pub fn timestamp_ranges(&self) -> Vec<TimestampRange> {
+        self.inner.shared.timestamp_ranges()
+    }
+
+    /// Finds the first record at or after the offset `from` whose timestamp is at least `time_us`. Returns
+    /// the record's offset, or the log's end if there is no such record. Timestamps are in order only within
+    /// each range that [`Self::timestamp_ranges`] returns, so search each range separately.
+    #[must_use]
+    pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Offset {
+        self.inner.shared.offset_at_time(from, time_us)
+    }
+
+    /// Returns the offset of an entry's first record, or `None` if the entry is corrupt or not in the log.
+    #[must_use]
+    pub fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
+        self.inner.shared.offset_of(index)
+    }
+
+    /// Returns how many records of each topic `purge(upto)` would remove.
+    ///
+    /// # Errors
+    /// When the records cannot be read.
+    pub fn topic_counts_before(&self, upto: RaftIndex) -> Result<TopicCounts, ReadError> {
+        self.inner.shared.topic_counts_before(upto)
+    }
+
+    /// Returns the entry up to which `retention` requires a purge now. It is always the last entry of a sealed segment.
+    #[must_use]
+    pub fn expired(&self, retention: &Retention) -> Option<RaftIndex> {
+        self.inner.shared.expired(retention)
+    }
+
+    /// Checks that the disk has space for the queued writes, for `bytes` more, and for the free space that the options
+    /// reserve.
+    ///
+    /// # Errors
+    /// When there is too little space, or the free space cannot be determined.
+    pub fn check_space(&self, bytes: u64) -> Result<(), DiskSpaceError> {
+        self.inner.shared.check_space(bytes)
+    }
+
+    /// Returns whether the log accepts writes.
+    #[must_use]
+    pub fn health(&self) -> LogHealth {
+        self.inner.shared.health()
+    }
+
+    /// Closes the log: everything queued is written, synced and completed, the writer stops, and the directory is
+    /// unlocked. Reads still work. Closing the log again does nothing.
+    pub fn close(&self) {
+        self.inner.close();
+    }
+
+    /// Sends an operation to the writer and waits for its result. Must not be called in the writer's thread.
+    pub(crate) fn submit_and_wait(
+        &self,
+        op: impl FnOnce(DoneCallback) -> WriterOp,
+    ) -> io::Result<()> {
+        let (sender, receiver) = bounded(1);
+        self.submit(op(Box::new(move |result| {
+            let _ = sender.send(result);
+        })));
+        self.inner.writer_handle.drain();
+        receiver.recv().map_err(|_| io::Error::other("the log is closed"))?
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.inner.submit.lock()
+    }
+
+    fn submit(&self, op: WriterOp) {
+        let queued = {
+            let closed = self.inner.submit.lock();
+            self.queue(*closed, op)
+        };
+        self.finish_submit(queued);
+    }
+
+    /// Queues an operation, or returns it if the log is closed. The caller must hold the mutex `submit`, and passes its
+    /// value as `closed`.
+    fn queue(&self, closed: bool, op: WriterOp) -> Result<(), WriterOp> {
+        if closed { Err(op) } else { self.inner.queue.send(op).map_err(|error| error.0) }
+    }
+
+    /// Finishes the submission of an operation. If the operation was queued, lets the writer process it.
+    /// Otherwise completes the operation with an error. The caller must hold no lock.
+    fn finish_submit(&self, queued: Result<(), WriterOp>) {
+        match queued {
+            Ok(()) => self.inner.writer_handle.drain_excess(),
+            Err(op) => op.fail_closed(),
+        }
+    }
+}
+
+impl Inner {
+    fn close(&self) {
+        {
+            let mut closed = self.submit.lock();
+            if !std::mem::replace(&mut *closed, true) {
+                let _ = self.queue.send(WriterOp::Close);
+            }
+        }
+        self.writer_handle.join();
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if self.writer_handle.closes_on_drop() {
+            self.close();
+        }
+    }
+}
+
+impl fmt::Debug for Log {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Log").field("dir", &self.inner.shared.dir).finish_non_exhaustive()
+    }
+}

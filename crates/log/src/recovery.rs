@@ -1,0 +1,284 @@
+//! Opens a log: turns the files on disk into a state that can be trusted, and reports what is corrupt or lost.
+//!
+//! A segment is loaded from its index file if this file is intact, fits the segment's length, and
+//! describes the first and the last batch correctly. Otherwise the whole segment is read, and its index is built again.
+//! The last segment is always read in this way. If there is no valid batch where one is expected, the first of these
+//! cases applies:
+//!
+//! * A valid batch follows in this segment or a later one, and the bytes before it are known to have been durable. Then
+//!   these bytes are corrupt. They are copied to a file, and the log continues with the valid batch.
+//! * The expected entry or a later one had been acknowledged. Then the end of the log is lost. The bytes that are there
+//!   are copied to a file, and the log continues after the last acknowledged entry, in a new segment.
+//! * Only zeros follow. Then the log ends here.
+//! * Otherwise, the bytes are a write that was never finished and never acknowledged. They are truncated. If they hold
+//!   whole batches, they are copied to a file first.
+//!
+//! Bytes are known to have been durable in three cases: another segment follows, the header of a later batch shows that
+//! they were synced (`unsynced` in `format`), or the hint names the expected entry or a later one. The hint is a small
+//! file that records how far the log was acknowledged (see `watermarks`).
+//!
+//! A gap between two segments is corruption too. Data at the end of the log that is not known to be durable is written
+//! again and synced, because Raft will then rely on it. After a `kill -9` such data may exist only in the system's
+//! memory, and after a failed sync the system may never write it to the disk. If the log's options allow
+//! acknowledgements without a sync, writing the data again may be put off until the log's first sync.
+//!
+//! A loss at the end of the log is worse than a gap in the middle. An entry may have been committed only because this
+//! broker acknowledged it. So a broker must not vote for a candidate that lacks entries which the broker has
+//! acknowledged. After a loss, the log therefore still reports the acknowledged position (from the hint) as its end,
+//! and the recovery report lists the entries that are missing before that position. But a leader must have the entries
+//! themselves. So the missing entries must be restored before the broker takes part in an election.
+//!
+//! This module does not repair a corrupt log from a peer's replica (see `repair`).
+
+mod end;
+mod load_segment;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use aklight_common::{Offset, RaftIndex, Term};
+pub(crate) use end::rewrite_range;
+use load_segment::LoadedSegment;
+
+use crate::disk::{Disk, DiskLock};
+use crate::double_write::{DoubleWriteFile, OpenOutcome};
+use crate::error::OpenError;
+use crate::index::SegmentIndex;
+use crate::report::OpenReport;
+use crate::scan::BatchStart;
+use crate::segment::{Segment, SegmentName, index_path};
+use crate::watermarks::{CommitHint, LogPosition, decode_position};
+
+/// The result of a recovery: everything that is needed to continue the log.
+pub(crate) struct RecoveredLog {
+    pub lock: Box<dyn DiskLock>,
+    pub vote: DoubleWriteFile,
+    pub purge: DoubleWriteFile,
+    pub hint_file: DoubleWriteFile,
+    pub hint: CommitHint,
+    pub purged: Option<LogPosition>,
+    /// The segments in order. The last one is open for new batches, and its file exists.
+    pub segments: Vec<Arc<Segment>>,
+    pub last: Option<(Term, RaftIndex)>,
+    pub end_offset: Offset,
+    /// The length of the last segment's file, including preallocated space.
+    pub allocated: u64,
+    /// The number of bytes at the start of the last segment that are known to be durable.
+    pub synced: u64,
+    pub report: OpenReport,
+}
+
+/// Opens a log's directory. If `defers_sync` is set, the recovered data need not be durable yet: the writer makes it
+/// durable with its first sync.
+pub(crate) fn recover(
+    disk: &dyn Disk,
+    dir: &Path,
+    defers_sync: bool,
+) -> Result<RecoveredLog, OpenError> {
+    recover_with(disk, dir, true, defers_sync)
+}
+
+/// Opens a log's directory like `recover`, but scans every segment instead of relying on its index file.
+pub(crate) fn recover_full_scan(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, OpenError> {
+    recover_with(disk, dir, false, false)
+}
+
+fn recover_with(
+    disk: &dyn Disk,
+    dir: &Path,
+    trusts_index_files: bool,
+    defers_sync: bool,
+) -> Result<RecoveredLog, OpenError> {
+    disk.create_dir_all(dir).map_err(io_error("create", dir))?;
+    let lock = disk.lock(&dir.join("lock")).map_err(|source| match source.kind() {
+        io::ErrorKind::WouldBlock => OpenError::InUse { dir: dir.to_owned() },
+        _ => io_error("lock", dir)(source),
+    })?;
+    let names = disk.list(dir).map_err(io_error("list", dir))?;
+    let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
+    segments.sort_unstable();
+    remove_leftovers(disk, dir, &names, &segments)?;
+
+    let mut report = OpenReport::default();
+    let is_new = segments.is_empty();
+    let vote = open_metadata_file(disk, &dir.join("vote"), is_new)?;
+    let purge = open_metadata_file(disk, &dir.join("purged"), is_new)?;
+    let hint_path = dir.join("committed");
+    let mut hint_file =
+        match DoubleWriteFile::open(disk, &hint_path).map_err(io_error("read", &hint_path))? {
+            OpenOutcome::Value(file) => file,
+            OpenOutcome::Missing | OpenOutcome::Corrupt => {
+                report.hint_lost = !is_new;
+                DoubleWriteFile::create(disk, &hint_path).map_err(io_error("create", &hint_path))?
+            }
+        };
+    disk.sync_dir(dir).map_err(io_error("sync", dir))?;
+    let hint = CommitHint::decode(hint_file.value());
+    let purged = decode_position(purge.value());
+
+    let acknowledged = hint.acknowledged;
+    let mut recovery =
+        Recovery { disk, dir, trusts_index_files, defers_sync, acknowledged, purged, report };
+    let mut segments_loaded = Vec::new();
+    for (position, name) in segments.iter().enumerate() {
+        let start = recovery.start_of(*name, segments_loaded.last());
+        segments_loaded.push(recovery.load(*name, start, position + 1 == segments.len())?);
+    }
+    if recovery.needs_hint_sync(&segments_loaded) {
+        // Acknowledged entries may have been lost. Only the file `committed` can show this, because it records how far
+        // the log was acknowledged. That file may not be durable yet, so it is synced before the log is truncated or a
+        // new segment is created. Otherwise a crash could keep these changes but lose the evidence of the loss.
+        hint_file.rewrite().map_err(io_error("sync", &hint_path))?;
+    }
+    if let Some(tail) = segments_loaded.last_mut() {
+        recovery.set_empty_start(tail);
+    }
+    recovery.drop_purged(&mut segments_loaded)?;
+    recovery.find_gaps(&mut segments_loaded);
+    let end = recovery.resolve_end(&mut segments_loaded)?;
+    recovery.finish(segments_loaded, end, MetadataFiles { lock, vote, purge, hint_file, hint })
+}
+
+/// The directory's lock and the files `vote`, `purged` and `committed`. Recovery opens them first, and returns them as
+/// part of its result.
+struct MetadataFiles {
+    lock: Box<dyn DiskLock>,
+    vote: DoubleWriteFile,
+    purge: DoubleWriteFile,
+    hint_file: DoubleWriteFile,
+    hint: CommitHint,
+}
+
+struct Recovery<'a> {
+    disk: &'a dyn Disk,
+    dir: &'a Path,
+    trusts_index_files: bool,
+    defers_sync: bool,
+    acknowledged: Option<LogPosition>,
+    purged: Option<LogPosition>,
+    report: OpenReport,
+}
+
+impl Recovery<'_> {
+    /// Returns the entry index and the offset with which a segment should begin.
+    fn start_of(&self, name: SegmentName, before: Option<&LoadedSegment>) -> BatchStart {
+        let next_index = before.map(|before| before.summary.next_index);
+        let purged = self.purged.filter(|pos| pos.end_offset <= name.offset);
+        let purged = purged.map(|pos| pos.index.next());
+        let index = name.index.or(next_index).max(purged).unwrap_or_default();
+        BatchStart { index, offset: name.offset }
+    }
+
+    /// Whether acknowledged entries may have been lost. This is so if the segments end before the last acknowledged
+    /// entry, or if the last segment is corrupt. In both cases the file `committed` is needed as evidence, because only
+    /// that file records how far the log was acknowledged.
+    fn needs_hint_sync(&self, segments_loaded: &[LoadedSegment]) -> bool {
+        if segments_loaded.last().is_some_and(|tail| !tail.corruptions.is_empty()) {
+            return true;
+        }
+        let stored = segments_loaded.iter().rev().find(|loaded| !loaded.is_empty());
+        let stored = stored.map(|loaded| loaded.summary.next_index);
+        let upto = stored.max(self.purged.map(|pos| pos.index.next()));
+        self.acknowledged.is_some_and(|pos| upto.is_none_or(|upto| pos.index >= upto))
+    }
+
+    /// Determines the first entry index of the last segment if that segment is empty. The segment's name may
+    /// give only its first offset. So the index is derived from the last entry that is known to precede the
+    /// segment.
+    ///
+    /// The first segment of a log that was never purged keeps its index, because no entry precedes it. If it is empty
+    /// although entries were acknowledged, those entries are lost, and a higher index would hide the loss.
+    fn set_empty_start(&self, tail: &mut LoadedSegment) {
+        let is_begin = tail.name == SegmentName::FIRST && self.purged.is_none();
+        if is_begin || !tail.is_empty() || tail.leftover > 0 {
+            return;
+        }
+        let before = self.acknowledged.filter(|pos| pos.end_offset <= tail.name.offset);
+        let next_index = before.map(|pos| pos.index.next());
+        let index = next_index.map_or(tail.summary.next_index, |b| b.max(tail.summary.next_index));
+        let empty_index = SegmentIndex::new(index, tail.name.offset);
+        tail.summary = *empty_index.summary();
+        tail.index = Some(empty_index);
+    }
+
+    /// Removes purged segments that are still on disk because the purge was interrupted.
+    fn drop_purged(&self, segments_loaded: &mut Vec<LoadedSegment>) -> Result<(), OpenError> {
+        let Some(purged) = self.purged else { return Ok(()) };
+        let first_retained = purged.index.next();
+        let is_purged = |loaded: &LoadedSegment, is_last: bool| match is_last {
+            false => loaded.summary.next_index <= first_retained,
+            // The last segment is kept if it holds the first unpurged entry (`first_retained`) or will receive it next.
+            // It is also kept if bytes are left over after its last valid batch, because recovery must examine them.
+            true => loaded.summary.next_index < first_retained && loaded.leftover == 0,
+        };
+        let last = segments_loaded.len().saturating_sub(1);
+        let retained = segments_loaded
+            .iter()
+            .enumerate()
+            .position(|(n, loaded)| !is_purged(loaded, n == last));
+        let obsolete = segments_loaded.drain(..retained.unwrap_or(segments_loaded.len()));
+        self.remove(obsolete)
+    }
+
+    /// Removes segments, the oldest first.
+    fn remove(&self, obsolete: impl Iterator<Item = LoadedSegment>) -> Result<(), OpenError> {
+        for LoadedSegment { path, .. } in obsolete {
+            remove_segment(self.disk, &path).map_err(io_error("remove", &path))?;
+        }
+        self.disk.sync_dir(self.dir).map_err(io_error("sync", self.dir))
+    }
+}
+
+/// Removes a segment and its index file. The caller syncs the directory.
+pub(crate) fn remove_segment(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    for path in [&index_path(path), path] {
+        match disk.remove(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Removes the leftovers of interrupted writes and removals: temporary files, and index files without a
+/// segment.
+fn remove_leftovers(
+    disk: &dyn Disk,
+    dir: &Path,
+    names: &[String],
+    segments: &[SegmentName],
+) -> Result<(), OpenError> {
+    for name in names {
+        let is_orphan = name.strip_suffix(".index").is_some_and(|stem| {
+            let segment = format!("{stem}.log").parse();
+            segment.is_ok_and(|segment| segments.binary_search(&segment).is_err())
+        });
+        if is_orphan || name.ends_with(".new") {
+            let path = dir.join(name);
+            disk.remove(&path).map_err(io_error("remove", &path))?;
+        }
+    }
+    Ok(())
+}
+
+fn open_metadata_file(
+    disk: &dyn Disk,
+    path: &Path,
+    is_new: bool,
+) -> Result<DoubleWriteFile, OpenError> {
+    match DoubleWriteFile::open(disk, path).map_err(io_error("read", path))? {
+        OpenOutcome::Value(file) => Ok(file),
+        OpenOutcome::Missing if is_new => {
+            DoubleWriteFile::create(disk, path).map_err(io_error("create", path))
+        }
+        OpenOutcome::Missing | OpenOutcome::Corrupt => {
+            Err(OpenError::MetadataCorrupt { path: path.to_owned() })
+        }
+    }
+}
+
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+    let path = path.to_owned();
+    move |source| OpenError::Io { operation, path, source }
+}

@@ -1,0 +1,501 @@
+//! Checks the files in a log's directory without changing them. This works even while a broker uses the
+//! log.
+//!
+//! [`EntryScanner`] reads every batch of every segment and does not use the index files. It returns an
+//! `EntryDigest` for each readable entry, and a [`Problem`] for each range that cannot be read. [`verify`] reads to the
+//! end and also checks the metadata files, such as `vote`. To compare several replicas, read each one and compare entry
+//! by entry: an [`EntryDigest`] is small and is identical on every broker. (The checksum on disk differs between
+//! brokers, because it also covers how much was synced when the batch was written.)
+//!
+//! A running broker may append, truncate and purge during the check. So the file `committed`, which records how far the
+//! log was acknowledged, is read before the directory is listed. Entries that were acknowledged by then must be intact.
+//! A half-written batch after these entries, at the end of the last segment, is not corruption. Before a problem is
+//! reported, the files `purged` and `committed` are read again, because data that was truncated or purged in the
+//! meantime is not a problem. Concurrent changes can still look like corruption, so [`verify`] repeats the check. Code
+//! that uses [`EntryScanner`] directly must repeat it too.
+//!
+//! Invariant: nothing is opened for writing, created, removed or locked. The index files are not checked,
+//! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use aklight_common::{Offset, RaftIndex, Term};
+
+use crate::disk::{Disk, DiskFile};
+use crate::double_write::{DoubleWriteFile, OpenOutcome};
+use crate::error::OpenError;
+use crate::format::{Batch, BatchKind};
+use crate::scan::{
+    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, next_valid_batch,
+    read_rest,
+};
+use crate::segment::SegmentName;
+use crate::state::LogBounds;
+use crate::watermarks::{CommitHint, LogPosition, decode_position};
+use crate::{checkpoint, compressed};
+
+/// The maximum number of times that a metadata file (such as `vote`) is read before it is reported as corrupt. An
+/// intact file can look corrupt briefly while a running broker writes to it.
+const SLOT_READS_MAX: usize = 3;
+
+/// The maximum number of attempts to check a directory. The check is repeated if it finds problems while a
+/// broker writes to the log. Data that is truncated and rewritten during a check looks like corruption, but
+/// only real corruption is found in every attempt.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The data that identifies an entry. It is the same on every replica that holds the entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EntryDigest {
+    /// The position in the Raft log.
+    pub index: RaftIndex,
+    /// The Raft term in which the entry was created.
+    pub term: Term,
+    /// What the entry holds, such as records or a command.
+    pub kind: BatchKind,
+    /// Offset of the first record.
+    pub base_offset: Offset,
+    /// The number of offsets that the entry uses, one for each record.
+    pub records: u32,
+    /// The length of the body in bytes.
+    pub body_bytes: u32,
+    /// CRC-32C of the body.
+    pub body_crc: u32,
+}
+
+impl EntryDigest {
+    fn from_batch(batch: &Batch) -> Self {
+        let header = &batch.header;
+        Self {
+            index: header.index,
+            term: header.term,
+            kind: header.kind,
+            base_offset: header.base_offset,
+            records: header.records,
+            body_bytes: header.body_len,
+            body_crc: crc32c::crc32c(&batch.body),
+        }
+    }
+
+    /// The offset after the entry's last record.
+    #[must_use]
+    pub const fn end_offset(&self) -> Offset {
+        Offset(self.base_offset.0 + self.records as u64)
+    }
+}
+
+/// The kind of a problem.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// Bytes that differ from what was written.
+    Corrupt,
+    /// Entries or offsets that are missing.
+    Missing,
+    /// Entries that occur twice or are out of order.
+    OutOfOrder,
+    /// A term that is lower than that of the previous entry.
+    TermRegression,
+    /// Acknowledged entries that are missing at the end of the log.
+    MissingTail,
+    /// A metadata file (`vote`, `purged`, `committed` or `checkpoint`) that cannot be decoded, or is missing.
+    MetadataFile,
+    /// A file that cannot be read, with the error message of the system.
+    Unreadable(String),
+}
+
+/// A problem, and where it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// The kind of the problem.
+    pub kind: ProblemKind,
+    /// The file, or the directory if a whole segment is missing.
+    pub file: PathBuf,
+    /// The position in the file.
+    pub position: u64,
+    /// The number of affected bytes.
+    pub bytes: u64,
+    /// The index of the first affected entry, and the first affected offset.
+    pub from: (RaftIndex, Offset),
+    /// The index and the offset from which the log is intact again; `None` if no such point is known.
+    pub resume: Option<(RaftIndex, Offset)>,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, file, position, bytes, from, resume } = self;
+        let file = file.display();
+        match kind {
+            ProblemKind::MetadataFile => return write!(f, "{file} is missing or corrupt"),
+            ProblemKind::Unreadable(reason) => return write!(f, "{file} cannot be read: {reason}"),
+            ProblemKind::Corrupt => {
+                write!(f, "{file} is corrupt at byte {position} for {bytes} bytes")?
+            }
+            ProblemKind::Missing => write!(f, "entries are missing in {file} at byte {position}")?,
+            ProblemKind::OutOfOrder => write!(f, "{file} is out of order at byte {position}")?,
+            ProblemKind::TermRegression => {
+                write!(f, "the term decreases in {file} at byte {position}")?
+            }
+            ProblemKind::MissingTail => {
+                write!(f, "acknowledged entries are missing in {file} at byte {position}")?
+            }
+        }
+        write!(f, ": from entry {} and offset {}", from.0, from.1)?;
+        match resume {
+            Some((index, offset)) => {
+                write!(f, " up to entry {index} and offset {offset}, the last not included")
+            }
+            None => write!(f, " on"),
+        }
+    }
+}
+
+/// The result of checking a log's directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VerifyReport {
+    /// Where the log begins and ends; `bounds.flushed` is the last acknowledged entry, as recorded in the log's file
+    /// named `committed`.
+    pub bounds: LogBounds,
+    /// The committed position that was last passed to `Log::save_committed`. The log does not interpret these bytes.
+    pub committed: Option<Vec<u8>>,
+    /// How many segments there are.
+    pub segments: usize,
+    /// The number of intact entries in the log.
+    pub entries: u64,
+    /// The number of records in the intact entries.
+    pub records: u64,
+    /// The problems, in the order of the log.
+    pub problems: Vec<Problem>,
+}
+
+/// Checks a log's directory. Reads every batch, and the metadata files such as `vote`.
+///
+/// # Errors
+/// When there is no log, or its directory cannot be listed. Everything else that is wrong is returned as a [`Problem`].
+pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<VerifyReport, OpenError> {
+    let mut attempts = 0;
+    loop {
+        let (report, watermarks) = verify_once(disk, dir)?;
+        attempts += 1;
+        let is_unchanged = watermarks == Watermarks::read(disk, dir);
+        if report.problems.is_empty() || is_unchanged || attempts == ATTEMPTS_MAX {
+            return Ok(report);
+        }
+    }
+}
+
+fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks), OpenError> {
+    let mut scanner = EntryScanner::open(disk, dir)?;
+    let mut report = VerifyReport { segments: scanner.segments.len(), ..VerifyReport::default() };
+    let mut first = None;
+    for found in &mut scanner {
+        match found {
+            Ok(entry) => {
+                report.entries += 1;
+                report.records += u64::from(entry.records);
+                first.get_or_insert(entry);
+            }
+            Err(problem) => report.problems.push(problem),
+        }
+    }
+    report.problems.extend(check_metadata_files(disk, dir));
+    report.committed = scanner.watermarks.hint.committed.clone();
+    let (purged, end) = (scanner.watermarks.purged, scanner.end());
+    let start = purged.map_or(Offset(0), |pos| pos.end_offset);
+    report.bounds = LogBounds {
+        purged: purged.map(|pos| (pos.term, pos.index)),
+        first: purged.map_or(first.map_or(RaftIndex(0), |entry| entry.index), |p| p.index.next()),
+        last: scanner.last,
+        start_offset: start,
+        end_offset: end.offset.max(start),
+        flushed: scanner.watermarks.hint.acknowledged.map(|pos| pos.index),
+        written: scanner.last.map(|last| last.1),
+        bytes: scanner.bytes,
+        stored_bytes: scanner.bytes,
+    };
+    Ok((report, scanner.watermarks))
+}
+
+/// The last purged entry, and how far the log was acknowledged, according to the files `purged` and `committed`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Watermarks {
+    purged: Option<LogPosition>,
+    hint: CommitHint,
+}
+
+impl Watermarks {
+    fn read(disk: &dyn Disk, dir: &Path) -> Self {
+        let value = |name| match read_metadata_file(disk, &dir.join(name)) {
+            Ok(OpenOutcome::Value(file)) => file.value().to_vec(),
+            // An unreadable file gives an empty value, which means "unknown". The file is reported elsewhere, by the
+            // function `check_metadata_files`.
+            _ => Vec::new(),
+        };
+        Self {
+            purged: decode_position(&value("purged")),
+            hint: CommitHint::decode(&value("committed")),
+        }
+    }
+}
+
+/// An iterator over the entries in a log's directory, in order. Where entries cannot be read, it returns the problem.
+pub struct EntryScanner<'a> {
+    disk: &'a dyn Disk,
+    dir: PathBuf,
+    /// The last purged and the last acknowledged entry. Both were read before the segment files were listed.
+    watermarks: Watermarks,
+    segments: VecDeque<SegmentName>,
+    /// The entries and problems of the segment that was read last. Segments are read one at a time.
+    pending: VecDeque<Result<EntryDigest, Problem>>,
+    /// The entry and the offset that must come next, or `None` if they are not known.
+    next: Option<BatchStart>,
+    last: Option<(Term, RaftIndex)>,
+    bytes: u64,
+    /// The file and the position at which the last segment ended. They are needed to report a problem at the
+    /// end of the log.
+    end_position: (PathBuf, u64),
+    is_done: bool,
+}
+
+impl fmt::Debug for EntryScanner<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EntryScanner").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+impl<'a> EntryScanner<'a> {
+    /// Opens a log's directory to read its entries one after another.
+    ///
+    /// # Errors
+    /// When there is no log, or its directory cannot be listed.
+    pub fn open(disk: &'a dyn Disk, dir: &Path) -> Result<Self, OpenError> {
+        let watermarks = Watermarks::read(disk, dir);
+        let open_error =
+            |source| OpenError::Io { operation: "find a log in", path: dir.to_owned(), source };
+        let names = disk.list(dir).map_err(open_error)?;
+        let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
+        segments.sort_unstable();
+        if segments.is_empty() && !names.iter().any(|name| name == "vote") {
+            return Err(open_error(io::ErrorKind::NotFound.into()));
+        }
+        let purged =
+            watermarks.purged.map(|p| BatchStart { index: p.index.next(), offset: p.end_offset });
+        Ok(Self {
+            disk,
+            dir: dir.to_owned(),
+            segments: segments.into(),
+            pending: VecDeque::new(),
+            next: purged,
+            last: watermarks.purged.map(|pos| (pos.term, pos.index)),
+            watermarks,
+            bytes: 0,
+            end_position: (dir.to_owned(), 0),
+            is_done: false,
+        })
+    }
+
+    /// Returns the index and the offset that the next entry of the log would have.
+    fn end(&self) -> BatchStart {
+        self.next.unwrap_or(BatchStart { index: RaftIndex(0), offset: Offset(0) })
+    }
+
+    /// Reads the next segment from start to end.
+    fn read_segment(&mut self, name: SegmentName) {
+        let path = self.dir.join(name.file_name());
+        let is_last = self.segments.is_empty();
+        let scanned = compressed::open_read(self.disk, &path)
+            .and_then(|segment| self.scan(name, &path, &*segment.file, is_last));
+        if let Err(error) = scanned {
+            // A missing file is not reported here, because the segment may have been purged or truncated in the
+            // meantime. If it is missing for another reason, its entries are reported as a gap.
+            if error.kind() != io::ErrorKind::NotFound {
+                let next = self.end();
+                let problem = ProblemKind::Unreadable(error.to_string());
+                self.report(problem, &path, (0, 0), next, None);
+                self.next = None;
+            }
+        }
+    }
+
+    fn scan(
+        &mut self,
+        name: SegmentName,
+        path: &Path,
+        file: &dyn DiskFile,
+        is_last: bool,
+    ) -> io::Result<()> {
+        let size = file.size()?;
+        let start = self.next.filter(|next| next.offset >= name.offset);
+        let start = start.unwrap_or(BatchStart { index: self.end().index, offset: name.offset });
+        let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
+        loop {
+            match cursor.step()? {
+                ScanStep::Batch(position, batch) => {
+                    self.check_batch(path, position, &batch);
+                    self.bytes += batch.header.stored_len();
+                    continue;
+                }
+                ScanStep::End => break,
+                ScanStep::Invalid => {}
+            }
+            let position = cursor.position();
+            let rest = read_rest(file, position, size)?;
+            let content = rest.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+            let rest = &rest[..content];
+            let next = cursor.next().unwrap_or(start);
+            if content == 0 || (is_last && self.may_be_unfinished(rest, next)) {
+                break;
+            }
+            let Some(found) = next_valid_batch(rest, 0, next) else {
+                self.report(ProblemKind::Corrupt, path, (position, content as u64), next, None);
+                // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
+                // determined later, from the beginning of the next segment or from the last acknowledged entry.
+                break;
+            };
+            let range = (position, found.at as u64);
+            self.report(ProblemKind::Corrupt, path, range, next, Some(found.next));
+            self.next = Some(found.next);
+            cursor.seek(position + found.at as u64, found.next);
+        }
+        self.end_position = (path.to_owned(), cursor.position());
+        Ok(())
+    }
+
+    /// Returns whether the bytes at the end of the last segment may be a write that was not acknowledged.
+    fn may_be_unfinished(&self, rest: &[u8], next: BatchStart) -> bool {
+        let acknowledged = self.watermarks.hint.acknowledged;
+        acknowledged.is_none_or(|pos| pos.index < next.index) && !is_known_synced(rest, next)
+    }
+
+    /// Records an intact batch, and checks that it has the expected index and offset.
+    fn check_batch(&mut self, path: &Path, position: u64, batch: &Batch) {
+        let entry = EntryDigest::from_batch(batch);
+        let begins = BatchStart { index: entry.index, offset: entry.base_offset };
+        // Purged entries are not checked, because any of them may already have been deleted.
+        let is_purged = self.watermarks.purged.is_some_and(|pos| entry.index <= pos.index);
+        if is_purged {
+            return;
+        }
+        let expected = match (self.next, self.last) {
+            // A log that was never purged must begin at offset 0. The file name `SegmentName::FIRST` does not state a
+            // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
+            (None, None) if self.pending.is_empty() => {
+                let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
+                let is_begin = name == Some(SegmentName::FIRST);
+                let index = if is_begin { begins.index } else { RaftIndex(0) };
+                Some(BatchStart { index, offset: Offset(0) })
+            }
+            (next, _) => next,
+        };
+        if let Some(next) = expected.filter(|next| *next != begins) {
+            let is_ahead = begins.index >= next.index && begins.offset >= next.offset;
+            let kind = if is_ahead { ProblemKind::Missing } else { ProblemKind::OutOfOrder };
+            self.report(kind, path, (position, 0), next, Some(begins));
+        }
+        if self.last.is_some_and(|(term, _)| entry.term < term) {
+            self.report(ProblemKind::TermRegression, path, (position, 0), begins, None);
+        }
+        self.next = Some(BatchStart { index: entry.index.next(), offset: entry.end_offset() });
+        self.last = Some((entry.term, entry.index));
+        self.pending.push_back(Ok(entry));
+    }
+
+    /// Adds a problem, unless the affected entries were truncated or purged in the meantime.
+    fn report(
+        &mut self,
+        kind: ProblemKind,
+        path: &Path,
+        (position, bytes): (u64, u64),
+        from: BatchStart,
+        resume: Option<BatchStart>,
+    ) {
+        let now = Watermarks::read(self.disk, &self.dir);
+        let upto = resume.map_or(from.index, |resume| RaftIndex(resume.index.0.max(1) - 1));
+        let is_purged = now.purged.is_some_and(|pos| upto <= pos.index);
+        let (then, since) = (self.watermarks.hint.acknowledged, now.hint.acknowledged);
+        let is_truncated = since < then && since.is_none_or(|pos| pos.index < from.index);
+        if is_purged || is_truncated {
+            self.is_done |= is_truncated;
+            return;
+        }
+        self.pending.push_back(Err(Problem {
+            kind,
+            file: path.to_owned(),
+            position,
+            bytes,
+            from: (from.index, from.offset),
+            resume: resume.map(|resume| (resume.index, resume.offset)),
+        }));
+    }
+
+    /// Compares the end of the log with the last acknowledged entry.
+    fn check_end(&mut self) {
+        let Some(pos) = self.watermarks.hint.acknowledged else { return };
+        if self.last.is_some_and(|last| last >= (pos.term, pos.index)) {
+            return;
+        }
+        let (path, position) = self.end_position.clone();
+        let resume = BatchStart { index: pos.index.next(), offset: pos.end_offset };
+        let from = self.end();
+        self.report(ProblemKind::MissingTail, &path, (position, 0), from, Some(resume));
+    }
+}
+
+impl Iterator for EntryScanner<'_> {
+    type Item = Result<EntryDigest, Problem>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if let Some(found) = self.pending.pop_front() {
+                return Some(found);
+            }
+            if self.is_done {
+                return None;
+            }
+            match self.segments.pop_front() {
+                Some(name) => self.read_segment(name),
+                None => {
+                    self.is_done = true;
+                    self.check_end();
+                }
+            }
+        }
+    }
+}
+
+fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
+    let mut opened = OpenOutcome::Corrupt;
+    for _ in 0..SLOT_READS_MAX {
+        opened = DoubleWriteFile::open_read(disk, path)?;
+        if !matches!(opened, OpenOutcome::Corrupt) {
+            break;
+        }
+    }
+    Ok(opened)
+}
+
+/// Checks the files `vote`, `purged`, `committed` and `checkpoint`. Returns the problems.
+fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
+    let files = ["vote", "purged", "committed"].into_iter().map(|name| {
+        let path = dir.join(name);
+        let read =
+            read_metadata_file(disk, &path).map(|opened| matches!(opened, OpenOutcome::Value(_)));
+        (path, read)
+    });
+    let path = checkpoint::path(dir);
+    let checkpoint = match disk.open_read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(error),
+        Ok(_) => checkpoint::read(disk, dir).map(|checkpoint| checkpoint.is_some()),
+    };
+    let problem = |(file, read): (PathBuf, io::Result<bool>)| {
+        let kind = match read {
+            Ok(true) => return None,
+            Ok(false) => ProblemKind::MetadataFile,
+            Err(error) => ProblemKind::Unreadable(error.to_string()),
+        };
+        let from = (RaftIndex(0), Offset(0));
+        Some(Problem { kind, file, position: 0, bytes: 0, from, resume: None })
+    };
+    files.chain([(path, checkpoint)]).filter_map(problem).collect()
+}

@@ -1,0 +1,446 @@
+//! The writer: takes the queued operations, writes them together, syncs once, and completes them in order.
+//!
+//! ```text
+//! callers ──bounded queue──▶ group ──one gathered write per segment──▶ one sync ──▶ hint ──▶ callbacks
+//! ```
+//!
+//! The writer is run by its own thread, or by the log's owner (see `writer_thread`). A group consists of the operations
+//! that were queued while the writer was busy with the previous group, up to a limit. So under load many appends share
+//! a sync (group commit), and a single append does not wait for others. Operations keep their order. Consecutive
+//! appends share a group. Before a vote, a truncation, a purge or a requested sync, the writer finishes all earlier
+//! operations.
+//!
+//! Space is preallocated in steps, so that a sync need not record a new file length. If the file system
+//! does not support preallocation, or has too little space left, the log does not fail: the write itself
+//! then makes the file longer.
+//!
+//! The *hint* is a small file that records how far the log has acknowledged entries, and how far its caller
+//! has committed them. When the log is opened again, the hint is compared with the segments to detect
+//! lost entries (see `watermarks`).
+//!
+//! After a failed write or sync nothing more is written, because the kernel may have dropped pages that it could not
+//! write, and a later sync would not report this. Every waiting caller gets the error. Reads continue.
+//!
+//! A failed write is not retried, because it is not known which part of the data the kernel kept. The
+//! writer does not use io_uring.
+
+mod inline;
+mod op;
+mod swap_segment;
+mod sync;
+mod syncer;
+mod truncate;
+
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crossbeam_channel::{Receiver, TryRecvError};
+pub use op::DoneCallback;
+pub(crate) use op::{Completion, WriterOp};
+pub(crate) use sync::InFlightSync;
+pub(crate) use syncer::{SyncResultReceiver, Syncer};
+
+use crate::disk::write_all_at;
+use crate::double_write::DoubleWriteFile;
+use crate::format::{HEADER_BYTES, encode_header};
+use crate::index_file;
+use crate::options::Fsync;
+use crate::segment::{IndexState, Segment};
+use crate::state::{PendingWrite, Shared};
+use crate::watermarks::{CommitHint, LogPosition};
+
+/// The size limit, in bytes, for a group of operations that the writer writes together. Once the limit
+/// is reached, no more operations are added. The limit is large enough to keep a disk busy between two syncs, and
+/// small enough that the first caller of the group does not wait for much more than its own write.
+const GROUP_BYTES_MAX: u64 = 8 << 20;
+
+/// A log's writer, which takes operations from the queue and performs them on the log's files.
+pub(crate) struct LogWriter {
+    pub shared: Arc<Shared>,
+    pub queue: Receiver<WriterOp>,
+    pub vote: DoubleWriteFile,
+    pub purge: DoubleWriteFile,
+    pub hint_file: DoubleWriteFile,
+    pub hint: CommitHint,
+    /// The segment that is written to.
+    pub open: Arc<Segment>,
+    /// The length of the open segment's file.
+    pub allocated: u64,
+    /// The number of bytes of the open segment that are durable.
+    pub synced: u64,
+    /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
+    /// are written again before the first sync. It does no harm if this number is out of date by then, because the
+    /// bytes are read from the file and written back unchanged.
+    pub recovered_bytes: u64,
+    /// Whether the file system has refused to preallocate space.
+    pub cannot_preallocate: bool,
+    /// Whether something is written and not yet synced.
+    pub is_dirty: bool,
+    pub last_sync_us: u64,
+    /// The moving average of the duration of a sync, in microseconds. `None` before the first sync.
+    pub avg_sync_us: Option<u64>,
+    /// The time until which callers must leave all writes to the writer thread. It is set after a slow write
+    /// in a caller's thread.
+    pub slow_until_us: u64,
+    /// Whether the file `committed` is out of date: the field `hint` holds a newer acknowledged entry than the file
+    /// does.
+    pub is_hint_stale: bool,
+    /// The appends that will be written together, and the callbacks of the callers that wait for them.
+    pub writes: Vec<PendingWrite>,
+    pub append_waiters: Vec<DoneCallback>,
+    /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log was
+    /// opened without threads of its own (`Log::open_driven`).
+    pub syncer: Option<Syncer>,
+    /// `sync_in_flight` is the sync that is running in the background. `sync_waiters` holds the callbacks that wait for
+    /// the next sync.
+    pub sync_in_flight: Option<InFlightSync>,
+    pub sync_waiters: Vec<DoneCallback>,
+    /// The callbacks of finished operations. They are collected here so that the code that runs the writer can call
+    /// them later. `None` if the writer calls them itself.
+    pub deferred: Option<Vec<Completion>>,
+}
+
+impl LogWriter {
+    /// Does the operations that are queued now, up to a limit in bytes. Returns `false` when the log was closed.
+    pub(crate) fn run_once(&mut self) -> bool {
+        let is_running = match self.queue.try_recv() {
+            Ok(first) => self.run_group(first),
+            Err(TryRecvError::Empty) => self.run_group(WriterOp::Wake),
+            Err(TryRecvError::Disconnected) => false,
+        };
+        if !is_running {
+            self.close();
+        }
+        is_running
+    }
+
+    /// Does the queued operations as one group, beginning with `first`. Returns `false` if one of them closed
+    /// the log.
+    fn run_group(&mut self, first: WriterOp) -> bool {
+        let _on_panic = FailOnPanic(self.shared.clone());
+        let mut bytes = 0;
+        let mut next = Some(first);
+        while let Some(op) = next {
+            bytes += op.bytes();
+            if self.handle_op(op) {
+                return false;
+            }
+            next = if bytes < GROUP_BYTES_MAX { self.queue.try_recv().ok() } else { None };
+        }
+        self.flush();
+        self.flush_hint();
+        self.sync_when_due();
+        true
+    }
+
+    /// Makes the writer collect callbacks instead of calling them. [`Self::take_callbacks`] returns them.
+    pub(crate) fn defer_callbacks(&mut self) {
+        self.deferred = Some(Vec::new());
+    }
+
+    /// Removes and returns the postponed callbacks, oldest first. The writer postpones callbacks once `defer_callbacks`
+    /// has been called.
+    pub(crate) fn take_callbacks(&mut self) -> Vec<Completion> {
+        self.deferred.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    fn complete(&mut self, done: DoneCallback, result: io::Result<()>) {
+        match &mut self.deferred {
+            Some(deferred) => deferred.push((done, result)),
+            None => done(result),
+        }
+    }
+
+    /// Handles an operation. Returns `true` if it closes the log.
+    fn handle_op(&mut self, op: WriterOp) -> bool {
+        match op {
+            WriterOp::Append { writes, done } => {
+                self.writes.extend(writes);
+                self.append_waiters.push(done);
+            }
+            WriterOp::Wake => {}
+            WriterOp::Close => {
+                self.flush();
+                return true;
+            }
+            WriterOp::Vote { vote, done } => {
+                self.flush();
+                let saved = self.try_or_fail("save the vote", |writer| writer.save_vote(&vote));
+                if saved.is_ok() {
+                    self.shared.status.lock().vote = Some(vote);
+                }
+                self.complete(done, saved);
+            }
+            WriterOp::Truncate { last, done, applied_tx } => {
+                self.flush();
+                let truncated = self.truncate(last);
+                drop(applied_tx);
+                self.complete(done, truncated);
+            }
+            WriterOp::Purge { upto, term, end_offset, done, applied_tx } => {
+                self.flush();
+                let purged = self.purge(upto, term, end_offset);
+                drop(applied_tx);
+                self.complete(done, purged);
+            }
+            WriterOp::Sync { done } if self.syncer.is_some() => {
+                self.flush();
+                self.sync_waiters.push(done);
+            }
+            WriterOp::Sync { done } => {
+                self.flush();
+                let synced = self.try_or_fail("sync", Self::sync);
+                self.complete(done, synced);
+            }
+            WriterOp::SwapCompressed { segment, staged, done } => {
+                let swapped = self.swap_compressed(&segment, staged);
+                self.complete(done, swapped);
+            }
+        }
+        false
+    }
+
+    /// Runs a step whose failure is fatal: after an error, the log refuses all writes.
+    fn try_or_fail<T>(
+        &mut self,
+        operation: &str,
+        work: impl FnOnce(&mut Self) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if let Some(reason) = self.shared.status.lock().failed.clone() {
+            return Err(io::Error::other(reason));
+        }
+        let result = work(self);
+        if let Err(error) = &result {
+            let reason = format!("cannot {operation} in {}: {error}", self.shared.dir.display());
+            self.shared.fail(reason);
+        }
+        result
+    }
+
+    fn save_vote(&mut self, vote: &[u8]) -> io::Result<()> {
+        // Only the vote needs a sync here. Earlier operations are already as durable as the log's options require.
+        self.vote.write(vote)?;
+        self.vote.sync()
+    }
+
+    /// Writes the appends that [`Self::take`] has collected, syncs if the options require it, and calls the callbacks.
+    fn flush(&mut self) {
+        if self.append_waiters.is_empty() {
+            return;
+        }
+        if self.is_sync_stalled() {
+            let _ = self.finish_sync(true);
+        }
+        let writes = std::mem::take(&mut self.writes);
+        let bytes: u64 = writes.iter().map(|write| write.batch.header.stored_len()).sum();
+        let last = writes.last().map(|write| {
+            let header = &write.batch.header;
+            LogPosition { term: header.term, index: header.index, end_offset: header.end_offset() }
+        });
+        let flushed = self.try_or_fail("append", |writer| {
+            writer.write(&writes)?;
+            if writer.shared.options.fsync == Fsync::Always { writer.sync() } else { Ok(()) }
+        });
+        drop(writes);
+        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if let (Ok(()), Some(last)) = (&flushed, last) {
+            self.acknowledge(last);
+        }
+        for done in std::mem::take(&mut self.append_waiters) {
+            self.complete(done, flushed.as_ref().copied().map_err(clone_error));
+        }
+    }
+
+    /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], `last` is written to the file
+    /// `committed` before the callbacks are called. In the other modes, it is written afterwards: when the queued
+    /// operations are done, or with the next operation.
+    fn acknowledge(&mut self, last: LogPosition) {
+        self.hint.acknowledged = Some(last);
+        self.is_hint_stale = true;
+        if self.shared.options.fsync == Fsync::Always {
+            self.flush_hint();
+        }
+        self.shared.status.lock().flushed = Some(last.index);
+        self.shared.status_changed.notify_all();
+    }
+
+    /// Saves the log's acknowledged and committed positions in the file `committed`, if either has changed.
+    fn flush_hint(&mut self) {
+        if self.take_committed() || self.is_hint_stale {
+            self.write_hint();
+        }
+    }
+
+    /// Copies the latest commit position (from `Log::save_committed`) into `hint`, which is later written to the file
+    /// `committed`. Returns `false` if there is no new position.
+    fn take_committed(&mut self) -> bool {
+        let mut committed = self.shared.committed.lock();
+        if committed.is_new {
+            self.hint.committed.clone_from(&committed.bytes);
+        }
+        std::mem::take(&mut committed.is_new)
+    }
+
+    /// Saves the log's acknowledged and committed positions in the file `committed`. If this fails, no data
+    /// is lost, but a loss of acknowledged entries may go undetected when the log is opened again.
+    fn write_hint(&mut self) {
+        self.is_hint_stale = false;
+        if let Err(error) = self.hint_file.write(&self.hint.encode()) {
+            tracing::warn!(dir = %self.shared.dir.display(), %error,
+                "cannot record how far the log is committed");
+        }
+    }
+
+    /// Writes batches to their segments, with one vectored write (`pwritev`) per segment.
+    fn write(&mut self, writes: &[PendingWrite]) -> io::Result<()> {
+        for run in writes.chunk_by(|a, b| Arc::ptr_eq(&a.segment, &b.segment)) {
+            let Some(first) = run.first() else { continue };
+            if !Arc::ptr_eq(&first.segment, &self.open) {
+                self.roll(&first.segment)?;
+            }
+            self.write_run(first.position, run)?;
+            self.publish(run);
+        }
+        Ok(())
+    }
+
+    fn write_run(&mut self, position: u64, run: &[PendingWrite]) -> io::Result<()> {
+        let mut end = position;
+        let headers: Vec<_> = run
+            .iter()
+            .map(|write| {
+                let unsynced = u32::try_from(write.position - self.synced).unwrap_or(u32::MAX);
+                end = write.position + write.batch.header.stored_len();
+                encode_header(&write.batch.header, unsynced, &write.batch.body)
+            })
+            .collect();
+        let bodies = run.iter().map(|write| &write.batch.body);
+        let mut parts: Vec<_> = headers
+            .iter()
+            .zip(bodies)
+            .flat_map(|(header, body)| [IoSlice::new(header), IoSlice::new(body)])
+            .collect();
+        debug_assert_eq!(
+            end - position,
+            parts.iter().map(|part| part.len() as u64).sum::<u64>(),
+            "batches of {HEADER_BYTES} bytes and a body, without a gap"
+        );
+        self.preallocate(end);
+        self.is_dirty = true;
+        let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
+        write_all_at(&**file, &mut parts, position)?;
+        self.allocated = self.allocated.max(end);
+        self.shared.preallocated_bytes.store(self.allocated - end, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Preallocates space up to `end`, in multiples of `preallocate_bytes`. Does nothing if the disk is nearly full,
+    /// because the remaining space is needed for work such as compressing a segment.
+    fn preallocate(&mut self, end: u64) {
+        let step = self.shared.options.preallocate_bytes;
+        if end <= self.allocated || step == 0 || self.cannot_preallocate {
+            return;
+        }
+        let steps = (end - self.allocated).div_ceil(step);
+        let target =
+            (self.allocated + steps * step).min(self.shared.options.segment_bytes.max(end));
+        let more = target - self.allocated;
+        let needed = more + self.shared.options.reserve_bytes;
+        if self.shared.disk.free_bytes(&self.shared.dir).is_ok_and(|free| free < needed) {
+            return;
+        }
+        let Some(file) = self.open.file() else { return };
+        match file.preallocate(self.allocated, more) {
+            Ok(()) => self.allocated = target,
+            // The disk is too full to reserve space in advance. The error is ignored, because the batches themselves
+            // may still fit.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+            Err(error) => {
+                tracing::info!(dir = %self.shared.dir.display(), %error,
+                    "the file system cannot reserve space in advance: appends are slower");
+                self.cannot_preallocate = true;
+            }
+        }
+    }
+
+    /// Adds written batches to the index of the segment, so that they can be read from the file and need not stay in
+    /// memory.
+    fn publish(&self, run: &[PendingWrite]) {
+        if let IndexState::Open(index) = &mut *self.open.index_state.write() {
+            for write in run {
+                index.add(write.position, &write.batch);
+            }
+        }
+        let bytes: u64 = run.iter().map(|write| write.batch.header.stored_len()).sum();
+        let mut state = self.shared.state.write();
+        state.stored_bytes += bytes;
+        state.written = run.last().map(|write| write.batch.header.index).or(state.written);
+        let written = state.written;
+        state.tail.shrink(written, self.shared.options.tail_cache_bytes);
+    }
+
+    /// Seals the open segment and begins the next one.
+    fn roll(&mut self, next: &Arc<Segment>) -> io::Result<()> {
+        self.seal()?;
+        self.create_segment(next)
+    }
+
+    /// Creates the file of the next segment. From then on, the log is written to this segment.
+    fn create_segment(&mut self, next: &Arc<Segment>) -> io::Result<()> {
+        let file = self.shared.disk.create(&next.path)?;
+        self.shared.disk.sync_dir(&self.shared.dir)?;
+        next.set_file(file);
+        self.open = next.clone();
+        self.allocated = 0;
+        self.synced = 0;
+        self.recovered_bytes = 0;
+        Ok(())
+    }
+
+    /// Seals the open segment: truncates its file to the length of its batches, syncs it, and writes its index file.
+    fn seal(&mut self) -> io::Result<()> {
+        let size = self.open.summary().size;
+        let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
+        if self.allocated > size {
+            file.set_size(size)?;
+        }
+        self.is_dirty = true;
+        self.sync()?;
+        let mut index_state = self.open.index_state.write();
+        let IndexState::Open(index) = &*index_state else { return Ok(()) };
+        let summary = *index.summary();
+        let sealed = std::mem::replace(&mut *index_state, IndexState::Sealed(summary));
+        // The index is cached first, so that readers need not wait until the index file is written.
+        if let IndexState::Open(index) = sealed {
+            let index = Arc::new(index);
+            self.shared.indexes.put(&self.open, index.clone());
+            drop(index_state);
+            index_file::write(&*self.shared.disk, &self.open.path, &index);
+        }
+        Ok(())
+    }
+
+    /// Makes all data and the file `committed` durable when the log is closed.
+    fn close(&mut self) {
+        self.take_committed();
+        self.write_hint();
+        self.final_sync();
+    }
+}
+
+/// Copies an error. Every waiting caller needs its own copy, and `io::Error` is not `Clone`.
+fn clone_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
+}
+
+/// Makes the log fail when the writer panics, so that a panic does not look like a slow disk.
+struct FailOnPanic(Arc<Shared>);
+
+impl Drop for FailOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.fail("the log's writer panicked".to_owned());
+        }
+    }
+}

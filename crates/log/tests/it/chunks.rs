@@ -1,0 +1,202 @@
+//! Tests that a chunk of a large batch can be read without reading the whole batch.
+
+use std::path::PathBuf;
+
+use aklight_common::record::{Record, RecordBatchBuilder};
+use aklight_common::{Offset, RaftIndex, Term};
+use aklight_log::{Batch, BatchChunk, BatchKind, HEADER_BYTES, Log, LogOptions, MemoryDisk};
+
+use crate::support::*;
+
+const TOPICS: u64 = 300;
+
+/// Returns a batch that is long enough to have several chunks. Its records cycle through many topics.
+fn large(index: u64, records: u32) -> Batch {
+    let mut builder = RecordBatchBuilder::new();
+    for n in 0..u64::from(records) {
+        // Every tenth record has the topic `t/0`, so this topic occurs in every chunk of the batch.
+        let topic = format!("t/{}", if n % 10 == 0 { 0 } else { n % TOPICS });
+        let payload = vec![b'a' + (n % 26) as u8; 60 + (n % 7) as usize];
+        let record =
+            Record { time_us: index * 1_000_000 + n, ..Record::new(&topic, b"k", &payload) };
+        builder.push(&record);
+    }
+    let (index, term) = (RaftIndex(index), Term(1));
+    Batch::new(index, term, BatchKind::Records, builder.finish())
+}
+
+fn options() -> LogOptions {
+    LogOptions { segment_bytes: 300_000, ..small() }
+}
+
+/// Returns a log with large batches, and with small ones before, between and after them.
+fn filled(options: &LogOptions) -> (MemoryDisk, Log) {
+    let disk = MemoryDisk::new();
+    let (log, _) = open(&disk, options.clone());
+    for index in 0..9 {
+        let batch = match index {
+            1 | 2 | 5 | 7 => large(index, 1200),
+            _ => records(index, 1, 3, 50),
+        };
+        append(&log, vec![batch]).expect("appended");
+    }
+    (disk, log)
+}
+
+type Line = (Offset, String, Vec<u8>);
+
+fn chunk_lines(chunk: &BatchChunk) -> Vec<Line> {
+    let mut records = chunk.stored_records();
+    let read = std::iter::from_fn(|| records.next(Some));
+    let lines = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
+        let record = record.expect("it decodes");
+        let topic = String::from_utf8(record.topic.to_vec()).expect("a topic");
+        (Offset(offset), topic, record.payload.to_vec())
+    });
+    lines.collect()
+}
+
+fn batch_lines(batch: &Batch) -> Vec<Line> {
+    let records = batch.records().zip(batch.header.base_offset.0..);
+    let lines = records.map(|(record, offset)| {
+        let record = record.expect("it decodes");
+        (Offset(offset), record.topic.to_owned(), record.payload.to_vec())
+    });
+    lines.collect()
+}
+
+/// Reads each large batch one chunk at a time, and checks the records. Returns the number of chunks, and the length of
+/// the longest one.
+fn check(log: &Log) -> (usize, usize) {
+    let bounds = log.bounds();
+    let batches =
+        log.read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX).expect("read");
+    let (mut chunks, mut longest) = (0, 0);
+    for batch in &batches {
+        let lines = batch_lines(batch);
+        let (mut at, end) = (batch.header.base_offset, batch.header.end_offset());
+        while at < end {
+            let Some(chunk) = log.read_chunk(at, end) else {
+                assert!(lines.len() < 100, "a large batch has chunks, at {at} too");
+                break;
+            };
+            let lines: Vec<_> = lines
+                .iter()
+                .filter(|(offset, ..)| (chunk.base_offset..chunk.end_offset).contains(offset))
+                .cloned()
+                .collect();
+            assert_eq!(chunk.base_offset, at);
+            assert_eq!(chunk_lines(&chunk), lines);
+            let last = Offset(chunk.end_offset.0 - 1);
+            let again = log.read_chunk(last, end).expect("any offset of the chunk finds it");
+            assert_eq!((again.base_offset, again.bytes), (at, chunk.bytes.clone()));
+            assert!(log.read_chunk(at, last).is_none(), "the chunk ends after the limit");
+            (chunks, longest) = (chunks + 1, longest.max(chunk.bytes.len()));
+            at = chunk.end_offset;
+        }
+    }
+    assert!(log.read_chunk(bounds.end_offset, Offset(u64::MAX)).is_none());
+    (chunks, longest)
+}
+
+#[test]
+fn a_chunk_matches_its_range_of_the_batch() {
+    let (disk, log) = filled(&options());
+    let (chunks, longest) = check(&log);
+    assert!((20..40).contains(&chunks) && longest < 17 << 10, "{chunks} {longest}");
+    log.close();
+    // First the stored index files are used. Then they are removed, and the indexes are built
+    // again.
+    let (log, _) = open(&disk, options());
+    assert_eq!(check(&log), (chunks, longest));
+    log.close();
+    for (path, _) in disk.files() {
+        if path.extension().is_some_and(|extension| extension == "index") {
+            disk.shared().remove(&path).expect("removed");
+        }
+    }
+    let (log, report) = open(&disk, options());
+    assert!(!report.indexes_rebuilt.is_empty());
+    assert_eq!(check(&log), (chunks, longest));
+    assert!(compress(&log).expect("compressed") > 0);
+    assert_eq!(check(&log), (chunks, longest));
+    truncate(&log, Some(5)).expect("truncated");
+    let (fewer, _) = check(&log);
+    assert!((1..chunks).contains(&fewer));
+    append(&log, vec![large(6, 1200)]).expect("appended");
+    assert_eq!(check(&log).0, chunks);
+    purge(&log, 2).expect("purged");
+    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none(), "what is purged is gone");
+    let (retained, _) = check(&log);
+    assert!((1..chunks).contains(&retained));
+}
+
+#[test]
+fn cached_batches_are_not_read_in_chunks() {
+    let in_memory = LogOptions { tail_cache_bytes: 1 << 20, ..options() };
+    let (_disk, log) = filled(&in_memory);
+    assert!(log.read_chunk(Offset(5), Offset(u64::MAX)).is_none());
+}
+
+#[test]
+fn a_topic_search_skips_chunks() {
+    let (_disk, log) = filled(&options());
+    let end = log.bounds().end_offset;
+    let filter = |topic: &str| topic == "t/123";
+    let mut search = log.topic_search(&filter).with_topic("t/123");
+    let (mut found, mut read, mut next) = (Vec::new(), 0, search.next(Offset(0), end));
+    while next < end {
+        let chunk = log.read_chunk(next, end).expect("it is in a large batch");
+        read += 1;
+        found.extend(chunk_lines(&chunk).into_iter().filter(|(_, topic, _)| filter(topic)));
+        next = search.next(chunk.end_offset, end);
+    }
+    let batches = log.read_offsets(Offset(0), end, usize::MAX).expect("read");
+    let all: Vec<_> =
+        batches.iter().flat_map(batch_lines).filter(|(_, topic, _)| filter(topic)).collect();
+    assert_eq!((found.len(), &found), (16, &all));
+    let (chunks, _) = check(&log);
+    assert!(read < chunks, "{read} of {chunks}: not every chunk has it");
+}
+
+#[test]
+fn a_filter_that_matches_every_topic_skips_nothing() {
+    let (_disk, log) = filled(&options());
+    let end = log.bounds().end_offset;
+    let all = |_: &str| true;
+    for at in (0..end.0).map(Offset) {
+        assert_eq!(log.next_with_topics(at, end, &all), at);
+    }
+}
+
+#[test]
+fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
+    let (disk, log) = filled(&options());
+    log.close();
+    let path = PathBuf::from(format!("{DIR}/00000000000000000000.log"));
+    // The segment begins with a small batch (`first` bytes), followed by a large one. The test corrupts only one chunk
+    // of the large batch, to check that its other chunks can still be read separately.
+    let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
+    disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
+    let (log, _) = open(&disk, options());
+    let end = log.bounds().end_offset;
+    let (mut good, mut bad, mut at) = (0, 0, 3);
+    while at < 1203 {
+        match log.read_chunk(Offset(at), end) {
+            Some(chunk) => {
+                good += 1;
+                at = chunk.end_offset.0;
+            }
+            None => {
+                bad += 1;
+                at += 1;
+            }
+        }
+    }
+    assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");
+    // When the whole batch is read, the log notices that the batch is corrupt. From then on, the log must refuse to
+    // read even the intact chunks of this batch.
+    assert!(log.read_offsets(Offset(3), end, 1).is_err());
+    assert!((3..1203).all(|at| log.read_chunk(Offset(at), end).is_none()));
+    assert!(log.read_chunk(Offset(1203), end).is_some());
+}

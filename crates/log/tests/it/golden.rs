@@ -1,0 +1,214 @@
+//! Checks what each operation of the log does to the disk, including byte ranges and syncs. The
+//! scripts are in `tests/golden`.
+//!
+//! A script consists of commands such as `> append 100 20`. Below each command are the disk
+//! operations that it must cause, in order. The name of a script is the rule that it shows. If the
+//! operations were changed on purpose, the test fails and prints the new text of the script. Read
+//! that text before you replace the script with it.
+//!
+//! | command | does |
+//! |---|---|
+//! | `options segment=N reserve=N fsync=always\|never` | for the next `open` |
+//! | `begin` | opens a new log, and leaves out its disk operations (one script shows them) |
+//! | `open`, `close`, `kill` | opens; closes; ends the process without closing |
+//! | `append N …` | appends batches of N body bytes together, and waits |
+//! | `blank` | an entry without a body |
+//! | `group N …` | one append each, queued while the first is being synced |
+//! | `truncate N\|none`, `purge N`, `vote TEXT`, `committed TEXT`, `checkpoint TEXT` | as the log's methods |
+//! | `fail KIND NAME` | the next such disk operation fails |
+
+use std::fmt::Write;
+use std::path::Path;
+
+use aklight_common::record::RecordBatch;
+use aklight_common::{RaftIndex, Term};
+use aklight_log::{Batch, BatchKind, Fsync, Log, LogOptions, MemoryDisk};
+
+use crate::support::*;
+
+struct Script {
+    disk: MemoryDisk,
+    options: LogOptions,
+    log: Option<Log>,
+}
+
+impl Script {
+    fn log(&self) -> &Log {
+        self.log.as_ref().expect("the script opens the log first")
+    }
+
+    /// Returns a batch of one record, whose body is `bytes` filler bytes. Its index is the log's next index plus
+    /// `ahead`.
+    fn batch(&self, ahead: u64, bytes: usize) -> Batch {
+        let last = self.log().bounds().last;
+        Batch::new(
+            RaftIndex(last.map_or(0, |last| last.1.0 + 1) + ahead),
+            Term(1),
+            BatchKind::Records,
+            RecordBatch {
+                records: 1,
+                first_time_us: 1,
+                last_time_us: 1,
+                bytes: vec![b'x'; bytes].into(),
+            },
+        )
+    }
+
+    fn set(&mut self, option: &str) {
+        let (name, value) = option.split_once('=').expect("name=value");
+        match name {
+            "segment" => self.options.segment_bytes = number(value),
+            "reserve" => self.options.preallocate_bytes = number(value),
+            "fsync" if value == "never" => self.options.fsync = Fsync::Never,
+            "fsync" => self.options.fsync = Fsync::Always,
+            _ => panic!("no option {name}"),
+        }
+    }
+
+    fn group(&self, sizes: &[usize]) {
+        self.disk.block_syncs();
+        for (position, bytes) in sizes.iter().enumerate() {
+            let batch = self.batch(0, *bytes);
+            self.log()
+                .append(vec![batch], Box::new(|result| result.expect("appended")))
+                .expect("accepted");
+            if position == 0 {
+                self.disk.wait_for_blocked_sync();
+            }
+        }
+        self.disk.unblock_syncs();
+        let last = self.log().bounds().last.expect("appended").1;
+        assert!(self.log().wait_flushed(last, TIMEOUT).expect("no failure"));
+    }
+
+    fn run(&mut self, command: &str) {
+        let words: Vec<_> = command.split_whitespace().collect();
+        let sizes = || words[1..].iter().map(|word| number(word) as usize).collect::<Vec<_>>();
+        let result = match words[0] {
+            "options" => {
+                words[1..].iter().for_each(|option| self.set(option));
+                Ok(())
+            }
+            "begin" => {
+                self.log = Some(open(&self.disk, self.options.clone()).0);
+                self.disk.take_trace();
+                Ok(())
+            }
+            "open" => {
+                self.log = Some(open(&self.disk, self.options.clone()).0);
+                Ok(())
+            }
+            "close" => {
+                self.log().close();
+                Ok(())
+            }
+            "kill" => {
+                let killed = self.disk.kill();
+                self.log().close();
+                self.disk = killed;
+                Ok(())
+            }
+            "append" => {
+                let batches = (0..).zip(sizes()).map(|(ahead, bytes)| self.batch(ahead, bytes));
+                let batches = batches.collect();
+                wait(|done| self.log().append_inline(batches, done).expect("the log takes them"))
+            }
+            "blank" => {
+                let blank = blank(self.batch(0, 0).header.index.0, 1);
+                append(self.log(), vec![blank])
+            }
+            "group" => {
+                self.group(&sizes());
+                Ok(())
+            }
+            "truncate" => truncate(self.log(), words[1].parse().ok()),
+            "purge" => purge(self.log(), number(words[1])),
+            "vote" => wait(|done| self.log().save_vote(words[1].into(), done)),
+            "committed" => {
+                self.log().save_committed(words[1].into());
+                // `save_committed` does not wait until the log's thread has written the text to the file, so the test
+                // waits here.
+                let path = dir().join("committed");
+                let is_written = |bytes: Vec<u8>| {
+                    bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
+                };
+                while !self.disk.contents(&path).is_some_and(is_written) {
+                    std::thread::yield_now();
+                }
+                Ok(())
+            }
+            "checkpoint" => self.log().save_checkpoint(RaftIndex(0), words[1].into()),
+            "fail" => {
+                let kind = ["write", "sync", "reserve"].into_iter().find(|kind| *kind == words[1]);
+                let kind = kind.expect("a kind of disk operation");
+                self.disk.fail(kind, words[2], 0, std::io::ErrorKind::StorageFull);
+                Ok(())
+            }
+            other => panic!("no command {other}"),
+        };
+        if result.is_err() {
+            self.failed();
+        }
+    }
+
+    fn failed(&self) {
+        assert_ne!(self.log().health(), aklight_log::LogHealth::Writable, "refused for good");
+    }
+}
+
+fn number(text: &str) -> u64 {
+    text.parse().expect("a number")
+}
+
+/// Runs the commands of a script. Returns the script with the disk operations that they caused.
+fn run(script: &str) -> String {
+    let mut state = Script { disk: MemoryDisk::new(), options: LogOptions::default(), log: None };
+    let mut output = String::new();
+    for line in script.lines() {
+        if let Some(command) = line.strip_prefix("> ") {
+            writeln!(output, "{line}").expect("a string");
+            let disk = state.disk.clone();
+            state.run(command);
+            for op in disk.take_trace() {
+                writeln!(output, "  {op}").expect("a string");
+            }
+            if state
+                .log
+                .as_ref()
+                .is_some_and(|log| log.health() != aklight_log::LogHealth::Writable)
+            {
+                writeln!(output, "  (refuses writes)").expect("a string");
+            }
+        } else if line.starts_with('#') || line.is_empty() {
+            writeln!(output, "{line}").expect("a string");
+        }
+    }
+    output
+}
+
+#[test]
+fn every_script_causes_its_expected_disk_operations() {
+    let golden_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let mut scripts: Vec<_> = std::fs::read_dir(golden_dir)
+        .expect("exists")
+        .map(|entry| entry.expect("readable").path())
+        .collect();
+    scripts.sort();
+    assert!(scripts.len() >= 7);
+    let mut changed = String::new();
+    for path in scripts {
+        let script = std::fs::read_to_string(&path).expect("readable");
+        // With `fsync=never`, the output depends on a harmless race: either the log's thread or the next operation
+        // writes the file `committed`. The script expects the usual outcome, so a run that differs is retried.
+        let mut output = run(&script);
+        for _ in 0..if script.contains("fsync=never") { 20 } else { 0 } {
+            if output != script {
+                output = run(&script);
+            }
+        }
+        if output != script {
+            write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
+        }
+    }
+    assert!(changed.is_empty(), "these scripts have other results now:{changed}");
+}

@@ -1,0 +1,15 @@
+//! The integration tests of this crate. They form one binary, because each binary takes seconds to link.
+
+mod chunks;
+mod compressed;
+mod driven;
+mod faults;
+mod fixture;
+mod golden;
+mod inline_append;
+mod log;
+mod model;
+mod repair;
+mod repair_model;
+mod support;
+mod verify;

@@ -1,0 +1,166 @@
+//! The beginning of a connection: reads CONNECT, authenticates the client, takes over its session, and sends CONNACK.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_auth::{AuthError, ConnectionGuard};
+use aklight_common::limits::LINE_BYTES_MAX;
+use aklight_common::record::Record;
+use aklight_net::framed::{FrameReader, FrameWriter, LOGIN_TIMEOUT, millis};
+use aklight_store::{StoreError, StoreHandle, Will};
+use tokio::time::timeout;
+
+use super::packet::{Connect, Message, decode_connect};
+use super::properties::{
+    ASSIGNED_CLIENT_ID, AUTHENTICATION_METHOD, MAXIMUM_PACKET_SIZE, PropertyValue, RECEIVE_MAXIMUM,
+    SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
+};
+use super::publish::RECEIVE_MAX;
+use super::reason::{
+    BAD_AUTHENTICATION_METHOD, BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID,
+    NOT_AUTHORIZED, Reason, SERVER_UNAVAILABLE,
+};
+use super::reply::{ALIASES_MAX, ClientEncoder};
+use super::server::MqttServer;
+use super::session::Session;
+use super::session_owner::OwnedSession;
+use super::{headers, names};
+
+/// The maximum length of a packet after CONNECT, in bytes. It equals the limit for a record in every protocol.
+pub(super) const PACKET_BYTES_MAX: usize = LINE_BYTES_MAX;
+
+/// The maximum length of a client id in bytes.
+const CLIENT_ID_BYTES_MAX: usize = 512;
+
+/// A client that was accepted.
+pub(super) struct AcceptedClient {
+    pub(super) handle: StoreHandle,
+    pub(super) counted: ConnectionGuard,
+    pub(super) client_id: String,
+    pub(super) owner: OwnedSession,
+    pub(super) session: Session,
+    /// How long the client may be silent, or `None` if there is no limit.
+    pub(super) keep_alive_timeout: Option<Duration>,
+}
+
+/// Returns how long a session with this expiry interval is kept, in milliseconds.
+pub(super) fn session_ttl_ms(handle: &StoreHandle, expiry_seconds: u32) -> u64 {
+    let requested =
+        if expiry_seconds == u32::MAX { u64::MAX } else { u64::from(expiry_seconds) * 1000 };
+    requested.min(millis(handle.consumer_expiry()))
+}
+
+/// Accepts a client, and leaves its CONNACK in `output`.
+pub(super) async fn open(
+    server: &Arc<MqttServer>,
+    peer_ip: IpAddr,
+    input: &mut FrameReader,
+    output: &mut FrameWriter,
+) -> io::Result<(ClientEncoder, AcceptedClient)> {
+    let frame = timeout(LOGIN_TIMEOUT, input.next()).await.map_err(io::Error::other)??;
+    let not_mqtt =
+        || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
+    let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
+    let peer = ClientEncoder::new(is_v5, connect.as_ref().ok());
+    let accepted =
+        async { accept(server, peer_ip, &peer, connect?, input, &mut output.bytes).await };
+    match accepted.await {
+        Ok(accepted) => Ok((peer, accepted)),
+        Err(mut reason) => {
+            if reason.is_temporary() {
+                reason.code = SERVER_UNAVAILABLE;
+            }
+            peer.refuse(&mut output.bytes, &reason);
+            output.close().await?;
+            // A refused login needs no warning, because the audit log has already recorded it.
+            let is_login = matches!(reason.code, BAD_USER_NAME_OR_PASSWORD | NOT_AUTHORIZED);
+            let kind =
+                if is_login { io::ErrorKind::PermissionDenied } else { io::ErrorKind::InvalidData };
+            Err(io::Error::new(kind, reason))
+        }
+    }
+}
+
+async fn accept(
+    server: &Arc<MqttServer>,
+    peer_ip: IpAddr,
+    peer: &ClientEncoder,
+    connect: Connect<'_>,
+    input: &mut FrameReader,
+    out: &mut Vec<u8>,
+) -> Result<AcceptedClient, Reason> {
+    let Connect { clean_start, mut keep_alive, properties, .. } = connect;
+    if properties.has(AUTHENTICATION_METHOD) {
+        return Err(Reason::new(BAD_AUTHENTICATION_METHOD, "send a key as the password instead"));
+    }
+    let is_id_empty = connect.client_id.is_empty();
+    if connect.client_id.len() > CLIENT_ID_BYTES_MAX || is_id_empty && !clean_start && !peer.is_v5 {
+        let text = format!("a client id has 1 to {CLIENT_ID_BYTES_MAX} bytes");
+        return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
+    }
+    let login = connect.password.map(|password| (connect.user.unwrap_or_default(), password));
+    let (handle, counted) =
+        server.shared.authenticate(peer_ip, "connect with MQTT", login).await.map_err(
+            |auth_error| match auth_error {
+                AuthError::Unauthorized(text) if login.is_some() => {
+                    Reason::new(BAD_USER_NAME_OR_PASSWORD, text)
+                }
+                other => StoreError::from(other).into(),
+            },
+        )?;
+    input.set_authenticated(PACKET_BYTES_MAX);
+    let client_id = if is_id_empty {
+        format!("{:016x}", rand::random::<u64>())
+    } else {
+        connect.client_id.to_owned()
+    };
+    let will = connect.will.map(|will| build_will(&handle, &will)).transpose()?;
+    let is_persistent = !peer.is_v5 && !clean_start;
+    let expiry = if is_persistent {
+        u32::MAX
+    } else {
+        properties.number(SESSION_EXPIRY).unwrap_or_default()
+    };
+    let ttl_ms = session_ttl_ms(&handle, expiry);
+    let (owner, present) =
+        OwnedSession::acquire(server, &handle, (&client_id, clean_start), ttl_ms, will).await?;
+
+    let mut connack_properties = Vec::new();
+    let mut put_number =
+        |id, number| put_property(&mut connack_properties, id, PropertyValue::Number(number));
+    put_number(RECEIVE_MAXIMUM, RECEIVE_MAX as u32);
+    put_number(MAXIMUM_PACKET_SIZE, PACKET_BYTES_MAX as u32);
+    put_number(TOPIC_ALIAS_MAXIMUM, ALIASES_MAX);
+    if ttl_ms / 1000 < expiry.into() {
+        put_number(SESSION_EXPIRY, (ttl_ms / 1000) as u32);
+    }
+    if peer.is_v5 && server.keep_alive_max > 0 && !(1..=server.keep_alive_max).contains(&keep_alive)
+    {
+        keep_alive = server.keep_alive_max;
+        put_number(SERVER_KEEP_ALIVE, keep_alive.into());
+    }
+    if is_id_empty {
+        put_property(
+            &mut connack_properties,
+            ASSIGNED_CLIENT_ID,
+            PropertyValue::Bytes(client_id.as_bytes()),
+        );
+    }
+    peer.accept(out, present.is_some(), &connack_properties);
+    let mut session = present.unwrap_or_default();
+    if session.name == 0 {
+        session.name = rand::random();
+    }
+    let keep_alive_timeout =
+        (keep_alive > 0).then(|| Duration::from_millis(u64::from(keep_alive) * 1500));
+    Ok(AcceptedClient { handle, counted, client_id, owner, session, keep_alive_timeout })
+}
+
+fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {
+    let (topic, attributes) = (names::to_topic(will.topic)?, headers::from_message(will, None)?);
+    let record = Record { attributes: attributes.get(), ..Record::new(&topic, b"", will.payload) };
+    let delay_ms = u64::from(will.properties.number(WILL_DELAY).unwrap_or_default()) * 1000;
+    Ok(handle.will(&record, delay_ms)?)
+}

@@ -1,0 +1,500 @@
+//! Serves one MQTT connection, in a loop.
+//!
+//! ```text
+//! wait ─▶ take the packets that have arrived ─▶ store messages ─▶ shared subscriptions ─▶ deliver ─▶ save ─▶ wait
+//! ```
+//!
+//! Output is written only while the connection waits. So the client never sees a packet before the state that the
+//! packet depends on is saved.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_auth::ConnectionGuard;
+use aklight_net::framed::{ClientConnection, Frame, FrameReader, FrameWriter};
+use aklight_store::reading::SUBSCRIPTIONS_MAX;
+use aklight_store::{StoreError, StoreHandle, run_blocking};
+use futures_util::FutureExt as _;
+use futures_util::future::select_all;
+use tokio::task::{consume_budget, unconstrained, yield_now};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
+use super::delivery::Deliverer;
+use super::disconnect::{DisconnectReason, from_read_error};
+use super::names::{FilterKind, parse_filter};
+use super::packet::{self, Filters, PINGRESP, PUBREL, Packet, SUBACK, UNSUBACK};
+use super::publish::{PendingPublishes, Publisher};
+use super::reason::{
+    KEEP_ALIVE_TIMEOUT, NO_SUBSCRIPTION_EXISTED, QUOTA_EXCEEDED, Reason, SERVER_BUSY,
+    SERVER_SHUTTING_DOWN, SUCCESS,
+};
+use super::reply::ClientEncoder;
+use super::server::MqttServer;
+use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscription};
+use super::session_owner::OwnedSession;
+use super::shared_subscription::{Membership, Presence, SharedMember};
+
+/// No packet is read while the output buffer holds at least this many bytes. A single message of the largest size stays
+/// below this limit.
+const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
+
+/// How often a connection saves its changed session, and checks the other members of its shared subscriptions.
+const TICK: Duration = Duration::from_secs(1);
+
+/// How long one iteration of the connection's loop keeps reading packets if the account has a rate limit. The time is
+/// short, because the packets are acknowledged only when the iteration ends.
+const PACED_READ_TIME: Duration = Duration::from_millis(20);
+
+/// Before a connection ends, the socket is read at most this many times, in case the client has sent DISCONNECT.
+const LAST_READS: usize = 16;
+
+/// How long a client gets to read its last packets. A refused client gets longer, because it may have to read thousands
+/// of packets before the one that gives the reason.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT_REFUSED: Duration = Duration::from_secs(10);
+
+/// The maximum number of shared subscriptions of a client.
+const SHARED_MAX: usize = 64;
+
+struct MqttConnection {
+    server: Arc<MqttServer>,
+    handle: StoreHandle,
+    _counted: ConnectionGuard,
+    input: FrameReader,
+    output: FrameWriter,
+    peer: ClientEncoder,
+    owner: OwnedSession,
+    session: Session,
+    publishes: PendingPublishes,
+    deliverer: Deliverer,
+    member: SharedMember,
+    groups: Vec<Membership>,
+    /// How long the client may be silent, or `None` if there is no limit.
+    keep_alive_timeout: Option<Duration>,
+    /// The number of bytes at the start of `output` that may be sent even if saving the session fails.
+    safe_bytes: usize,
+    /// Whether a save has failed. The session in memory then has changes that the client has not seen.
+    is_unsaved: bool,
+}
+
+/// Serves one client.
+///
+/// # Errors
+/// When the client has left without DISCONNECT, was refused, or has broken the protocol.
+pub async fn serve_connection(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<()> {
+    let store = server.shared.store.clone();
+    // The futures that open and close the connection are boxed, so that they take no memory while it is idle.
+    let opening =
+        Box::pin(store.stopping().run_until_cancelled(MqttConnection::open(client, server)));
+    let Some(mut connection) = opening.await.transpose()? else { return Ok(()) };
+    let end = connection.run().await;
+    Box::pin(connection.disconnect(end)).await
+}
+
+impl MqttConnection {
+    async fn open(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<Box<Self>> {
+        let permit = client.permit.clone();
+        let (mut input, mut output) = server.shared.split(client, packet::frame_length);
+        let (peer, accepted) =
+            connect::open(&server, permit.peer_ip(), &mut input, &mut output).await?;
+        let AcceptedClient { handle, counted, client_id, owner, mut session, keep_alive_timeout } =
+            accepted;
+        permit.set_busy(true);
+        let state = owner.state().map_err(io::Error::other)?;
+        let (token, window) = (state.owner.map(|holder| holder.token), peer.window);
+        let member =
+            SharedMember { client_id, session: state.id, token, window, assigned: Vec::new() };
+        let deliverer = Deliverer::resume(&handle, &mut session, &peer, &mut output.bytes);
+        let group = |filter: &String| match parse_filter(filter) {
+            Ok((FilterKind::Shared, pattern)) => Some(Membership::new(&handle, filter, pattern)),
+            _ => None,
+        };
+        let groups = session.subscriptions.keys().filter_map(group).collect();
+        Ok(Box::new(Self {
+            server,
+            handle,
+            _counted: counted,
+            input,
+            output,
+            peer,
+            owner,
+            session,
+            publishes: PendingPublishes::default(),
+            deliverer,
+            member,
+            groups,
+            keep_alive_timeout,
+            safe_bytes: 0,
+            is_unsaved: false,
+        }))
+    }
+
+    async fn run(&mut self) -> DisconnectReason {
+        let (handle, replaced) = (self.handle.clone(), self.owner.lock.replaced());
+        let mut interrupted = pin!(async {
+            let stopping = handle.stopping();
+            tokio::select! {
+                () = replaced.cancelled() => Reason::taken_over(),
+                () = stopping.cancelled() => Reason::new(SERVER_SHUTTING_DOWN, "the broker is shutting down"),
+                auth_error = handle.principal().revoked() => StoreError::from(auth_error).into(),
+            }
+        });
+        let (mut last_seen, mut last_tick) = (Instant::now(), Instant::now());
+        loop {
+            let keep_alive_deadline = self.keep_alive_timeout.map(|silence| last_seen + silence);
+            let ticks =
+                self.session.has_changed && self.owner.ttl_ms > 0 || !self.groups.is_empty();
+            let wake_at =
+                keep_alive_deadline.into_iter().chain(ticks.then(|| last_tick + TICK)).min();
+            let waiting = self.output.bytes.len();
+            let is_due = self.groups.iter().any(|group| group.is_due)
+                || self.deliverer.can_deliver(&self.session, &self.peer, &self.output.bytes);
+            let has_groups = !self.groups.is_empty();
+            let groups = async {
+                select_all(self.groups.iter_mut().map(|group| Box::pin(group.changed()))).await.1
+            };
+            let mut frame = None;
+            tokio::select! {
+                read = self.input.next(), if waiting < OUTPUT_BYTES_MAX => match read {
+                    Ok(read) => frame = Some(read),
+                    Err(error) => return from_read_error(error),
+                },
+                sent = self.output.send(), if waiting > 0 => if let Err(error) = sent {
+                    return DisconnectReason::Network(error);
+                },
+                () = yield_now(), if is_due => {}
+                () = self.deliverer.subscriptions.changed() => {}
+                _ = groups, if has_groups => {}
+                () = self.owner.watch.changed() => if let Err(reason) = self.owner.state() {
+                    return DisconnectReason::ByServer(reason);
+                },
+                reason = &mut interrupted => return DisconnectReason::ByServer(reason),
+                () = sleep_until(wake_at.unwrap_or(last_seen)), if wake_at.is_some() => if wake_at == keep_alive_deadline {
+                    return DisconnectReason::ByServer(Reason::new(KEEP_ALIVE_TIMEOUT, "the client was silent for too long"));
+                },
+            }
+            let now = Instant::now();
+            if ticks && now >= last_tick + TICK {
+                last_tick = now;
+                self.session.must_save |= self.session.has_changed;
+                self.groups.iter_mut().for_each(|group| group.is_due = true);
+            }
+            let has_read = frame.is_some();
+            // The future of an iteration is boxed, so that it takes no memory while the connection is idle.
+            if let Err(end) = Box::pin(self.run_once(frame)).await {
+                return end;
+            }
+            // The time that the broker has spent on this iteration does not count towards the client's keep-alive
+            // timeout.
+            last_seen = if has_read { Instant::now() } else { last_seen + now.elapsed() };
+        }
+    }
+
+    async fn run_once(&mut self, frame: Option<Frame>) -> Result<(), DisconnectReason> {
+        self.safe_bytes = self.output.bytes.len();
+        if let Some(frame) = frame {
+            self.process_packets(frame).await?;
+        }
+        self.step_all().await?;
+        let Self { handle, session, peer, output, deliverer, .. } = self;
+        if deliverer.can_deliver(session, peer, &output.bytes) {
+            let count = if deliverer.may_search() {
+                let _permit = self.server.searches.acquire(handle.principal().name()).await;
+                run_blocking(|| deliverer.deliver(handle, session, peer, &mut output.bytes))?
+            } else {
+                deliverer.deliver(handle, session, peer, &mut output.bytes)?
+            };
+            self.server.shared.store.stats().records_pushed.inc_by(count);
+            self.collect_finished();
+        }
+        Ok(self.save().await?)
+    }
+
+    /// Processes a packet and the packets that arrived with it, and stores their messages.
+    async fn process_packets(&mut self, first: Frame) -> Result<(), DisconnectReason> {
+        let (mut next, mut result, mut is_caught_up) = (Some(first), Ok(()), false);
+        let deadline =
+            self.handle.principal().is_rate_limited().then(|| Instant::now() + PACED_READ_TIME);
+        let mut bytes = 0;
+        while let Some(frame) = next {
+            bytes += frame.bytes.len() as u64;
+            if deadline.is_some() {
+                self.handle.principal().throttle(1, frame.bytes.len() as u64).await;
+            }
+            result = self.process_packet(&frame.bytes, &mut is_caught_up).await;
+            let continues =
+                result.is_ok() && deadline.is_none_or(|deadline| Instant::now() < deadline);
+            next = continues.then(|| self.input.buffered()).flatten();
+        }
+        self.server.shared.store.stats().bytes_received.inc_by(bytes);
+        self.collect_finished();
+        let stored = self.store().await;
+        result.and(stored.map_err(DisconnectReason::from))
+    }
+
+    /// Processes one packet. `is_caught_up` is whether this broker has caught up with the log since the packet arrived.
+    /// It lets SUBSCRIBE packets that arrive together share one wait.
+    async fn process_packet(
+        &mut self,
+        frame: &[u8],
+        is_caught_up: &mut bool,
+    ) -> Result<(), DisconnectReason> {
+        let Self { handle, session, peer, output, deliverer, publishes, owner, .. } = self;
+        match packet::decode(frame, peer.is_v5)? {
+            Packet::Publish { id, message } => {
+                let (subscriptions, is_persistent) =
+                    (&deliverer.subscriptions, owner.ttl_ms > 0 || owner.is_resumed);
+                publishes.publish(
+                    Publisher { handle, session, subscriptions, is_v5: peer.is_v5, is_persistent },
+                    id,
+                    &message,
+                )?;
+            }
+            Packet::Ack { kind: PUBREL, id, .. } => publishes.release(session, id),
+            Packet::Ack { kind, id, reason } => {
+                deliverer.acknowledge(session, (peer, &mut output.bytes), (kind, id, reason))
+            }
+            Packet::Subscribe { id, subscription_id, filters } => {
+                // The broker first stores this client's pending messages and catches up with the log. The subscription
+                // must begin after those messages, and after every message that was acknowledged.
+                if !std::mem::replace(is_caught_up, true) || !publishes.is_empty() {
+                    self.store().await?;
+                    self.handle.strict_read_barrier().await?;
+                }
+                let mut results = Vec::new();
+                for (filter, options) in filters {
+                    results.push(self.subscribe(filter, options, subscription_id)?);
+                    consume_budget().await;
+                }
+                // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
+                // would miss the client's next message if it were created later.
+                self.step_all().await?;
+                self.peer.ack_filters(&mut self.output.bytes, SUBACK, id, &results);
+            }
+            Packet::Unsubscribe { id, filters } => self.unsubscribe(id, filters).await?,
+            Packet::Ping if !handle.has_quorum() => {
+                return Err(
+                    Reason::new(SERVER_BUSY, "this broker is cut off from its cluster").into()
+                );
+            }
+            Packet::Ping => output.bytes.extend_from_slice(&[PINGRESP, 0]),
+            Packet::Disconnect { expiry: Some(1..), .. } if owner.ttl_ms == 0 => {
+                return Err(Reason::protocol(
+                    "a session without an expiry interval cannot get one",
+                )
+                .into());
+            }
+            Packet::Disconnect { reason, expiry } => {
+                // The pending messages are stored first, while the session still has its old expiry interval.
+                let stored = self.store().await;
+                self.owner.ttl_ms = expiry
+                    .map_or(self.owner.ttl_ms, |it| connect::session_ttl_ms(&self.handle, it));
+                stored.unwrap_or_else(
+                    |error| tracing::debug!(%error, "a client's last messages may be lost"),
+                );
+                return Err(DisconnectReason::ByClient(reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the granted QoS, or why the filter is refused. The outer error ends the connection.
+    fn subscribe(
+        &mut self,
+        filter: &str,
+        options: u8,
+        id: Option<u32>,
+    ) -> Result<Result<u8, Reason>, Reason> {
+        let existing = self.session.subscriptions.get(filter);
+        let checked = parse_filter(filter).and_then(|(kind, pattern)| {
+            self.handle.authorize_read(std::slice::from_ref(&pattern))?;
+            let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX || kind == FilterKind::Shared && self.groups.len() >= SHARED_MAX;
+            if is_full && existing.is_none() {
+                let text = format!("a client has at most {SUBSCRIPTIONS_MAX} subscriptions, and {SHARED_MAX} shared ones");
+                return Err(Reason::new(QUOTA_EXCEEDED, text));
+            }
+            Ok((kind, pattern))
+        });
+        let (kind, pattern) = match checked {
+            Ok(checked) => checked,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let ends: Vec<_> = self.handle.ends().iter().map(|end| end.0).collect();
+        let start = existing.map_or_else(|| ends.clone(), |existing| existing.start.clone());
+        let (is_new, pending_retained) =
+            (existing.is_none(), existing.and_then(|existing| existing.pending_retained.clone()));
+        let mut subscription = Subscription { options, id, start, pending_retained };
+        if kind == FilterKind::Shared {
+            if subscription.is_no_local() {
+                return Err(Reason::protocol("a shared subscription cannot have No Local"));
+            }
+            // QoS 2 is lowered to 1, because a shared subscription may deliver a message again to another member.
+            subscription.options -= subscription.qos() / 2;
+            self.groups.extend(is_new.then(|| Membership::new(&self.handle, filter, pattern)));
+        } else {
+            if self.peer.is_bridge {
+                subscription.options |= Subscription::BRIDGE_OPTIONS;
+            }
+            if subscription.wants_retained(is_new) {
+                subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
+                self.deliverer.queue_retained(filter);
+            }
+            self.deliverer.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &[]);
+        }
+        let qos = subscription.qos();
+        self.session.subscriptions.insert(filter.to_owned(), Box::new(subscription));
+        self.session.must_save = true;
+        Ok(Ok(qos))
+    }
+
+    async fn unsubscribe(&mut self, id: u16, filters: Filters<'_>) -> Result<(), Reason> {
+        let mut results = Vec::new();
+        for (filter, _) in filters {
+            let existed = self.session.subscriptions.remove(filter).is_some();
+            self.session.must_save |= existed;
+            self.deliverer.remove_subscription(filter);
+            consume_budget().await;
+            if let Some(nth) = self.groups.iter().position(|group| group.filter == filter) {
+                self.collect_finished();
+                self.step(nth, Presence::Left).await?;
+                self.groups.swap_remove(nth);
+            } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
+                self.deliverer.subscriptions.remove((kind, &pattern));
+            }
+            results.push(Ok(if existed { SUCCESS } else { NO_SUBSCRIPTION_EXISTED }));
+        }
+        self.peer.ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
+        Ok(())
+    }
+
+    fn collect_finished(&mut self) {
+        for (filter, position) in self.deliverer.finished.drain(..) {
+            if let Some(group) = self.groups.iter_mut().find(|group| group.filter == filter) {
+                group.finished.push(position);
+                group.is_due = true;
+            }
+        }
+    }
+
+    async fn step_all(&mut self) -> Result<(), Reason> {
+        for nth in 0..self.groups.len() {
+            self.step(nth, Presence::Connected).await?;
+        }
+        Ok(())
+    }
+
+    /// Updates the group of the client's `nth` shared subscription. Records that the group assigns to this client are
+    /// queued for delivery.
+    async fn step(&mut self, nth: usize, presence: Presence) -> Result<(), Reason> {
+        let group = &mut self.groups[nth];
+        if group.is_due || presence != Presence::Connected {
+            let assigned = group
+                .step(
+                    (&self.server.shared, &self.handle),
+                    &self.member,
+                    presence,
+                    self.owner.ttl_ms,
+                )
+                .await?;
+            if let Some(subscription) = self.session.subscriptions.get(&group.filter) {
+                let delivery = |at| {
+                    Delivery::new(at, DeliverySource::Shared(group.filter.clone()))
+                        .with_subscription(subscription)
+                };
+                assigned.into_iter().for_each(|at| self.deliverer.assign(delivery(at)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn store(&mut self) -> Result<(), Reason> {
+        if !self.publishes.is_empty() {
+            self.save().await?;
+            let records = self.publishes.store(&self.peer, &mut self.output.bytes).await?;
+            self.server.shared.store.stats().records_stored.inc_by(records);
+        }
+        Ok(())
+    }
+
+    /// Saves the session if unsent packets depend on its changes. If saving fails, those packets are dropped.
+    async fn save(&mut self) -> Result<(), Reason> {
+        if self.is_unsaved {
+            return Err(Reason::taken_over());
+        }
+        if self.session.must_save {
+            self.update_positions();
+            self.owner.save(&mut self.session).await.inspect_err(|_| {
+                self.output.bytes.truncate(self.safe_bytes);
+                self.is_unsaved = true;
+            })?;
+        }
+        self.safe_bytes = self.output.bytes.len();
+        Ok(())
+    }
+
+    fn update_positions(&mut self) {
+        let partitions = self.server.shared.store.partitions();
+        self.deliverer.subscriptions.update_positions(&mut self.session, partitions);
+    }
+
+    async fn disconnect(mut self: Box<Self>, mut disconnect: DisconnectReason) -> io::Result<()> {
+        if !self.session.must_save {
+            self.safe_bytes = self.output.bytes.len();
+        }
+        // Packets that have already arrived are processed before the connection ends. One of them may be the client's
+        // DISCONNECT.
+        let mut reads = 0..LAST_READS;
+        while matches!(disconnect, DisconnectReason::Network(_) | DisconnectReason::ByServer(_)) {
+            let frame = self.input.buffered().or_else(|| {
+                reads.next()?;
+                unconstrained(self.input.next()).now_or_never()?.ok()
+            });
+            let Some(frame) = frame else { break };
+            disconnect = self.process_packets(frame).await.err().unwrap_or(disconnect);
+        }
+        let presence = if self.owner.ttl_ms > 0 { Presence::Away } else { Presence::Left };
+        for nth in 0..self.groups.len() {
+            // A failure is ignored, because the other members notice by themselves that this connection has ended.
+            let _ = self.step(nth, presence).await;
+        }
+        self.update_positions();
+        let Self {
+            handle,
+            mut input,
+            mut output,
+            peer,
+            owner,
+            session,
+            safe_bytes,
+            is_unsaved,
+            ..
+        } = *self;
+        let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
+        let released =
+            owner.release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will).await;
+        if session.must_save && !matches!(released, Ok(true)) {
+            output.bytes.truncate(safe_bytes);
+        }
+        if let DisconnectReason::ByServer(reason) | DisconnectReason::Refused(reason) = &disconnect
+        {
+            peer.disconnect(&mut output.bytes, reason);
+        }
+        let wait = if matches!(disconnect, DisconnectReason::Refused(_)) {
+            CLOSE_TIMEOUT_REFUSED
+        } else {
+            CLOSE_TIMEOUT
+        };
+        // Errors are ignored, because the last packets cannot reach a client that has left or does not read.
+        let _ = timeout(wait, async { output.close().await.and(input.discard().await) }).await;
+        match disconnect {
+            DisconnectReason::ByClient(_) | DisconnectReason::ByServer(_) => Ok(()),
+            DisconnectReason::Network(error) => Err(error),
+            DisconnectReason::Refused(reason) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+            }
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! MQTT 3.1, 3.1.1 and 5.0 over TCP, as the OASIS standards define them.
+//!
+//! ```text
+//! socket ─▶ packet ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
+//!                                 ├─ publish               PUBLISH into the store (`headers`, `names`)
+//!                                 ├─ subscriptions         which new records the client gets
+//!                                 ├─ delivery              PUBLISH to the client, what is in flight (`reply`)
+//!                                 └─ shared_subscription   `$share/` groups
+//! ```
+//!
+//! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
+//! can continue at any broker. One task serves a connection. `docs/mqtt.md` describes the server for users.
+// The futures of the store are nested more deeply than the default limit allows.
+#![recursion_limit = "256"]
+
+mod connect;
+mod connection;
+mod delivery;
+mod disconnect;
+mod headers;
+mod names;
+pub mod packet;
+mod properties;
+mod publish;
+mod reason;
+mod reply;
+mod server;
+mod session;
+mod session_owner;
+mod shared_subscription;
+mod subscriptions;
+
+use std::sync::Arc;
+
+use aklight_net::framed::Listener;
+pub use connection::serve_connection;
+pub use server::MqttServer;
+
+/// Accepts MQTT clients until the broker shuts down.
+pub async fn serve(listener: Listener, server: Arc<MqttServer>) {
+    let store = server.shared.store.clone();
+    listener.serve(store, "mqtt", move |link, _| serve_connection(link, server.clone())).await;
+}

@@ -1,0 +1,75 @@
+//! The state that all MQTT connections share.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use aklight_net::Limits;
+use aklight_net::account_semaphore::AccountSemaphore;
+use aklight_net::framed::SharedState;
+use aklight_store::Store;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// The number of searches for the retained or newest records of a wildcard that run at once. One account gets one.
+const SEARCHES_MAX: usize = 2;
+
+/// The state that all MQTT connections share.
+pub struct MqttServer {
+    pub(super) shared: SharedState,
+    /// The longest keep-alive that a client of MQTT 5 may use, in seconds, or 0 if there is no limit.
+    pub(super) keep_alive_max: u16,
+    pub(super) searches: AccountSemaphore,
+    /// The newest connection of each session on this broker.
+    connections: Mutex<HashMap<Arc<str>, Arc<TakeoverSignals>>>,
+}
+
+#[derive(Default)]
+struct TakeoverSignals {
+    replaced: CancellationToken,
+    ended: CancellationToken,
+}
+
+/// A connection's exclusive lock on a session on this broker. It is released when this value is dropped.
+pub(super) struct SessionLock {
+    server: Arc<MqttServer>,
+    key: Arc<str>,
+    signals: Arc<TakeoverSignals>,
+}
+
+impl MqttServer {
+    /// Creates the server. `keep_alive_max` is `--mqtt-max-keepalive`.
+    #[must_use]
+    pub fn new(store: Arc<Store>, limits: Limits, keep_alive_max: u16) -> Arc<Self> {
+        let shared = SharedState::new(store, limits);
+        let searches = AccountSemaphore::new(SEARCHES_MAX, 1);
+        Arc::new(Self { shared, keep_alive_max, searches, connections: Mutex::default() })
+    }
+
+    /// Ends the previous connection of a session on this broker, and waits until it has saved the session.
+    pub(super) async fn lock_session(self: &Arc<Self>, key: &Arc<str>) -> SessionLock {
+        let lock = SessionLock { server: self.clone(), key: key.clone(), signals: Arc::default() };
+        let previous = self.connections.lock().insert(key.clone(), lock.signals.clone());
+        if let Some(previous) = previous {
+            previous.replaced.cancel();
+            previous.ended.cancelled().await;
+        }
+        lock
+    }
+}
+
+impl SessionLock {
+    /// Returns a token that is cancelled when a newer connection wants the session.
+    pub(super) fn replaced(&self) -> CancellationToken {
+        self.signals.replaced.clone()
+    }
+}
+
+impl Drop for SessionLock {
+    fn drop(&mut self) {
+        let mut connections = self.server.connections.lock();
+        if connections.get(&self.key).is_some_and(|newest| Arc::ptr_eq(newest, &self.signals)) {
+            connections.remove(&self.key);
+        }
+        self.signals.ended.cancel();
+    }
+}

@@ -1,0 +1,281 @@
+//! Shared subscriptions (`$share/GROUP/FILTER`), whose members may be connected to any broker.
+//!
+//! A group is a saved state with one position in each partition. Whichever member sees new records assigns them
+//! round-robin to the members that are connected and have capacity. A record stays assigned until its member has
+//! acknowledged it. If that member's connection ends, the record goes to another one. So a group delivers at least
+//! once.
+
+use std::collections::{HashSet, VecDeque};
+
+use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_net::framed::SharedState;
+use aklight_store::reading::PatternWatch;
+use aklight_store::{ClientState, ClientStateHandle, ClientStateWatch, StoreHandle};
+use serde::{Deserialize, Serialize};
+
+use super::reason::{Reason, SERVER_BUSY};
+use super::session::Position;
+use super::session_owner::SESSION;
+
+/// The name under which the groups of shared subscriptions are saved in the cluster's metadata.
+const GROUP: &str = "mqtt-share";
+
+/// The maximum number of records that are assigned to one member.
+const ASSIGNED_MAX: usize = 128;
+
+/// The minimum time for which a group is kept after its last change, in milliseconds.
+const TTL_MS_MIN: u64 = 600_000;
+
+/// The maximum number of attempts to change a group that other brokers are changing too.
+const ATTEMPTS_MAX: usize = 32;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct SharedGroup {
+    /// For each partition, the first offset that was never assigned.
+    next: Vec<u64>,
+    /// The records that were assigned to members that are gone, and that must be assigned again.
+    returned: VecDeque<Position>,
+    members: Vec<SharedMember>,
+    /// The index of the member that gets the next record.
+    #[serde(rename = "turn")]
+    next_member: usize,
+}
+
+/// A member of a group: a client's session that has the shared subscription.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SharedMember {
+    pub(super) client_id: String,
+    /// The id of the saved session.
+    pub(super) session: u32,
+    /// Identifies the connection that owns the member's session. It is `None` while the client is disconnected.
+    pub(super) token: Option<u64>,
+    /// The number of messages that may be in flight to the client.
+    pub(super) window: usize,
+    pub(super) assigned: Vec<Position>,
+}
+
+/// The status that a member sets for itself when it updates its group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Connected,
+    Away,
+    Left,
+}
+
+impl SharedGroup {
+    /// Takes back the records of members whose connection has ended. Removes the members whose session has ended too.
+    fn check_members(&mut self, handle: &StoreHandle) {
+        let now_ms = handle.now_us() / 1000;
+        self.members.retain_mut(|member| {
+            let state = handle.account_state(SESSION, &member.client_id).get();
+            let state =
+                state.filter(|state| state.id == member.session && !state.has_expired(now_ms));
+            if member.token != state.as_ref().and_then(|state| Some(state.owner?.token)) {
+                member.token = None;
+                self.returned.extend(member.assigned.drain(..));
+            }
+            state.is_some()
+        });
+    }
+
+    /// Assigns a record to the next member that has capacity. Returns false if none has.
+    fn assign(&mut self, position: Position) -> bool {
+        let count = self.members.len();
+        let has_capacity = |member: &SharedMember| {
+            member.token.is_some() && member.assigned.len() < member.window.min(ASSIGNED_MAX)
+        };
+        let mut candidates = (0..count).map(|nth| (self.next_member + nth) % count);
+        let Some(nth) = candidates.find(|nth| has_capacity(&self.members[*nth])) else {
+            return false;
+        };
+        self.members[nth].assigned.push(position);
+        self.next_member = nth + 1;
+        true
+    }
+}
+
+/// One connection's membership in a group.
+pub(super) struct Membership {
+    pub(super) filter: String,
+    /// Whether [`Self::step`] may have something to do.
+    pub(super) is_due: bool,
+    /// The records whose delivery to the client is complete, but which the saved group still lists as assigned.
+    pub(super) finished: Vec<Position>,
+    pattern: Pattern,
+    stored: ClientStateHandle,
+    changes: ClientStateWatch,
+    records: PatternWatch,
+    /// The assigned records that were passed on for delivery.
+    dispatched: HashSet<Position>,
+    /// For each partition, the offset up to which the log was searched without finding a new record for the group.
+    searched: Vec<u64>,
+}
+
+impl Membership {
+    pub(super) fn new(handle: &StoreHandle, filter: &str, pattern: Pattern) -> Self {
+        let (stored, records) =
+            (handle.account_state(GROUP, filter), handle.watch(pattern.clone()));
+        let (changes, searched) = (stored.watch(), vec![0; handle.ends().len()]);
+        let (filter, finished, dispatched) = (filter.to_owned(), Vec::new(), HashSet::new());
+        Self {
+            filter,
+            is_due: true,
+            finished,
+            pattern,
+            stored,
+            changes,
+            records,
+            dispatched,
+            searched,
+        }
+    }
+
+    /// Waits until the group has changed, or the log has new records for it.
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            () = self.changes.changed() => {}
+            () = self.records.changed() => {}
+        }
+        self.is_due = true;
+    }
+
+    /// Updates the members of the shared subscription, and assigns records to them.
+    /// Returns the records that are newly assigned to this member.
+    pub(super) async fn step(
+        &mut self,
+        (shared, handle): (&SharedState, &StoreHandle),
+        own_member: &SharedMember,
+        presence: Presence,
+        ttl_ms: u64,
+    ) -> Result<Vec<Position>, Reason> {
+        let _guard = shared.lock_state(self.stored.key()).await;
+        for _ in 0..ATTEMPTS_MAX {
+            let old = self.stored.get();
+            let before: SharedGroup = old
+                .as_ref()
+                .and_then(|old| serde_json::from_str(&old.value).ok())
+                .unwrap_or_default();
+            let mut group = self.with_own_member(handle, before.clone(), own_member, presence);
+            self.distribute(handle, &mut group).await?;
+            let ttl_ms = old.as_ref().map_or(TTL_MS_MIN, |old| old.keep_ms).max(ttl_ms);
+            let is_old = |old: &ClientState| {
+                old.has_expired((handle.now_us() / 1000).saturating_add(ttl_ms / 2))
+            };
+            let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
+            if !is_same || old.as_deref().is_some_and(is_old) {
+                let value =
+                    serde_json::to_string(&group).ok().filter(|_| !group.members.is_empty());
+                let new = value.map(|value| ClientState {
+                    value,
+                    keep_ms: ttl_ms,
+                    ..ClientState::default()
+                });
+                if !self.stored.replace(old.as_deref(), new).await? {
+                    continue;
+                }
+            }
+            self.is_due = false;
+            self.finished.drain(..).for_each(|position| _ = self.dispatched.remove(&position));
+            let own =
+                group.members.iter().filter(|member| member.client_id == own_member.client_id);
+            let new: Vec<_> = own
+                .flat_map(|it| &it.assigned)
+                .copied()
+                .filter(|it| self.dispatched.insert(*it))
+                .collect();
+            let ends = handle.ends();
+            if new.iter().any(|(partition, offset)| *offset >= ends[*partition as usize].0) {
+                // This broker catches up with the log. A member at another broker has assigned records that the local
+                // replica does not have yet.
+                handle.strict_read_barrier().await?;
+            }
+            return Ok(new);
+        }
+        // All attempts have failed. That is not an error for a connected member, which tries again in its next
+        // iteration.
+        let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
+        (presence == Presence::Connected).then(Vec::new).ok_or_else(busy)
+    }
+
+    /// Returns `group` after removing this member's finished records and applying its `presence`.
+    fn with_own_member(
+        &self,
+        handle: &StoreHandle,
+        mut group: SharedGroup,
+        own_member: &SharedMember,
+        presence: Presence,
+    ) -> SharedGroup {
+        for member in group.members.iter_mut().filter(|member| member.token == own_member.token) {
+            member.assigned.retain(|position| !self.finished.contains(position));
+        }
+        group.check_members(handle);
+        if group.members.is_empty() {
+            group = SharedGroup {
+                next: handle.ends().iter().map(|end| end.0).collect(),
+                ..SharedGroup::default()
+            };
+        }
+        // A connection that has lost its session must not disturb the one that has it now.
+        let holder = handle
+            .account_state(SESSION, &own_member.client_id)
+            .get()
+            .and_then(|state| state.owner);
+        if holder.map(|holder| holder.token) != own_member.token {
+            return group;
+        }
+        match (
+            group.members.iter().position(|member| member.client_id == own_member.client_id),
+            presence,
+        ) {
+            (None, Presence::Connected) => group.members.push(own_member.clone()),
+            (None, _) => {}
+            (Some(nth), Presence::Connected) => {
+                (group.members[nth].token, group.members[nth].window) =
+                    (own_member.token, own_member.window)
+            }
+            (Some(nth), Presence::Away) => {
+                group.members[nth].token = None;
+                group.returned.extend(group.members[nth].assigned.drain(..));
+            }
+            (Some(nth), Presence::Left) => {
+                group.returned.extend(group.members.remove(nth).assigned)
+            }
+        }
+        group
+    }
+
+    /// Assigns returned records, and then new ones, while members have capacity.
+    async fn distribute(
+        &mut self,
+        handle: &StoreHandle,
+        group: &mut SharedGroup,
+    ) -> Result<(), Reason> {
+        // If the account has lost permission to read, the group pauses. The client's other subscriptions continue.
+        if !handle.may_read_any(&self.pattern) {
+            return Ok(());
+        }
+        while let Some(position) = group.returned.front().copied() {
+            if !group.assign(position) {
+                return Ok(());
+            }
+            group.returned.pop_front();
+        }
+        let (filter, count) = (handle.filter(&self.pattern)?, self.searched.len());
+        // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others.
+        let first = rand::random_range(0..count);
+        for nth in (0..count).map(|nth| (first + nth) % count) {
+            let (from, mut is_found) = (Offset(group.next[nth].max(self.searched[nth])), false);
+            let reading =
+                handle.read_from((PartitionId(nth as u32), from), &filter, |offset, _| {
+                    is_found = true;
+                    group.assign((nth as u32, offset.0))
+                });
+            let reached = reading.await?.0;
+            group.next[nth] = reached;
+            if !is_found {
+                self.searched[nth] = reached;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,38 @@
+//! The records through which `aklight sql`, `aklight job` and the program `aklight-jobs` talk to each other.
+//!
+//! | topic | payload | written by |
+//! |---|---|---|
+//! | [`COMMANDS`] | [`JobCommand`]: run, stop or retry a job | clients |
+//! | `jobs/status/NAME`; `jobs/status` for queries | [`Status`] | the server |
+//! | `jobs/commits/ID`; `jobs/commits` for queries | [`Commit`]: the accepted result of each run | the server |
+//! | [`STAGED`] | the output of attempts, in chunks | the server |
+//! | [`SERVER`] | [`Lease`]: the active server and its workers | the server |
+//! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs`; brokers renew it |
+//!
+//! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
+//! ordered. A query is a job without a name. All queries share their topics, so that a query creates no new topic.
+//!
+//! [`Journal`] reads and writes these records. `docs/jobs.md` describes them for users.
+
+mod job;
+mod reports;
+
+pub use job::{Format, Job, Target, Work, check_name};
+pub use reports::{
+    Commit, DeadLetter, JobAction, JobCommand, JobState, Lease, Stage, Status, Worker, unretried,
+};
+
+/// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.
+pub const KEY: &[u8] = b"jobs";
+/// The topic of commands to run, stop or retry a job, which clients send to the jobs server.
+pub const COMMANDS: &str = "jobs/orders";
+/// The status topic of queries. The status topics of named jobs are below it.
+pub const STATUS: &str = "jobs/status";
+/// The commit topic of queries. The commit topics of named jobs are below it.
+pub const COMMITS: &str = "jobs/commits";
+/// The topic of staged output: the output of runs, stored before it is committed.
+pub const STAGED: &str = "jobs/staged";
+/// The topic of the lease, the record with which a jobs server declares that it is the active one.
+pub const SERVER: &str = "jobs/server";
+/// The definition of each table is stored in a topic below this one: `jobs/tables/NAME`.
+pub const TABLES: &str = "jobs/tables";

@@ -1,0 +1,10 @@
+//! What brokers and clients exchange: the codec of the line protocol ([`wire`]), and the JSON records of jobs and
+//! workers. This crate does no I/O.
+
+pub mod jobs;
+pub mod wire;
+pub mod worker;
+
+/// The default HTTP port is the client port plus this number. For example, client port 7000 gives 7070, and
+/// 7001 gives 7071. So brokers on one host use different HTTP ports.
+pub const HTTP_PORT_OFFSET: u16 = 70;

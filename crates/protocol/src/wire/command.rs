@@ -1,0 +1,500 @@
+//! The commands that a client sends, one per line.
+//!
+//! This file decodes them, `queues` decodes the commands for workers, and `encode` writes all of them.
+
+mod encode;
+mod queues;
+
+use std::borrow::Cow;
+
+use aklight_common::limits::{CLIENT_ID_BYTES_MAX, FETCH_RECORDS_DEFAULT};
+use aklight_common::pattern::check_pattern;
+use aklight_common::queue::Receipt;
+use aklight_common::record::RecordAttributesBuf;
+use aklight_common::topic::check_topic;
+use aklight_common::{Offset, PartitionId};
+
+use super::error::{ErrorCode, WireError};
+use super::escape::unescape;
+use super::field::{field_count_error, number, printable, split_exact, split_with_rest};
+use super::headers::{self, NULL};
+
+/// How the records of a producer are acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProducerMode {
+    /// One `ACK` for each record, with its offset.
+    PerRecord,
+    /// The broker sends `ACKS|n` to acknowledge the next n records at once, for producers that do not need offsets.
+    Cumulative,
+}
+
+/// The parts of a record other than its topic, key and payload.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ProduceOptions {
+    /// The producer's sequence number for the record, as in PRODUCE_ONCE.
+    pub sequence: Option<u64>,
+    /// The headers, and whether the key or the payload is null.
+    pub attributes: RecordAttributesBuf,
+}
+
+/// A command. [`Command::decode`] checks everything that does not depend on the broker's state, such as the form of
+/// topics and patterns, and unescapes keys and payloads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command<'a> {
+    /// Authenticates the client.
+    Auth {
+        /// A JWT or an API token.
+        token: &'a [u8],
+    },
+    /// Registers the producer of this connection.
+    RegisterProducer {
+        /// The producer's id.
+        id: &'a str,
+        /// How the broker acknowledges the records of this producer.
+        mode: ProducerMode,
+    },
+    /// Registers the consumer of this connection.
+    RegisterConsumer {
+        /// The consumer's id.
+        id: &'a str,
+        /// Whether the broker stores the consumer's offsets.
+        persistent: bool,
+    },
+    /// Deletes the stored offsets of a persistent consumer that will not connect again.
+    ForgetConsumer {
+        /// The consumer's id.
+        id: &'a str,
+    },
+    /// Appends a record.
+    Produce {
+        /// The topic of the record.
+        topic: &'a str,
+        /// The key, which decides the partition; may be empty.
+        key: Cow<'a, [u8]>,
+        /// The payload.
+        payload: Cow<'a, [u8]>,
+    },
+    /// Appends a record, unless a record of this producer with the same sequence number was appended before.
+    ProduceOnce {
+        /// The producer's own number for the record, from 1.
+        sequence: u64,
+        /// The topic of the record.
+        topic: &'a str,
+        /// The key, which decides the partition; may be empty.
+        key: Cow<'a, [u8]>,
+        /// The payload.
+        payload: Cow<'a, [u8]>,
+    },
+    /// Appends a record that has headers, a null key or a null payload.
+    ProduceWith {
+        /// The record's headers, its optional sequence number, and whether its key or its payload is null.
+        options: Box<ProduceOptions>,
+        /// The topic of the record.
+        topic: &'a str,
+        /// The key, which decides the partition; empty if the key is null.
+        key: Cow<'a, [u8]>,
+        /// The payload; empty if it is null.
+        payload: Cow<'a, [u8]>,
+    },
+    /// Makes the broker include the headers when it sends records, and to indicate whether a key or
+    /// payload is null.
+    Headers,
+    /// Requests matching records as they arrive.
+    Subscribe {
+        /// The pattern of the topics.
+        pattern: &'a str,
+    },
+    /// Ends a subscription.
+    Unsubscribe {
+        /// The pattern of the subscription.
+        pattern: &'a str,
+    },
+    /// Requests stored records.
+    Fetch {
+        /// The pattern of the topics.
+        pattern: &'a str,
+        /// The first offset to return, in each partition that is read.
+        offset: Offset,
+        /// The partition to read; `None` for all.
+        partition: Option<PartitionId>,
+        /// The maximum number of records.
+        max: u64,
+        /// How long to wait for the first record, in milliseconds.
+        wait_ms: u64,
+    },
+    /// Acknowledges that this consumer has processed a partition up to and including an offset.
+    Ack {
+        /// The topic of the record at `offset`.
+        topic: &'a str,
+        /// The offset of the last processed record.
+        offset: Offset,
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// Requests the newest record of each matching topic.
+    Last {
+        /// The pattern of the topics.
+        pattern: &'a str,
+    },
+    /// Requests the list of topics.
+    Topics {
+        /// The pattern of the topics.
+        pattern: &'a str,
+    },
+    /// Requests messages of a queue.
+    Receive {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The maximum number of messages.
+        max: u32,
+        /// How long to wait for the first message, in milliseconds.
+        wait_ms: u32,
+        /// The visibility timeout in milliseconds; `None` for that of the queue.
+        visibility_timeout_ms: Option<u32>,
+    },
+    /// Reports that messages were processed, so that they leave their queue.
+    Done {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipts, at least one.
+        receipts: Vec<Receipt>,
+    },
+    /// Ends an attempt as failed, so that the message is redelivered.
+    Return {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipt of the attempt.
+        receipt: Receipt,
+        /// The milliseconds before the next attempt.
+        delay_ms: u32,
+        /// Why the attempt failed.
+        reason: Cow<'a, [u8]>,
+    },
+    /// Sets the visibility timeout of an in-flight message.
+    Hold {
+        /// The name of the queue.
+        queue: &'a str,
+        /// The receipt of the attempt.
+        receipt: Receipt,
+        /// The new timeout, in milliseconds from now.
+        visibility_timeout_ms: u32,
+    },
+    /// Requests brokers, partitions and leaders.
+    Cluster,
+    /// Requests a reply after all earlier commands are done.
+    Ping {
+        /// The text that the reply repeats.
+        token: &'a [u8],
+    },
+    /// Requests the broker's time.
+    Time,
+    /// Requests, for each partition, the offset of the first record that was written at or after a given time.
+    Since {
+        /// The time in Unix milliseconds, by the broker's clock.
+        ms: u64,
+    },
+    /// Closes the connection.
+    Quit,
+}
+
+impl<'a> Command<'a> {
+    /// Reads a line (without its newline).
+    ///
+    /// # Errors
+    /// The code and the text of the error reply.
+    #[inline]
+    pub fn decode(line: &'a [u8]) -> Result<Self, WireError> {
+        // Most lines are PRODUCE commands.
+        if let Some(rest) = line.strip_prefix(b"PRODUCE|") {
+            let [topic, key, payload] = split_with_rest(Some(rest), PRODUCE_SYNTAX)?;
+            let (topic, key, payload) = record_fields(topic, key, payload)?;
+            return Ok(Self::Produce { topic, key, payload });
+        }
+        Self::decode_other(line)
+    }
+
+    fn decode_other(line: &'a [u8]) -> Result<Self, WireError> {
+        let name_end = memchr::memchr(b'|', line).unwrap_or(line.len());
+        let (name, rest) = line.split_at(name_end);
+        let rest = rest.get(1..);
+        match name {
+            b"PRODUCE" => Err(field_count_error(PRODUCE_SYNTAX)),
+            b"PRODUCE_ONCE" => {
+                let [sequence, topic, key, payload] =
+                    split_with_rest(rest, "PRODUCE_ONCE|sequence|topic|key|payload")?;
+                let sequence = sequence_field(sequence)?;
+                let (topic, key, payload) = record_fields(topic, key, payload)?;
+                Ok(Self::ProduceOnce { sequence, topic, key, payload })
+            }
+            b"PRODUCE_WITH" => {
+                let fields = split_with_rest(rest, "PRODUCE_WITH|headers|topic|key|payload")?;
+                produce_with(None, fields)
+            }
+            b"PRODUCE_ONCE_WITH" => {
+                const SYNTAX: &str = "PRODUCE_ONCE_WITH|sequence|headers|topic|key|payload";
+                let [sequence, fields @ ..] = split_with_rest::<5>(rest, SYNTAX)?;
+                produce_with(Some(sequence_field(sequence)?), fields)
+            }
+            b"HEADERS" => split_exact(rest, "HEADERS").map(|[]| Self::Headers),
+            b"ACK" => {
+                let [topic, offset, partition] = split_exact(rest, "ACK|topic|offset|partition")?;
+                Ok(Self::Ack {
+                    topic: topic_field(topic)?,
+                    offset: Offset(number(offset, "an offset")?),
+                    partition: partition_number(partition)?,
+                })
+            }
+            b"FETCH" => decode_fetch(rest),
+            b"RECEIVE" => queues::decode_receive(rest),
+            b"DONE" => queues::decode_done(rest),
+            b"RETURN" => queues::decode_return(rest),
+            b"HOLD" => queues::decode_hold(rest),
+            b"SUBSCRIBE" => {
+                let [pattern] = split_exact(rest, "SUBSCRIBE|pattern")?;
+                Ok(Self::Subscribe { pattern: pattern_field(pattern)? })
+            }
+            b"UNSUBSCRIBE" => {
+                let [pattern] = split_exact(rest, "UNSUBSCRIBE|pattern")?;
+                Ok(Self::Unsubscribe { pattern: pattern_field(pattern)? })
+            }
+            b"LAST" => {
+                let [pattern] = split_exact(rest, "LAST|pattern")?;
+                Ok(Self::Last { pattern: pattern_field(pattern)? })
+            }
+            b"TOPICS" => {
+                let [pattern] = split_exact(rest, "TOPICS|pattern")?;
+                Ok(Self::Topics { pattern: pattern_field(pattern)? })
+            }
+            b"CLUSTER" => split_exact(rest, "CLUSTER").map(|[]| Self::Cluster),
+            b"PING" => split_exact(rest, "PING|token").map(|[token]| Self::Ping { token }),
+            b"TIME" => split_exact(rest, "TIME").map(|[]| Self::Time),
+            b"SINCE" => {
+                let [ms] = split_exact(rest, "SINCE|ms")?;
+                Ok(Self::Since { ms: number(ms, "a time in Unix milliseconds")? })
+            }
+            b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
+            b"AUTH" => split_exact(rest, "AUTH|token").map(|[token]| Self::Auth { token }),
+            b"REGISTER_PRODUCER" => decode_register_producer(rest),
+            b"REGISTER_CONSUMER" => decode_register_consumer(rest),
+            b"FORGET_CONSUMER" => {
+                let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
+                Ok(Self::ForgetConsumer { id: client_id(id)? })
+            }
+            _ => Err(ErrorCode::BadCommand.with_message(&format!(
+                "no command is called '{}': commands are upper case, as in PING|token",
+                printable(name)
+            ))),
+        }
+    }
+}
+
+fn sequence_field(field: &[u8]) -> Result<u64, WireError> {
+    match number(field, "a sequence")? {
+        0 => Err(ErrorCode::BadSequence.with_message("sequences are counted from 1")),
+        sequence => Ok(sequence),
+    }
+}
+
+fn produce_with<'a>(
+    sequence: Option<u64>,
+    [headers, topic, key, payload]: [&'a [u8]; 4],
+) -> Result<Command<'a>, WireError> {
+    let mut attributes = headers::read(headers)?;
+    let (null_key, null_payload) = (key == NULL, payload == NULL);
+    attributes.set_nulls(null_key, null_payload);
+    let (key, payload) =
+        (if null_key { b"" } else { key }, if null_payload { b"" } else { payload });
+    let (topic, key, payload) = record_fields(topic, key, payload)?;
+    Ok(Command::ProduceWith {
+        options: Box::new(ProduceOptions { sequence, attributes }),
+        topic,
+        key,
+        payload,
+    })
+}
+
+fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    const SYNTAX: &str = "REGISTER_PRODUCER|id or REGISTER_PRODUCER|id|cumulative";
+    if let Ok([id]) = split_exact(rest, SYNTAX) {
+        return Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::PerRecord });
+    }
+    let [id, mode] = split_exact(rest, SYNTAX)?;
+    if mode != b"cumulative" {
+        return Err(ErrorCode::BadCommand.with_message(&format!("the command is {SYNTAX}")));
+    }
+    Ok(Command::RegisterProducer { id: client_id(id)?, mode: ProducerMode::Cumulative })
+}
+
+fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    let [id, persistent] = split_exact(rest, "REGISTER_CONSUMER|id|persistent")?;
+    let persistent = match persistent {
+        b"1" | b"true" | b"persistent" => true,
+        b"0" | b"false" => false,
+        _ => {
+            let text = "persistent must be 1, true or persistent, or else 0 or false";
+            return Err(ErrorCode::BadCommand.with_message(text));
+        }
+    };
+    Ok(Command::RegisterConsumer { id: client_id(id)?, persistent })
+}
+
+fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
+    const SYNTAX: &str = "FETCH|pattern|offset or FETCH|pattern|offset|partition|max|wait_ms";
+    if let Ok([pattern, offset]) = split_exact(rest, SYNTAX) {
+        return Ok(Command::Fetch {
+            pattern: pattern_field(pattern)?,
+            offset: Offset(number(offset, "an offset")?),
+            partition: None,
+            max: FETCH_RECORDS_DEFAULT,
+            wait_ms: 0,
+        });
+    }
+    let [pattern, offset, partition, max, wait_ms] = split_exact(rest, SYNTAX)?;
+    Ok(Command::Fetch {
+        pattern: pattern_field(pattern)?,
+        offset: Offset(number(offset, "an offset")?),
+        partition: if partition == b"*" { None } else { Some(partition_number(partition)?) },
+        max: number(max, "a number of records")?,
+        wait_ms: number(wait_ms, "a wait in milliseconds")?,
+    })
+}
+
+const PRODUCE_SYNTAX: &str = "PRODUCE|topic|key|payload";
+
+type RecordFields<'a> = (&'a str, Cow<'a, [u8]>, Cow<'a, [u8]>);
+
+#[inline]
+fn record_fields<'a>(
+    topic: &'a [u8],
+    key: &'a [u8],
+    payload: &'a [u8],
+) -> Result<RecordFields<'a>, WireError> {
+    Ok((
+        topic_field(topic)?,
+        unescape(key).map_err(|_| bad_escape("key"))?,
+        unescape(payload).map_err(|_| bad_escape("payload"))?,
+    ))
+}
+
+#[cold]
+fn bad_escape(field: &str) -> WireError {
+    ErrorCode::BadEscape.with_message(&format!("in the {field}: a backslash must be followed by \\, n, r or p; write \\\\ for a backslash itself"))
+}
+
+#[inline]
+fn topic_field(field: &[u8]) -> Result<&str, WireError> {
+    check_topic(field).map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))
+}
+
+fn pattern_field(field: &[u8]) -> Result<&str, WireError> {
+    check_pattern(field).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
+}
+
+fn partition_number(field: &[u8]) -> Result<PartitionId, WireError> {
+    let partition = number(field, "a partition")?;
+    u32::try_from(partition).map(PartitionId).map_err(|_| {
+        ErrorCode::BadNumber.with_message(&format!("there is no partition {partition}"))
+    })
+}
+
+fn client_id(field: &[u8]) -> Result<&str, WireError> {
+    check_client_id(field).map_err(|reason| ErrorCode::BadCommand.with_message(&reason))
+}
+
+/// Checks the id of a producer or consumer: one level of a topic, of at most 128 bytes.
+///
+/// # Errors
+/// The rule that an id must follow.
+pub fn check_client_id(id: &[u8]) -> Result<&str, String> {
+    let rule = || {
+        format!(
+            "an id must be one topic level of 1 to {CLIENT_ID_BYTES_MAX} bytes, without '/', '+', '#', '|' and control characters"
+        )
+    };
+    if id.len() > CLIENT_ID_BYTES_MAX || id.contains(&b'/') {
+        return Err(rule());
+    }
+    check_topic(id).map_err(|_| rule())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_rejected(line: &str, code: ErrorCode) {
+        match Command::decode(line.as_bytes()) {
+            Err(error) => assert_eq!(error.code, code, "{line}: {error}"),
+            Ok(command) => panic!("{line} was read as {command:?}"),
+        }
+    }
+
+    #[test]
+    fn wrong_syntax_is_bad_command() {
+        for line in [
+            "PRODUCE",
+            "PRODUCE|t",
+            "PRODUCE|t|k",
+            "produce|t|k|p",
+            "NOPE",
+            "",
+            "FETCH|#",
+            "FETCH|#|0|0",
+            "FETCH|#|0|0|1",
+            "FETCH|#|0|0|1|0|x",
+            "QUIT|x",
+            "PING",
+            "PING|a|b",
+            "REGISTER_PRODUCER",
+            "REGISTER_PRODUCER|p|other",
+            "REGISTER_PRODUCER|a/b",
+            "REGISTER_PRODUCER|",
+            "REGISTER_CONSUMER|c",
+            "FORGET_CONSUMER",
+            "FORGET_CONSUMER|a/b",
+            "REGISTER_CONSUMER|c|maybe",
+            "CLUSTER|",
+            "ACK|t|1",
+            "PRODUCE_ONCE|1|t|k",
+            "RECEIVE",
+            "RECEIVE|q|1|0|0|0",
+            "DONE|q",
+            "RETURN|q",
+            "HOLD|q|1.1",
+        ] {
+            assert_rejected(line, ErrorCode::BadCommand);
+        }
+    }
+
+    #[test]
+    fn each_field_has_its_own_error() {
+        assert_rejected("PRODUCE|a//b|k|p", ErrorCode::BadTopic);
+        assert_rejected("PRODUCE|a/+|k|p", ErrorCode::BadTopic);
+        assert_rejected("PRODUCE|t|k\\x|p", ErrorCode::BadEscape);
+        assert_rejected("PRODUCE|t|k|p\\", ErrorCode::BadEscape);
+        assert_rejected("SUBSCRIBE|a/#/b", ErrorCode::BadPattern);
+        assert_rejected("FETCH|#|x", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|-1", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|+1", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|99999999999999999999", ErrorCode::BadNumber);
+        assert_rejected("FETCH|#|0|99999999999|1|0", ErrorCode::BadNumber);
+        assert_rejected("PRODUCE_ONCE|one|t|k|p", ErrorCode::BadNumber);
+        assert_rejected("PRODUCE_ONCE|0|t|k|p", ErrorCode::BadSequence);
+        assert_rejected("RECEIVE|a/b", ErrorCode::BadTopic);
+        assert_rejected("RECEIVE|q|0", ErrorCode::BadNumber);
+        assert_rejected("RECEIVE|q|1|300001", ErrorCode::BadNumber);
+        assert_rejected("DONE|q|1.1,", ErrorCode::BadNumber);
+        assert_rejected(&format!("DONE|q|{}1.1", "1.1,".repeat(10_000)), ErrorCode::TooLarge);
+        assert_rejected("RETURN|q|1.1|0|\\x", ErrorCode::BadEscape);
+    }
+
+    #[test]
+    fn a_raw_pipe_in_the_payload_is_taken_and_written_escaped() {
+        let command = Command::decode(b"PRODUCE|t||a|b|c").expect("decodes");
+        let Command::Produce { ref payload, .. } = command else { panic!("{command:?}") };
+        assert_eq!(&**payload, b"a|b|c");
+        let mut line = Vec::new();
+        command.encode(&mut line);
+        assert_eq!(line, b"PRODUCE|t||a\\pb\\pc\n");
+    }
+}

@@ -1,0 +1,35 @@
+//! The brokers as one cluster: how they find each other, exchange messages and repair each other's logs.
+//!
+//! ```text
+//! peer messages ─▶ rpc_handler ─┬▶ Raft groups, and partitions (records that other brokers forward)
+//!                               ├▶ handshake   cluster information for a broker that wants to join
+//!                               ├▶ heartbeat   the status of this broker; also polls that of the others
+//!                               └▶ faults      fault injection
+//! broker startup ─▶ bootstrap   forms a new cluster from `--peers`, or joins an existing one
+//! corrupt log    ─▶ repair      fetches lost entries from other brokers
+//! ```
+//!
+//! The metadata holds the list of brokers. [`crate::control`] changes that list, and then changes the members of the
+//! Raft groups to match it.
+//!
+//! This module does not authenticate brokers. It accepts a message that contains the cluster's id and names a member as
+//! its sender. Brokers that have a secret authenticate each other with mutual TLS. Without a secret, anyone who can
+//! read the messages can forge them, so the port must be on a private network.
+
+mod bootstrap;
+mod faults;
+mod handshake;
+mod heartbeat;
+mod messages;
+mod repair;
+mod rpc_handler;
+
+pub use bootstrap::{JoinError, join, random_id};
+pub use faults::{Fault, FaultInjector, FaultyTransport, SLOW_MS_MAX};
+pub use handshake::{fetch_initial_members, is_removal_confirmed};
+pub(crate) use heartbeat::latest_leader_status;
+pub use heartbeat::{BrokerStatus, FailureDetector, GroupStatus};
+pub use messages::short_name;
+pub(crate) use messages::{TransferLeaderRequest, from_json, to_json};
+pub use repair::ReplicaRepair;
+pub use rpc_handler::{PeerRpcHandler, SharedPeerRpcHandler, faults_disabled_message};

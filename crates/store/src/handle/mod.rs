@@ -1,0 +1,306 @@
+//! The interface to a store: all operations that a protocol server may request on behalf of a client.
+//!
+//! ```text
+//! server ─▶ store.handle(principal) ─┬─ writer, write      records in
+//!                                    ├─ read               records out: live, latest, scans, by time
+//!                                    ├─ offsets            a topic as a log of its own; retained records
+//!                                    ├─ client_state       sessions and groups of Kafka and MQTT clients
+//!                                    ├─ series             topics by name, for metrics with labels
+//!                                    ├─ consumers          registered consumers, and their positions
+//!                                    ├─ queue, queues      work queues
+//!                                    ├─ topics             created and deleted topics
+//!                                    ├─ accounts           users, keys and sessions
+//!                                    └─ cluster            the brokers
+//! ```
+//!
+//! Every request of a client passes through this module, so authorization happens here. A server gets a [`Principal`]
+//! from [`Store::authenticate`]. Permissions are checked only at the broker that the client is connected to. Brokers
+//! trust each other, because each of them has the secret from which every key is derived.
+
+mod accounts;
+mod client_state;
+mod consumers;
+mod offsets;
+mod queues;
+mod read;
+mod series;
+mod topics;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use aklight_auth::{Acl, Permission, Principal};
+use aklight_common::record::Record;
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
+pub use consumers::{Consumer, ConsumerView};
+pub use offsets::OffsetRange;
+pub use queues::{OutgoingMessage, QueueHandle};
+pub use read::TimeRangeReader;
+use tokio_util::sync::CancellationToken;
+pub use topics::StartPosition;
+
+use crate::control::{
+    self, AlertingCheck, ClusterChange, ClusterView, PartitionView, ReadinessFailure,
+};
+use crate::error::StoreError;
+use crate::partition::AppendOutcome;
+use crate::read::latest;
+use crate::store::Store;
+use crate::writer::{self, BatchWriter};
+
+/// The handle through which one client's requests reach a store.
+#[derive(Clone)]
+pub struct StoreHandle {
+    store: Arc<Store>,
+    principal: Principal,
+}
+
+impl Store {
+    /// Returns the reasons why this broker is not ready. The list is empty if it is.
+    pub async fn readiness_failures(
+        self: &Arc<Self>,
+        alerting: AlertingCheck,
+    ) -> Vec<ReadinessFailure> {
+        control::readiness_failures(self, alerting).await
+    }
+
+    /// Returns the handle through which a client's requests reach this store.
+    #[must_use]
+    pub fn handle(self: &Arc<Self>, principal: Principal) -> StoreHandle {
+        StoreHandle { store: self.clone(), principal }
+    }
+}
+
+impl StoreHandle {
+    /// Returns the client on whose behalf the requests are made.
+    #[must_use]
+    pub const fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    /// Checks that the principal may send numbered records under the producer id `id`. A [`BatchWriter`] checks this
+    /// too. A protocol server calls this function to refuse a client before the client sends records.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission.
+    pub fn register_producer(&self, id: &str) -> Result<(), StoreError> {
+        writer::authorize_producer(&self.principal, id)
+    }
+
+    /// Returns the producer id `CALLER:name`. The principal needs no special permission to use an id with its own
+    /// prefix. `name` must be a valid id of at most 60 bytes.
+    #[must_use]
+    pub fn scoped_producer_id(&self, name: std::fmt::Arguments<'_>) -> String {
+        format!("{}:{name}", self.principal.name())
+    }
+
+    /// Returns the highest sequence number of a producer in the local replica of a partition, or 0 if it has none.
+    /// Returns `None` if the partition may have evicted the producer. The producer may then begin with any number.
+    #[must_use]
+    pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
+        self.store
+            .partitions
+            .get(partition)
+            .map_or(Some(0), |replica| replica.highest_sequence(producer))
+    }
+
+    /// Checks that the principal may write to a topic. A [`BatchWriter`] checks this too. A protocol server calls this
+    /// function to refuse a request before any part of the request is carried out.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission.
+    pub fn authorize_write(&self, topic: &str) -> Result<(), StoreError> {
+        writer::authorize_topic(&self.principal, topic)
+    }
+
+    fn authorize_consumer(&self, id: &str) -> Result<(), StoreError> {
+        let (action, required) =
+            (format_args!("use the consumer id {id}"), format_args!("consumer {id}"));
+        self.principal.authorize(action, required, |acl| acl.can_consume_as(id))?;
+        Ok(())
+    }
+
+    /// Records a change in the audit log. A broker that requires no login records nothing, because the author of the
+    /// change is unknown.
+    pub fn audit(&self, action: &str) {
+        if self.principal.account_name().is_some() {
+            self.principal.audit(action);
+        }
+    }
+
+    /// Returns the current time for the timestamps of records, in microseconds since the Unix epoch.
+    #[must_use]
+    pub fn now_us(&self) -> u64 {
+        self.store.timestamps.now_us()
+    }
+
+    /// Returns a writer, which collects records and stores them together.
+    #[must_use]
+    pub fn writer(&self) -> BatchWriter {
+        BatchWriter::new(self.store.clone(), Some(self.principal.clone()))
+    }
+
+    /// Makes sure that every broker of the cluster can read records with headers. Call it before such a record is added
+    /// to a [`BatchWriter`].
+    ///
+    /// # Errors
+    /// When a broker runs an older release, or the principal may not write to the record's `topic`.
+    pub async fn enable_headers(&self, topic: &str) -> Result<(), StoreError> {
+        writer::authorize_topic(&self.principal, topic)?;
+        control::enable_headers(&self.store).await
+    }
+
+    /// Stores a record. Returns its offset once a majority has the record on disk.
+    ///
+    /// # Errors
+    /// When it is not certain that the record is stored.
+    pub async fn write(
+        &self,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Result<Offset, StoreError> {
+        self.write_to(None, Record::new(topic, key, payload)).await
+    }
+
+    /// Stores records, whose topics must be valid. Returns their positions once a majority has all of them on disk.
+    ///
+    /// # Errors
+    /// When it is not certain that all are stored. The records of some partitions may be stored even then.
+    pub async fn write_all(
+        &self,
+        records: &[Record<'_>],
+    ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
+        if let Some(record) = records.iter().find(|record| !record.attributes.is_none()) {
+            self.enable_headers(record.topic).await?;
+        }
+        let mut writer = self.writer();
+        writer.reserve(
+            records.iter().map(|it| it.topic.len() + it.key.len() + it.payload.len()).sum(),
+        );
+        let partitions: Vec<_> =
+            records.iter().map(|one| writer.add(one)).collect::<Result<_, _>>()?;
+        let mut batches = HashMap::new();
+        let appends = writer.submit().await;
+        let is_split = appends.len() > 1;
+        for append in appends {
+            let partition = append.partition;
+            // If the records go to several partitions, a failure in one is reported as `Unknown`, because the other
+            // partitions may have stored their records.
+            let result = append.wait().await.map_err(|error| {
+                let message = format!("the request failed in partition {partition} ({error})");
+                if is_split { StoreError::Unknown(message) } else { error }
+            })?;
+            batches.insert(partition, (result, 0..));
+        }
+        self.store.stats.records_stored.inc_by(records.len() as u64);
+        let find = |partition| {
+            let (result, nth) = batches.get_mut(&partition)?;
+            let AppendOutcome::Stored(offset) = result.get(nth.next()?)? else { return None };
+            Some((partition, offset))
+        };
+        let unknown = || StoreError::Unknown("a partition gave a record no offset".to_owned());
+        partitions.into_iter().map(find).collect::<Option<_>>().ok_or_else(unknown)
+    }
+
+    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`. Readers therefore
+    /// get the new record after that one.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::write`].
+    pub async fn write_after(
+        &self,
+        earlier: &Pattern,
+        topic: &str,
+        key: &[u8],
+        payload: &[u8],
+    ) -> Result<Offset, StoreError> {
+        let newest = latest::find_latest(&self.store.partitions, std::slice::from_ref(earlier));
+        let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
+        let partition = newest.map(|newest| newest.partition);
+        self.write_to(partition, Record::new(topic, key, payload)).await
+    }
+
+    async fn write_to(
+        &self,
+        partition: Option<PartitionId>,
+        record: Record<'_>,
+    ) -> Result<Offset, StoreError> {
+        let offset = self.writer().write(partition, record).await?;
+        self.store.stats.records_stored.inc();
+        Ok(offset)
+    }
+
+    /// Returns the cluster, as this broker sees it.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterView {
+        control::status(&self.store)
+    }
+
+    /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
+    #[must_use]
+    pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
+        let me = self.store.broker;
+        (me, self.store.metadata.group().role().leader(me))
+    }
+
+    /// Returns the Raft term of the metadata's last entry. It rises whenever the metadata gets a new leader.
+    #[must_use]
+    pub fn metadata_term(&self) -> u64 {
+        self.store.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
+    }
+
+    /// Whether a majority of the voting brokers has responded to this broker within the last few seconds. If not, the
+    /// local replicas of the logs may be outdated.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        let voters = self.store.metadata.group().voters();
+        2 * voters.iter().filter(|id| self.store.failure_detector.is_alive(**id)).count()
+            > voters.len()
+    }
+
+    /// Returns the brokers that are alive, each with its addresses for Kafka clients.
+    #[must_use]
+    pub fn kafka_addresses(&self) -> Vec<(BrokerId, Vec<String>)> {
+        let brokers = self.store.metadata.state().brokers().into_iter();
+        let alive = brokers.filter(|(id, _)| self.store.failure_detector.is_alive(*id));
+        alive.map(|(id, info)| (id, info.kafka)).collect()
+    }
+
+    /// Returns the partitions, as this broker sees them.
+    #[must_use]
+    pub fn partitions(&self) -> Vec<PartitionView> {
+        control::partitions(&self.store)
+    }
+
+    /// Returns the partitions, after checking that each one's leader still responds. If a leader does not respond, its
+    /// partition is returned without a leader.
+    pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
+        control::partitions_with_live_leaders(&self.store).await
+    }
+
+    /// Returns a token that is cancelled when the broker shuts down.
+    #[must_use]
+    pub fn stopping(&self) -> CancellationToken {
+        self.store.stopping.clone()
+    }
+
+    /// Changes the cluster. Returns a sentence that describes the change.
+    ///
+    /// # Errors
+    /// When the principal may not make the change, or the change fails or is not complete in time.
+    pub async fn change_cluster(&self, change: ClusterChange) -> Result<String, StoreError> {
+        let allows = |acl: &Acl| {
+            acl.has(Permission::Admin, &Pattern::all())
+                || matches!(&change, ClusterChange::DeleteConsumer(id) if acl.can_consume_as(id))
+        };
+        let acl = self.principal.authorize(&change, "admin #", allows)?;
+        self.audit(&change.to_string());
+        // Only administrators cause an event. Other principals could otherwise flood the buffer of recent events.
+        if acl.has(Permission::Admin, &Pattern::all()) {
+            self.store.events.info("control", format!("{} requested: {change}", self.principal));
+        }
+        control::apply_change(&self.store, change).await
+    }
+}

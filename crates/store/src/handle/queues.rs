@@ -1,0 +1,526 @@
+//! The operations on queues that a client can request, and the permissions that each one needs.
+//!
+//! | to | a principal needs |
+//! |---|---|
+//! | send | `write $queue/NAME` |
+//! | receive, ack, nack, extend, purge, redrive | `work NAME` |
+//! | create | one of the two |
+//! | change the settings, delete | both |
+//! | see settings and counts | one of the two, or `read $queue/NAME`, or `read #` |
+//! | name a queue for dead letters or for a redrive | `write` on that queue too |
+
+use std::sync::Arc;
+
+use aklight_auth::{Acl, Permission};
+use aklight_common::queue::{
+    DELAY_MS_MAX, IN_FLIGHT_MAX, QueueName, QueueSettings, QueueView, REASON_BYTES_MAX,
+    RECEIVE_MAX, Receipt, VISIBILITY_TIMEOUT_MS_MAX, WAIT_MS_MAX,
+};
+use aklight_common::record::{Record, RecordAttributes};
+use aklight_common::{Offset, Pattern};
+use aklight_queue::{QueueEvent, SendOptions};
+use tokio::time::{sleep, timeout};
+
+use super::StoreHandle;
+use crate::error::StoreError;
+use crate::metadata::FORMAT_QUEUES;
+use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
+use crate::partition::{AppendOutcome, Partition};
+use crate::queues::{self, DeliveredMessages, QueueRequest};
+use crate::read::barrier::{self, READ_TIMEOUT, SHORT_READ_TIMEOUT};
+use crate::{control, writer};
+
+/// The maximum number of attempts to change a queue's settings while other clients change them too.
+const UPDATE_ATTEMPTS_MAX: usize = 16;
+
+/// The verb that describes a request for messages in error messages and in the audit log.
+const RECEIVE_VERB: &str = "receive from";
+
+/// The approximate maximum size of a response to a worker, in bytes. `MessageSelector` enforces this limit.
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+
+/// A message that a client sends.
+#[derive(Debug, Clone, Copy)]
+pub struct OutgoingMessage<'a> {
+    /// The group. It is empty for a message without a group.
+    pub group: &'a [u8],
+    /// The payload.
+    pub payload: &'a [u8],
+    /// The headers: the message's attributes, and the headers defined in [`header`](aklight_common::queue::header).
+    pub attributes: RecordAttributes<'a>,
+}
+
+/// The handle through which one client uses one queue. The queue need not exist.
+#[derive(Clone)]
+pub struct QueueHandle {
+    handle: StoreHandle,
+    name: QueueName,
+}
+
+impl StoreHandle {
+    /// Whether every broker of the cluster is known to support queues.
+    #[must_use]
+    pub fn queues_enabled(&self) -> bool {
+        self.store.metadata.state().format_version() >= FORMAT_QUEUES
+    }
+
+    /// Makes sure that every broker supports queues. Call it before a message is added to a
+    /// [`BatchWriter`](crate::BatchWriter).
+    ///
+    /// # Errors
+    /// When a broker runs an older release, or the principal may not write to the message's `topic`.
+    pub async fn enable_queues(&self, topic: &str) -> Result<(), StoreError> {
+        writer::authorize_topic(&self.principal, topic)?;
+        control::enable_queues(&self.store).await
+    }
+
+    /// Returns the queues that the principal may see, in the order of their names. If a partition's leader does not
+    /// respond within a second, the message counts of its queues may be out of date.
+    ///
+    /// # Errors
+    /// When the principal's credential is no longer valid.
+    pub async fn queues(&self) -> Result<Vec<QueueView>, StoreError> {
+        let acl = self.principal.acl()?;
+        if self.queues_enabled() {
+            barrier::caught_up(&self.store.partitions, SHORT_READ_TIMEOUT).await;
+        }
+        let mut views = Vec::new();
+        for partition in self.store.partitions.iter() {
+            let (table, _) = partition.queues.advanced_table();
+            let visible = table.iter().filter(|queue| may_see(&acl, queue.name()));
+            views.extend(visible.map(|queue| queue.view(partition.id)));
+        }
+        views.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(views)
+    }
+
+    /// Returns the handle of a queue.
+    #[must_use]
+    pub fn queue(&self, name: QueueName) -> QueueHandle {
+        QueueHandle { handle: self.clone(), name }
+    }
+}
+
+fn may_use(acl: &Acl, name: &QueueName) -> bool {
+    acl.can_consume_queue(name.as_str()) || acl.can_write(name.topic().as_bytes())
+}
+
+fn may_see(acl: &Acl, name: &QueueName) -> bool {
+    may_use(acl, name)
+        || acl.can_read(name.topic().as_bytes())
+        || acl.has(Permission::Read, &Pattern::all())
+}
+
+impl QueueHandle {
+    /// Returns the name.
+    #[must_use]
+    pub const fn name(&self) -> &QueueName {
+        &self.name
+    }
+
+    fn partition(&self) -> Result<&Partition, StoreError> {
+        self.handle.store.partitions.for_queue(self.name.as_str())
+    }
+
+    fn check(&self, verb: &str, allows: fn(&Acl, &QueueName) -> bool) -> Result<(), StoreError> {
+        let name = &self.name;
+        let (action, required) = (format_args!("{verb} queue {name}"), format_args!("work {name}"));
+        self.handle.principal.authorize(action, required, |acl| allows(acl, name))?;
+        Ok(())
+    }
+
+    fn check_work(&self, verb: &str) -> Result<(), StoreError> {
+        self.check(verb, |acl, name| acl.can_consume_queue(name.as_str()))
+    }
+
+    /// Calls `look` with the local replica of the queue. Returns `None` if the queue does not exist there.
+    fn with_queue<T>(
+        &self,
+        f: impl FnOnce(&aklight_queue::Queue) -> T,
+    ) -> Result<Option<T>, StoreError> {
+        Ok(self.partition()?.queues.table().get(self.name.as_str()).map(f))
+    }
+
+    /// Waits until the local replica of the partition has every record that the leader has committed.
+    async fn catch_up(&self) -> Result<(), StoreError> {
+        let caught_up = self.partition()?.group().barrier(READ_TIMEOUT).await;
+        caught_up.map_err(|error| StoreError::Unavailable(format!("{error}: try again")))
+    }
+
+    async fn exists(&self) -> Result<bool, StoreError> {
+        if self.with_queue(|_| ())?.is_none() {
+            self.catch_up().await?;
+        }
+        Ok(self.with_queue(|_| ())?.is_some())
+    }
+
+    fn not_found(&self) -> StoreError {
+        StoreError::NoQueue(format!("there is no queue {}", self.name))
+    }
+
+    async fn write(&self, event: QueueEvent) -> Result<QueueWriteResult, StoreError> {
+        let request = QueueRequest::Write { queue: self.name.clone(), event };
+        Ok(queues::send_to_leader(self.partition()?, request, None).await?.written)
+    }
+
+    /// Writes an event about the whole queue. The principal's next request to this broker sees the change.
+    async fn write_and_catch_up(&self, event: QueueEvent) -> Result<QueueWriteResult, StoreError> {
+        let written = self.write(event).await?;
+        // A failure to catch up is ignored, because the change is already committed.
+        let _ = self.catch_up().await;
+        Ok(written)
+    }
+
+    fn audit(&self, verb: &str) {
+        // Nothing is recorded for an anonymous principal, which exists only on a broker that requires no login.
+        if self.handle.principal.account_name().is_some() {
+            self.handle.principal.audit(&format!("{verb} queue {}", self.name));
+        }
+    }
+
+    /// Returns the settings from the local replica, or `None` if there is no such queue. The leader is queried only if
+    /// the replica lacks the queue, so a change made at another broker can appear some milliseconds late.
+    ///
+    /// # Errors
+    /// When the principal may not see the queue, or it is not known whether the queue exists.
+    pub async fn settings(&self) -> Result<Option<Arc<QueueSettings>>, StoreError> {
+        self.check("see", may_see)?;
+        self.exists().await?;
+        self.with_queue(|queue| queue.settings().clone())
+    }
+
+    /// Returns the settings and the counts, or `None` if there is no such queue.
+    ///
+    /// # Errors
+    /// When the principal may not see the queue, or no leader responds.
+    pub async fn view(&self) -> Result<Option<QueueView>, StoreError> {
+        self.check("see", may_see)?;
+        self.catch_up().await?;
+        let partition = self.partition()?;
+        let (table, _) = partition.queues.advanced_table();
+        Ok(table.get(self.name.as_str()).map(|queue| queue.view(partition.id)))
+    }
+
+    /// Creates the queue. Returns false if it exists already; it is then not changed.
+    ///
+    /// # Errors
+    /// When the principal lacks a permission, the settings are not valid, or the cluster cannot store them.
+    pub async fn create(&self, settings: QueueSettings) -> Result<bool, StoreError> {
+        self.check("create", may_use)?;
+        self.check_settings(&settings, None)?;
+        control::enable_queues(&self.handle.store).await?;
+        self.catch_up().await?;
+        if self.exists().await? {
+            return Ok(false);
+        }
+        self.partition()?.queues.remaining_bytes(self.name.as_str())?;
+        let written = self
+            .write_and_catch_up(QueueEvent::Settings { settings, expected_offset: None })
+            .await?;
+        self.audit("create");
+        Ok(written.confirmed == [true])
+    }
+
+    fn check_settings(
+        &self,
+        new: &QueueSettings,
+        old: Option<&QueueSettings>,
+    ) -> Result<(), StoreError> {
+        new.check(&self.name).map_err(|error| StoreError::Invalid(error.0))?;
+        let is_new = |dead_letter_queue: &&QueueName| {
+            old.and_then(|old| old.dead_letter_queue.as_ref()) != Some(dead_letter_queue)
+        };
+        let dead_letter_queue = new.dead_letter_queue.as_ref().filter(is_new);
+        dead_letter_queue.map_or(Ok(()), |dead_letter_queue| {
+            self.handle.authorize_write(&dead_letter_queue.topic())
+        })
+    }
+
+    /// Changes the settings. `change` is called again if another client has changed them meanwhile.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::create`]; when there is no such queue; when `change` fails.
+    pub async fn configure(
+        &self,
+        change: impl Fn(&mut QueueSettings) -> Result<(), StoreError> + Send,
+    ) -> Result<(), StoreError> {
+        self.check_work("change")?;
+        self.handle.authorize_write(&self.name.topic())?;
+        for _ in 0..UPDATE_ATTEMPTS_MAX {
+            self.catch_up().await?;
+            let present = self.with_queue(|queue| (queue.settings().clone(), queue.changed()))?;
+            let (old, changed) = present.ok_or_else(|| self.not_found())?;
+            let mut settings = QueueSettings::clone(&old);
+            change(&mut settings)?;
+            self.check_settings(&settings, Some(&old))?;
+            let written = self
+                .write_and_catch_up(QueueEvent::Settings {
+                    settings,
+                    expected_offset: Some(changed),
+                })
+                .await?;
+            if written.confirmed == [true] {
+                self.audit("change");
+                return Ok(());
+            }
+        }
+        Err(StoreError::Busy("other clients keep changing this queue: try again".to_owned()))
+    }
+
+    /// Deletes the queue and its messages. Its records stay in the log until retention deletes them.
+    ///
+    /// # Errors
+    /// When the principal lacks a permission, there is no such queue, or it is not certain that the queue is deleted.
+    pub async fn delete(&self) -> Result<(), StoreError> {
+        self.handle.authorize_write(&self.name.topic())?;
+        self.clear("delete", QueueEvent::Delete {}).await
+    }
+
+    /// Removes all messages, including those that workers are processing.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::delete`].
+    pub async fn purge(&self) -> Result<(), StoreError> {
+        self.clear("purge", QueueEvent::Purge {}).await
+    }
+
+    async fn clear(&self, verb: &str, event: QueueEvent) -> Result<(), StoreError> {
+        self.check_work(verb)?;
+        if !self.exists().await? {
+            return Err(self.not_found());
+        }
+        self.write_and_catch_up(event).await?;
+        self.audit(verb);
+        Ok(())
+    }
+
+    /// Stores messages as one batch, and creates the queue if it is missing. Returns their ids. A duplicate gets the id
+    /// of its original.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, a header is not valid, the queue is full, or it is not certain that the
+    /// messages are stored.
+    pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
+        let (topic, mut writer) = (self.name.topic(), self.handle.writer());
+        if !self.handle.queues_enabled() {
+            self.handle.enable_queues(&topic).await?;
+        }
+        for OutgoingMessage { group, payload, attributes } in messages {
+            writer
+                .add(&Record { attributes: *attributes, ..Record::new(&topic, group, payload) })?;
+        }
+        let Some(append) = writer.submit().await.pop() else { return Ok(Vec::new()) };
+        let result = append.wait().await?;
+        self.handle.store.stats.records_stored.inc_by(messages.len() as u64);
+        let mut ids = Vec::with_capacity(messages.len());
+        for (nth, message) in (0..).zip(messages) {
+            let Some(AppendOutcome::Stored(offset)) = result.get(nth) else {
+                return Err(StoreError::Unknown("the partition gave a message no id".to_owned()));
+            };
+            ids.push(match SendOptions::from_attributes(message.attributes).dedup {
+                Some(dedup) => self.original_id(dedup, offset).await?,
+                None => offset.0,
+            });
+        }
+        Ok(ids)
+    }
+
+    /// Returns the id of the first message that had the deduplication id `dedup`. `offset` is the position of the
+    /// record that was just stored with this deduplication id.
+    async fn original_id(&self, dedup: &[u8], offset: Offset) -> Result<u64, StoreError> {
+        let partition = self.partition()?;
+        // If the local replica does not catch up in time, the record's own offset may be returned as a fallback.
+        let _ = timeout(SHORT_READ_TIMEOUT, partition.wait_for_offset(Offset(offset.0 + 1))).await;
+        Ok(partition.queues.table().first_message_with(&self.name, dedup).unwrap_or(offset.0))
+    }
+
+    fn validate_receive(&self, params: &ReceiveRequest) -> Result<(), StoreError> {
+        self.check_work(RECEIVE_VERB)?;
+        if !(1..=RECEIVE_MAX).contains(&params.max) {
+            return Err(StoreError::Invalid(format!("request 1 to {RECEIVE_MAX} messages")));
+        }
+        at_most("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
+        at_most(
+            "a visibility timeout",
+            params.visibility_timeout_ms.unwrap_or(0),
+            VISIBILITY_TIMEOUT_MS_MAX,
+        )
+    }
+
+    /// Estimates the bytes of the messages that [`Self::receive`] would return now, from the local replica.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, or a value is out of its range.
+    pub fn expected_bytes(&self, params: &ReceiveRequest) -> Result<usize, StoreError> {
+        self.validate_receive(params)?;
+        let partition = self.partition()?.id;
+        let Some(QueueView { counts, bytes, .. }) =
+            self.with_queue(|queue| queue.view(partition))?
+        else {
+            return Ok(0);
+        };
+        let average = bytes / (counts.sent - counts.done).max(1);
+        Ok((average * counts.ready.min(params.max.into())).min(RESPONSE_BYTES_MAX) as usize)
+    }
+
+    /// Assigns messages to a worker, once a majority has stored the record of this delivery (`take`). A queue that does
+    /// not exist counts as empty. The future may be dropped.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, a value is out of its range, or no leader responds.
+    pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
+        self.validate_receive(&params)?;
+        let store = &self.handle.store;
+        control::enable_queues(store).await?;
+        let (queue, worker) = (self.name.clone(), self.handle.principal.to_string());
+        let request = QueueRequest::Receive { queue, params, worker };
+        let forbidden = async {
+            while self.handle.principal.account_name().is_some() {
+                sleep(SHORT_READ_TIMEOUT).await;
+                self.check_work(RECEIVE_VERB)?;
+            }
+            std::future::pending().await
+        };
+        let messages = tokio::select! {
+            biased;
+            response = queues::send_to_leader(self.partition()?, request, Some(&store.remote_polls)) => response?.tasks,
+            error = forbidden => return error,
+            () = store.stopping.cancelled() => {
+                return Err(StoreError::Unavailable("the broker is shutting down".to_owned()));
+            }
+        };
+        // The permission may have been revoked while the worker waited.
+        self.check_work(RECEIVE_VERB).map(|()| messages)
+    }
+
+    /// Acknowledges messages. Returns for each receipt whether all of its messages have left the queue. The result is
+    /// false if a message has become a dead letter, or has not yet reached the attempt that the receipt names.
+    ///
+    /// # Errors
+    /// When the principal lacks the permission, or it is not certain that the change is stored. The call may be
+    /// repeated.
+    pub async fn ack(&self, receipts: &[Receipt]) -> Result<Vec<bool>, StoreError> {
+        self.apply_to_receipts(receipts, QueueEvent::Ack).await
+    }
+
+    /// Returns messages to the queue, where they wait for `delay_ms`. Returns one flag per receipt, which is true if
+    /// the receipt is from the latest delivery attempt.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::ack`], and when the delay is too long.
+    pub async fn nack(
+        &self,
+        receipts: &[Receipt],
+        delay_ms: u32,
+        reason: &str,
+    ) -> Result<Vec<bool>, StoreError> {
+        at_most("a delay", delay_ms, DELAY_MS_MAX)?;
+        let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+        self.apply_to_receipts(receipts, |messages| QueueEvent::Nack {
+            messages,
+            delay_ms,
+            reason: reason.to_owned(),
+        })
+        .await
+    }
+
+    /// Sets the visibility timeout of messages to `hold_ms` from now. Returns for each receipt whether its messages
+    /// were still in flight.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::ack`], and when the timeout is too long.
+    pub async fn set_visibility_timeout(
+        &self,
+        receipts: &[Receipt],
+        visibility_timeout_ms: u32,
+    ) -> Result<Vec<bool>, StoreError> {
+        at_most("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
+        self.apply_to_receipts(receipts, |messages| QueueEvent::ChangeVisibility {
+            messages,
+            visibility_timeout_ms,
+            any_attempt: false,
+        })
+        .await
+    }
+
+    /// Like [`Self::set_visibility_timeout`], but also accepts the receipt of an earlier delivery attempt, unless that
+    /// would shorten the timeout.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::set_visibility_timeout`].
+    pub async fn set_visibility_timeout_any_attempt(
+        &self,
+        receipts: &[Receipt],
+        visibility_timeout_ms: u32,
+    ) -> Result<Vec<bool>, StoreError> {
+        at_most("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
+        self.apply_to_receipts(receipts, |messages| QueueEvent::ChangeVisibility {
+            messages,
+            visibility_timeout_ms,
+            any_attempt: true,
+        })
+        .await
+    }
+
+    async fn apply_to_receipts(
+        &self,
+        receipts: &[Receipt],
+        event: impl Fn(Vec<Receipt>) -> QueueEvent,
+    ) -> Result<Vec<bool>, StoreError> {
+        self.check_work("work on")?;
+        if receipts.len() > RECEIVE_MAX as usize {
+            return Err(StoreError::Invalid(format!("name at most {RECEIVE_MAX} receipts")));
+        }
+        if receipts.is_empty() || !self.exists().await? {
+            return Ok(vec![false; receipts.len()]);
+        }
+        let (mut rest, mut confirmed) = (receipts, Vec::new());
+        while !rest.is_empty() {
+            let (chunk, remaining) = rest.split_at(receipts_per_event(rest));
+            confirmed.extend(self.write(event(chunk.to_vec())).await?.confirmed);
+            rest = remaining;
+        }
+        Ok(confirmed)
+    }
+
+    /// Moves the messages that are not in flight to the queue `to`. Without `to`, each message goes to the queue that
+    /// it came from. Returns the number of messages whose move has started.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::delete`]. Some messages may have moved; the call may be repeated.
+    pub async fn redrive(&self, to: Option<QueueName>) -> Result<u64, StoreError> {
+        self.check_work("redrive")?;
+        to.as_ref().map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
+        self.catch_up().await?;
+        if !self.exists().await? {
+            return Err(self.not_found());
+        }
+        self.audit("redrive");
+        // Only messages before the present end of the log are moved. So a message that fails again and returns to this
+        // queue is not moved a second time.
+        let (partition, mut moved) = (self.partition()?, 0);
+        let request =
+            QueueRequest::Redrive { queue: self.name.clone(), to, below: partition.end().0 };
+        loop {
+            match queues::send_to_leader(partition, request.clone(), None).await?.written.messages {
+                0 => return Ok(moved),
+                more => moved += more,
+            }
+        }
+    }
+}
+
+/// Returns how many of the receipts fit into one [`QueueEvent`], at least one. The size is limited because every
+/// replica visits each message that an event names, and applies no other record meanwhile.
+fn receipts_per_event(receipts: &[Receipt]) -> usize {
+    let mut messages = 0;
+    let fits = |receipt: &&Receipt| {
+        messages += u64::from(receipt.count);
+        messages <= IN_FLIGHT_MAX
+    };
+    receipts.iter().take_while(fits).count().max(1)
+}
+
+fn at_most(what: &str, ms: u32, max: u32) -> Result<(), StoreError> {
+    if ms <= max { Ok(()) } else { Err(StoreError::Invalid(format!("{what} is at most {max} ms"))) }
+}

@@ -1,0 +1,469 @@
+//! The cluster's metadata store, and the registrations and positions of persistent consumers.
+//!
+//! Registrations and acknowledged offsets are part of the cluster's metadata: they are commands in a separate Raft
+//! group. There can be thousands of acknowledgements at a time. While one command is being written, this broker
+//! collects the acknowledgements that arrive. The next command carries the newest offset of each consumer and partition
+//! ([`MetadataStore::run`]).
+//!
+//! Invariant: the acknowledged offset of a consumer never decreases, unless a user rewinds it
+//! ([`MetadataStore::rewind`]).
+
+mod client_state;
+mod expiry;
+mod format_version;
+mod state_machine;
+mod topics;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_common::{Offset, PartitionId};
+pub use client_state::{ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will};
+pub use expiry::{ConsumerExpiry, OverdueConsumers};
+pub use format_version::{
+    FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_DELETE_CONSUMER, FORMAT_HEADERS,
+    FORMAT_HOST_KEYS, FORMAT_QUEUES, FORMAT_VERSION,
+};
+use parking_lot::Mutex;
+pub use state_machine::offline::read_accounts;
+pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+pub use topics::{DeletedRange, TOPIC_MARKERS_MAX, TopicChange, TopicRegistry};
+
+use crate::error::StoreError;
+use crate::replication::{Proposal, ProposeError, RaftGroup};
+use crate::timestamp::TimestampGenerator;
+
+/// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
+/// limit, a client that keeps registering new consumer ids could fill the memory and the disk.
+pub const CONSUMERS_MAX: usize = 10_000;
+
+/// The size in bytes at which the metadata's log is purged. The purged entries are not needed, because the checkpoint
+/// holds the current metadata.
+const METADATA_BYTES_MAX: u64 = 64 << 20;
+
+/// How often the size of the metadata's log is checked.
+const PURGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Consumers' acknowledgements are stored as commands in the metadata's log. A checkpoint is written after this many of
+/// these commands. This limits how many acknowledgements can be lost if the log is corrupt, at the cost of one small
+/// file every few minutes.
+const COMMANDS_PER_CHECKPOINT: u32 = 256;
+
+/// The minimum pause between two checkpoints. Without it, ten thousand registrations could cause ten thousand
+/// checkpoints, each of which holds all consumers.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a caller waits for a command to be stored, including elections.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason why a consumer was not registered or an offset was not stored.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MetadataError {
+    /// There are too many consumers.
+    #[error(
+        "this cluster has reached its limit of {CONSUMERS_MAX} persistent consumers: register with persistent 0, use the id of an existing consumer, or delete one with FORGET_CONSUMER"
+    )]
+    TooManyConsumers,
+    /// The metadata cannot be written. The caller may try again.
+    #[error("the cluster's metadata cannot be written now: {0}")]
+    Unavailable(String),
+    /// This broker cannot write the metadata until it is restarted.
+    #[error("the cluster's metadata cannot be written: {0}")]
+    Stopped(String),
+}
+
+impl From<ProposeError> for MetadataError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Stopped(_) => Self::Stopped(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<MetadataError> for StoreError {
+    fn from(error: MetadataError) -> Self {
+        match error {
+            MetadataError::TooManyConsumers => Self::Busy(error.to_string()),
+            MetadataError::Unavailable(_) | MetadataError::Stopped(_) => {
+                Self::Unavailable(error.to_string())
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct PendingOffsets {
+    // The first offset that is not acknowledged yet, by consumer and partition.
+    offsets: HashMap<(Arc<str>, PartitionId), Offset>,
+    // The consumer offsets that are currently being written to the metadata log.
+    writing: HashMap<(Arc<str>, PartitionId), Offset>,
+    // The total number of acknowledgements received from consumers so far.
+    count: u64,
+}
+
+fn register(consumer: &str, positions: &[Offset]) -> MetadataCommand {
+    let positions = positions.iter().map(|offset| offset.0).collect();
+    MetadataCommand::Register { consumer: consumer.to_owned(), positions, replaces: None }
+}
+
+/// A persistent consumer that is connected to this broker.
+pub struct ConnectedConsumer {
+    metadata: Arc<MetadataStore>,
+    id: Arc<str>,
+}
+
+impl Drop for ConnectedConsumer {
+    fn drop(&mut self) {
+        let mut connected = self.metadata.connected.lock();
+        if let Some(connections) = connected.get_mut(&self.id) {
+            *connections -= 1;
+            if *connections == 0 {
+                connected.remove(&self.id);
+            }
+        }
+    }
+}
+
+/// How many acknowledgements from consumers this broker has made durable (`count`). If the broker cannot store the
+/// remaining ones, `failed` holds the error.
+#[derive(Debug, Clone, Default)]
+struct CommitProgress {
+    count: u64,
+    failed: Option<MetadataError>,
+}
+
+/// Reads and writes the cluster's metadata, and commits the offsets of persistent consumers.
+pub struct MetadataStore {
+    group: RaftGroup,
+    state_machine: Arc<MetadataStateMachine>,
+    timestamps: Arc<TimestampGenerator>,
+    expiry: ConsumerExpiry,
+    pending: Mutex<PendingOffsets>,
+    /// The persistent consumers that are connected to this broker, and the number of connections of each.
+    connected: Mutex<HashMap<Arc<str>, usize>>,
+    pending_notify: Notify,
+    checkpoint_due: Notify,
+    durable: watch::Sender<CommitProgress>,
+}
+
+impl MetadataStore {
+    /// Creates an instance for the Raft group of the metadata and its state machine.
+    #[must_use]
+    pub fn new(
+        group: RaftGroup,
+        state_machine: Arc<MetadataStateMachine>,
+        timestamps: Arc<TimestampGenerator>,
+        expiry: ConsumerExpiry,
+    ) -> Self {
+        Self {
+            group,
+            state_machine,
+            timestamps,
+            expiry,
+            pending: Mutex::default(),
+            connected: Mutex::default(),
+            pending_notify: Notify::new(),
+            checkpoint_due: Notify::new(),
+            durable: watch::channel(CommitProgress::default()).0,
+        }
+    }
+
+    /// Returns the positions of a consumer, or `None` if it is not registered. First waits until this broker's metadata
+    /// is up to date, because the consumer may have been connected to another broker very recently.
+    ///
+    /// # Errors
+    /// When the positions cannot be determined.
+    pub async fn resume_positions(&self, id: &str) -> Result<Option<Vec<Offset>>, MetadataError> {
+        self.group.barrier(WRITE_TIMEOUT).await?;
+        let positions = self.positions(&id.into());
+        if let Some(positions) = &positions
+            && self.is_idle(self.state_machine.last_seen_us(id), self.expiry.touch_interval())
+            && let Err(error) = self.write(&register(id, positions)).await
+        {
+            tracing::debug!(%error, "cannot record that a consumer is still in use");
+        }
+        Ok(positions)
+    }
+
+    /// Marks a persistent consumer as connected to this broker until the returned value is dropped.
+    #[must_use]
+    pub fn connect(self: &Arc<Self>, id: Arc<str>) -> ConnectedConsumer {
+        *self.connected.lock().entry(id.clone()).or_default() += 1;
+        ConnectedConsumer { metadata: self.clone(), id }
+    }
+
+    /// Whether a persistent consumer is connected to this broker.
+    #[must_use]
+    pub fn is_connected(&self, id: &str) -> bool {
+        self.connected.lock().contains_key(id)
+    }
+
+    /// Marks the connected consumers as still in use, in the cluster's metadata. Otherwise a consumer that acknowledges
+    /// no records for weeks would expire.
+    pub async fn touch_connected(&self) {
+        let connected: Vec<_> = self.connected.lock().keys().cloned().collect();
+        for id in connected {
+            if self.is_idle(self.state_machine.last_seen_us(&id), self.expiry.touch_interval())
+                && let Some(positions) = self.state_machine.positions(&id)
+                && let Err(error) = self.write(&register(&id, &positions)).await
+            {
+                tracing::debug!(%error, "cannot record that a consumer is still in use");
+            }
+        }
+    }
+
+    /// Returns how long consumers may be without a connection.
+    #[must_use]
+    pub const fn expiry(&self) -> ConsumerExpiry {
+        self.expiry
+    }
+
+    /// Returns the consumers that have been disconnected for longer than the expiry time, each with the time at which
+    /// it was last known to be connected.
+    #[must_use]
+    pub fn overdue(&self) -> Vec<(String, u64)> {
+        let expiry_us = u64::try_from(self.expiry.after().as_micros()).unwrap_or(u64::MAX);
+        self.state_machine.last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))
+    }
+
+    /// Whether a persistent consumer is registered in the cluster.
+    ///
+    /// # Errors
+    /// When this cannot be determined.
+    pub async fn is_registered(&self, id: &str) -> Result<bool, MetadataError> {
+        self.group.barrier(WRITE_TIMEOUT).await?;
+        Ok(self.state_machine.positions(id).is_some())
+    }
+
+    /// Whether a consumer has been silent for more than `max_idle`. `last_seen_us` is the time of its last registration
+    /// or acknowledgement.
+    fn is_idle(&self, last_seen_us: Option<u64>, max_idle: Duration) -> bool {
+        let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us.unwrap_or_default());
+        u128::from(idle_us) > max_idle.as_micros()
+    }
+
+    /// Registers a new persistent consumer that starts reading at `ends`, the end offset of each partition. Returns the
+    /// consumer's positions after the registration.
+    ///
+    /// # Errors
+    /// When there are too many consumers, or the registration cannot be stored.
+    pub async fn register(
+        &self,
+        id: &str,
+        ends: Vec<Offset>,
+    ) -> Result<Vec<Offset>, MetadataError> {
+        if self.state_machine.consumers() >= CONSUMERS_MAX {
+            return Err(MetadataError::TooManyConsumers);
+        }
+        self.write(&register(id, &ends)).await?;
+        self.checkpoint_soon();
+        self.state_machine
+            .positions(id)
+            .ok_or_else(|| MetadataError::Unavailable("the consumer was deleted again".to_owned()))
+    }
+
+    /// Returns the positions of a persistent consumer. They include acknowledgements that are not durable yet.
+    #[must_use]
+    pub fn positions(&self, id: &Arc<str>) -> Option<Vec<Offset>> {
+        let pending = self.pending.lock();
+        let mut positions = self.state_machine.positions(id)?;
+        for (position, partition) in positions.iter_mut().zip((0..).map(PartitionId)) {
+            let key = (id.clone(), partition);
+            for offsets in [&pending.writing, &pending.offsets] {
+                *position = offsets.get(&key).map_or(*position, |next| (*position).max(*next));
+            }
+        }
+        Some(positions)
+    }
+
+    /// Rewinds a persistent consumer. The consumer must not be connected.
+    ///
+    /// # Errors
+    /// When the command cannot be written in time.
+    pub async fn rewind(&self, id: &str, positions: &[Offset]) -> Result<(), MetadataError> {
+        // The consumer's last acknowledgements at this broker are stored first, so that they cannot undo the change.
+        let count = self.pending.lock().count;
+        let timed_out = |_| MetadataError::Unavailable("acknowledgements are waiting".to_owned());
+        timeout(WRITE_TIMEOUT, self.durable(count)).await.map_err(timed_out)??;
+        let positions = positions.iter().map(|offset| offset.0).collect();
+        self.write(&MetadataCommand::Rewind { consumer: id.to_owned(), positions }).await
+    }
+
+    /// Accepts an acknowledgement: the consumer continues at `next`. Returns its serial number. Pass it to `durable` to
+    /// wait until the new position is stored.
+    pub fn acknowledge(&self, id: &Arc<str>, partition: PartitionId, next: Offset) -> u64 {
+        let mut pending = self.pending.lock();
+        let offset = pending.offsets.entry((id.clone(), partition)).or_default();
+        *offset = next.max(*offset);
+        pending.count += 1;
+        let count = pending.count;
+        drop(pending);
+        self.pending_notify.notify_one();
+        count
+    }
+
+    /// Waits until the acknowledgement with the serial number `count`, and all before it, are durable.
+    ///
+    /// # Errors
+    /// When they cannot become durable.
+    pub async fn durable(&self, count: u64) -> Result<(), MetadataError> {
+        let mut durable = self.durable.subscribe();
+        let reached = durable
+            .wait_for(|durable| durable.count >= count || durable.failed.is_some())
+            .await
+            .map_err(|_| MetadataError::Unavailable("the broker is shutting down".to_owned()))?;
+        match &reached.failed {
+            Some(error) if reached.count < count => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes consumers' acknowledgements to the metadata's log, and purges the log when it is too large. Runs
+    /// until `stop` is cancelled, and then makes a last attempt to write the remaining acknowledgements.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        // `purging` purges the metadata's log. It runs concurrently with the writes, so that a slow purge does not
+        // delay acknowledgements. The purge runs even if this broker has no clients, because acknowledgements made at
+        // other brokers also fill its replica.
+        let purging = async {
+            loop {
+                sleep(PURGE_CHECK_INTERVAL).await;
+                self.purge_log().await;
+            }
+        };
+        tokio::join!(
+            stop.run_until_cancelled(purging),
+            stop.run_until_cancelled(self.run_checkpointer()),
+            self.run_commit_loop(&stop)
+        );
+    }
+
+    async fn run_commit_loop(&self, stop: &CancellationToken) {
+        let mut written = 0;
+        loop {
+            let stopping = stop.run_until_cancelled(self.pending_notify.notified()).await.is_none();
+            let (offsets, count) = {
+                let mut pending = self.pending.lock();
+                let offsets = std::mem::take(&mut pending.offsets);
+                pending.writing.clone_from(&offsets);
+                (offsets, pending.count)
+            };
+            if !offsets.is_empty() {
+                self.commit_offsets(offsets, count).await;
+                written += 1;
+            }
+            if written >= COMMANDS_PER_CHECKPOINT {
+                written = 0;
+                self.checkpoint_due.notify_one();
+            }
+            if stopping {
+                return;
+            }
+        }
+    }
+
+    /// Creates the cluster's metadata at the first start.
+    ///
+    /// # Errors
+    /// When the metadata cannot be written.
+    pub async fn create(
+        &self,
+        partitions: u32,
+        brokers: BTreeMap<u64, BrokerInfo>,
+    ) -> Result<(), MetadataError> {
+        self.write(&MetadataCommand::Create { partitions, brokers }).await?;
+        self.group.checkpoint_soon();
+        Ok(())
+    }
+
+    /// Returns the cluster's metadata.
+    #[must_use]
+    pub fn state(&self) -> &Arc<MetadataStateMachine> {
+        &self.state_machine
+    }
+
+    /// Requests a checkpoint, which protects the metadata against a corrupt log. Call this after a change that would be
+    /// hard to repeat.
+    pub fn checkpoint_soon(&self) {
+        self.checkpoint_due.notify_one();
+    }
+
+    /// Writes checkpoints in the background when they are due.
+    async fn run_checkpointer(&self) {
+        loop {
+            self.checkpoint_due.notified().await;
+            if let Err(error) = self.group.checkpoint().await {
+                tracing::warn!(%error, "cannot checkpoint consumers and their offsets yet");
+                self.checkpoint_due.notify_one();
+            }
+            sleep(CHECKPOINT_INTERVAL).await;
+        }
+    }
+
+    /// Returns the Raft group of the metadata.
+    #[must_use]
+    pub fn group(&self) -> &RaftGroup {
+        &self.group
+    }
+
+    async fn commit_offsets(&self, offsets: HashMap<(Arc<str>, PartitionId), Offset>, count: u64) {
+        let acknowledged = offsets
+            .iter()
+            .map(|((consumer, partition), next)| (consumer.to_string(), partition.0, next.0))
+            .collect();
+        match self.write(&MetadataCommand::Acknowledge { acknowledged }).await {
+            Ok(()) => {
+                // The offsets are stored now, so `writing` is cleared. Otherwise `positions` would still report these
+                // offsets after a user has rewound the consumer.
+                self.pending.lock().writing.clear();
+                self.durable.send_replace(CommitProgress { count, failed: None });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "acknowledged offsets cannot be stored yet");
+                self.requeue(offsets);
+                if matches!(error, MetadataError::Stopped(_)) {
+                    self.durable.send_modify(|durable| durable.failed = Some(error));
+                } else {
+                    // Wake the task that writes acknowledgements, so that it tries again without waiting for another
+                    // acknowledgement.
+                    self.pending_notify.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Queues acknowledgements again after writing them has failed. The next write to the metadata's log includes them,
+    /// so that no acknowledgement is reported as durable before it is stored.
+    fn requeue(&self, offsets: HashMap<(Arc<str>, PartitionId), Offset>) {
+        let mut pending = self.pending.lock();
+        for (consumer, next) in offsets {
+            let offset = pending.offsets.entry(consumer).or_default();
+            *offset = next.max(*offset);
+        }
+    }
+
+    /// Purges the metadata's log when it is too large.
+    async fn purge_log(&self) {
+        if self.state_machine.log_bytes() < METADATA_BYTES_MAX {
+            return;
+        }
+        let Some(applied) = self.group.applied() else { return };
+        if let Err(error) = self.group.purge(applied).await {
+            tracing::warn!(%error, "cannot purge the metadata's log, which continues to grow");
+        }
+    }
+
+    /// Stores a command in the metadata, whichever broker leads the metadata's group.
+    ///
+    /// # Errors
+    /// When the command cannot be written in time.
+    pub async fn write(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
+        let body = command.encode().map_err(|e| MetadataError::Unavailable(e.to_string()))?;
+        self.group.write(Proposal::command(body, self.timestamps.now_us()), WRITE_TIMEOUT).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,495 @@
+//! The state of the screen, and how keys change it. A key changes the state and may return an action
+//! that the caller must carry out (an effect). Does no I/O.
+//!
+//! The selection identifies a container or an alert, not a line number, because the list may be sorted
+//! again at any time.
+
+use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
+use aklight_client::{Message, SubscriptionEvent};
+use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use ratatui::widgets::TableState;
+
+use super::alert::{Alert, AlertAction};
+use super::detail::ContainerDetail;
+use super::jobs::JobsSnapshot;
+use super::metrics::{MetricsEffect, MetricsPage};
+use super::model::{Model, RecordSource};
+use super::pages::{PAGES, Page, move_index, steps};
+use super::queues::QueuesSnapshot;
+use super::record::{ContainerKey, ROLLUP};
+use super::requests::{BrokerRequest, BrokerResponse, ClusterSnapshot};
+use super::rows::{ContainerRow, Filter, Sort, SortColumn, rows};
+
+/// How long a status message is shown.
+const STATUS_MESSAGE_MS: u64 = 6_000;
+
+/// How often the state of the cluster, the queues, the jobs or the metrics is requested while it is shown.
+const PAGE_REFRESH_MS: u64 = 2_000;
+
+/// The interval between requests for the broker's time. The requests are repeated because the difference between the
+/// broker's clock and the local clock can change: a clock may be set, or may stop while its host sleeps.
+const CLOCK_SYNC_MS: u64 = 10_000;
+
+/// The maximum length of a filter in characters, which is also the maximum length of a pattern.
+const FILTER_CHARS_MAX: usize = 255;
+
+/// The state of the connection to a broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectionState {
+    /// The connection is being opened.
+    Connecting,
+    /// The connection is open. Holds the address of the broker.
+    Connected(String),
+    /// The connection is lost. Holds the reason and the time of the next attempt to connect.
+    Lost(String, u64),
+}
+
+/// Something that the caller of [`App::press`] has to do.
+#[derive(Debug)]
+pub enum Effect {
+    /// End the program with this exit code.
+    Exit(u8),
+    /// Restore the terminal, and stop until the shell continues the process.
+    Suspend,
+    /// Send a request to a broker.
+    Request(BrokerRequest),
+}
+
+/// A temporary message in the bottom line.
+#[derive(Debug, Clone)]
+pub struct StatusMessage {
+    /// The text.
+    pub text: String,
+    /// Whether the message reports a problem.
+    pub is_error: bool,
+    until_ms: u64,
+}
+
+/// The whole state of the screen.
+pub struct App {
+    /// The monitored hosts, containers and alerts.
+    pub model: Model,
+    /// The state of the connection to a broker.
+    pub connection: ConnectionState,
+    /// Whether the stored records have been read from the broker. While this is false, the container list may be empty
+    /// even though containers exist.
+    pub loaded: bool,
+    /// The current page.
+    pub page: Page,
+    /// Whether the help is shown over the page.
+    pub help: bool,
+    /// The order of the list.
+    pub sort: Sort,
+    /// The filter of the list.
+    pub filter: Filter,
+    /// Whether the user is typing the filter.
+    pub typing: bool,
+    /// The container whose details are shown.
+    pub detail: Option<ContainerDetail>,
+    /// The container that is selected.
+    pub selected: Option<ContainerKey>,
+    /// The topic of the alert that is selected.
+    pub selected_alert: Option<String>,
+    /// How far the tables are scrolled, kept from one frame to the next.
+    pub scroll: TableState,
+    /// The newest state of the cluster, and the one before it.
+    pub cluster: Option<(Box<ClusterSnapshot>, Option<Box<ClusterSnapshot>>)>,
+    /// The queues and their workers, or the reason why they are not known.
+    pub queues: Option<Result<QueuesSnapshot, String>>,
+    /// The jobs and their server, or the reason why they are not known.
+    pub jobs: Option<Result<JobsSnapshot, String>>,
+    /// The state of the page of application and custom metrics.
+    pub metrics: MetricsPage,
+    /// The message that is shown to the user.
+    pub status_message: Option<StatusMessage>,
+    /// The user's name, which is stored with each action on an alert.
+    pub user: String,
+    /// The current time by the broker's clock.
+    pub now_ms: u64,
+    /// How far the broker's clock is ahead of this host's. Negative if the broker's clock is behind.
+    clock_offset_ms: i64,
+    time_requested_ms: u64,
+    page_requested_ms: u64,
+    /// The request to send at the next tick. At the start, this is the request for the newest records. Later it is a
+    /// request that failed and must be repeated.
+    pending_request: Option<BrokerRequest>,
+}
+
+impl App {
+    /// Creates the state before any record has been read.
+    pub fn new(filter: Filter, user: String, now_ms: u64) -> Self {
+        Self {
+            model: Model::default(),
+            connection: ConnectionState::Connecting,
+            loaded: false,
+            page: Page::Containers,
+            help: false,
+            sort: Sort { column: SortColumn::Cpu, reversed: false },
+            filter,
+            typing: false,
+            detail: None,
+            selected: None,
+            selected_alert: None,
+            scroll: TableState::new(),
+            cluster: None,
+            queues: None,
+            jobs: None,
+            metrics: MetricsPage::default(),
+            status_message: None,
+            user,
+            now_ms,
+            clock_offset_ms: 0,
+            time_requested_ms: now_ms,
+            page_requested_ms: 0,
+            pending_request: Some(BrokerRequest::LatestRecords),
+        }
+    }
+
+    /// Returns the containers in the order in which the screen lists them.
+    pub fn rows(&self) -> Vec<ContainerRow<'_>> {
+        rows(&self.model, &self.filter, self.sort, self.now_ms)
+    }
+
+    /// Returns the alerts in the order in which the screen lists them.
+    pub fn alerts(&self) -> Vec<(&String, &Alert)> {
+        let shown = |(_, alert): &(&String, &Alert)| alert.is_shown(self.now_ms);
+        let mut alerts: Vec<_> = self.model.alerts.iter().filter(shown).collect();
+        alerts.sort_by_key(|(topic, alert)| (alert.rank(), u64::MAX - alert.ts_ms, *topic));
+        alerts
+    }
+
+    /// Applies an event of the subscription. Returns whether anything on the screen may have changed.
+    pub fn on_event(&mut self, event: SubscriptionEvent) -> bool {
+        match event {
+            SubscriptionEvent::Message(message) => return self.apply(&message, RecordSource::Live),
+            SubscriptionEvent::Connected { broker, .. } => {
+                if matches!(self.connection, ConnectionState::Lost(..)) {
+                    self.show_message(format!("connected to {broker} again"), false);
+                }
+                self.connection = ConnectionState::Connected(broker);
+            }
+            SubscriptionEvent::Disconnected { reason, retry_in } => {
+                let retry_ms = u64::try_from(retry_in.as_millis()).unwrap_or(u64::MAX);
+                self.connection =
+                    ConnectionState::Lost(reason, self.now_ms.saturating_add(retry_ms));
+            }
+            SubscriptionEvent::Rejected(error) => {
+                self.show_message(format!("refused: {error}"), true)
+            }
+        }
+        true
+    }
+
+    /// Applies a broker's reply. Returns the next request to send, if there is one.
+    pub fn on_response(&mut self, response: BrokerResponse) -> Option<BrokerRequest> {
+        match response {
+            BrokerResponse::Stored(messages) => {
+                self.model.apply_stored(&messages, self.now_ms);
+                let first = !self.loaded;
+                self.loaded = true;
+                return first.then_some(BrokerRequest::RecentCpu);
+            }
+            BrokerResponse::ContainerHistory(key, stored, rollups) => {
+                self.apply_stored(&stored);
+                if let Some(detail) = self.detail.as_mut().filter(|detail| detail.key == key) {
+                    detail.loaded = true;
+                    rollups.iter().for_each(|message| detail.apply_rollup(message));
+                }
+            }
+            BrokerResponse::Cluster(cluster) => {
+                let before = self.cluster.take().map(|(cluster, _)| cluster);
+                self.cluster = Some((cluster, before));
+            }
+            BrokerResponse::Queues(queues) => self.queues = Some(Ok(queues)),
+            BrokerResponse::Failed(BrokerRequest::Queues, error) => self.queues = Some(Err(error)),
+            BrokerResponse::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
+            BrokerResponse::Failed(BrokerRequest::Jobs, error) => self.jobs = Some(Err(error)),
+            // A late response to an earlier search is ignored.
+            BrokerResponse::Metrics(search, _) if search != self.metrics.query.search => {}
+            BrokerResponse::Metrics(_, listing) => self.metrics.listing = Some(Ok(listing)),
+            BrokerResponse::Failed(BrokerRequest::Metrics(_), error) => {
+                self.metrics.listing = Some(Err(error))
+            }
+            BrokerResponse::Time(broker_ms) => self.sync_clock(broker_ms),
+            BrokerResponse::ActionStored(action, label) => {
+                self.show_message(format!("{} {label}", action.confirmation()), false)
+            }
+            BrokerResponse::Failed(BrokerRequest::AlertAction(action, label, _), error) => {
+                self.show_message(format!("cannot {} {label}: {error}", action.verb()), true);
+            }
+            // The failure is not shown to the user, because the screen's header already shows that the connection is
+            // lost. No retry is needed either, because these requests are sent regularly anyway.
+            BrokerResponse::Failed(BrokerRequest::Cluster | BrokerRequest::Time, _) => {}
+            BrokerResponse::Failed(request, error) => {
+                self.show_message(error, true);
+                self.pending_request = Some(request);
+            }
+        }
+        None
+    }
+
+    /// Sets the app's current time to `broker_ms`, and remembers the difference between the broker's clock and the
+    /// local clock. All timestamps are compared with the app's current time.
+    pub fn sync_clock(&mut self, broker_ms: u64) {
+        let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+        self.clock_offset_ms =
+            self.clock_offset_ms.saturating_add(signed(broker_ms) - signed(self.now_ms));
+        self.now_ms = broker_ms;
+    }
+
+    /// Updates the app's current time from the local time `local_ms`, corrected by the known difference to the
+    /// broker's clock.
+    pub fn set_clock(&mut self, local_ms: u64) {
+        self.now_ms = local_ms.saturating_add_signed(self.clock_offset_ms);
+    }
+
+    /// Returns the current time to use for a request. A request about one container uses the clock of that container's
+    /// host, because the container's records are stamped by that clock.
+    pub fn time_for(&self, request: &BrokerRequest) -> u64 {
+        match request {
+            BrokerRequest::ContainerHistory(key) => {
+                let behind_ms = self.model.clock_behind_ms(&key.producer);
+                self.now_ms.saturating_add_signed(behind_ms.saturating_neg())
+            }
+            _ => self.now_ms,
+        }
+    }
+
+    /// Advances the time. Returns the request that is due, if there is one.
+    pub fn tick(&mut self, local_ms: u64) -> Option<BrokerRequest> {
+        self.set_clock(local_ms);
+        let now_ms = self.now_ms;
+        self.status_message.take_if(|status_message| status_message.until_ms <= now_ms);
+        let due = now_ms.saturating_sub(self.page_requested_ms) >= PAGE_REFRESH_MS;
+        if let Some(request) = self.page_request().filter(|_| due) {
+            self.page_requested_ms = now_ms;
+            return Some(request);
+        }
+        if self.pending_request.is_none()
+            && now_ms.abs_diff(self.time_requested_ms) >= CLOCK_SYNC_MS
+        {
+            self.time_requested_ms = now_ms;
+            return Some(BrokerRequest::Time);
+        }
+        self.pending_request.take()
+    }
+
+    /// Shows a message for a while.
+    pub fn show_message(&mut self, text: String, is_error: bool) {
+        self.status_message =
+            Some(StatusMessage { text, is_error, until_ms: self.now_ms + STATUS_MESSAGE_MS });
+    }
+
+    /// Handles a key.
+    pub fn press(&mut self, key: KeyEvent) -> Option<Effect> {
+        let control = key.modifiers.contains(KeyModifiers::CONTROL);
+        match key.code {
+            KeyCode::Char('c') if control => return Some(Effect::Exit(EXIT_INTERRUPTED)),
+            KeyCode::Char('z') if control => return Some(Effect::Suspend),
+            KeyCode::Char(_) if control => return None,
+            code if self.metrics.typing.is_some() => return self.press_on_metrics(code),
+            _ if self.typing => {
+                self.type_filter(key.code);
+                return None;
+            }
+            KeyCode::Char('q') => return Some(Effect::Exit(EXIT_SUCCESS)),
+            // Any other key only closes the help.
+            _ if self.help => {
+                self.help = false;
+                return None;
+            }
+            KeyCode::Char('?' | 'h') => self.help = true,
+            KeyCode::Char(digit @ '1'..='6') => {
+                return self.switch_page(PAGES[digit as usize - '1' as usize].0);
+            }
+            KeyCode::Tab => return self.cycle_page(1),
+            KeyCode::BackTab => return self.cycle_page(PAGES.len() - 1),
+            code => return self.press_on_page(code),
+        }
+        None
+    }
+
+    fn press_on_page(&mut self, code: KeyCode) -> Option<Effect> {
+        if let Some(steps) = steps(code) {
+            self.move_selection(steps);
+            return None;
+        }
+        match (self.page, &mut self.detail) {
+            (Page::Containers, Some(detail)) => match code {
+                KeyCode::Esc | KeyCode::Backspace | KeyCode::Left => self.detail = None,
+                code => detail.press(code),
+            },
+            (Page::Containers, None) => return self.press_on_list(code),
+            (Page::Alerts, _) => match code {
+                KeyCode::Char('a') => return self.act_on_alert(AlertAction::Acknowledge),
+                KeyCode::Char('m') => return self.act_on_alert(AlertAction::Mute),
+                KeyCode::Char('u') => return self.act_on_alert(AlertAction::Unmute),
+                KeyCode::Esc => return self.switch_page(Page::Containers),
+                _ => {}
+            },
+            (Page::Metrics, _) => return self.press_on_metrics(code),
+            (Page::Cluster | Page::Queues | Page::Jobs, _) => {
+                if code == KeyCode::Esc {
+                    return self.switch_page(Page::Containers);
+                }
+            }
+        }
+        None
+    }
+
+    fn press_on_metrics(&mut self, code: KeyCode) -> Option<Effect> {
+        match self.metrics.press(code)? {
+            MetricsEffect::Load => return self.page_request().map(Effect::Request),
+            MetricsEffect::ShowError(reason) => self.show_message(reason.to_owned(), true),
+            MetricsEffect::AddRule(label, mut record) => {
+                (record["ts"], record["by"]) = (self.now_ms.into(), self.user.as_str().into());
+                return Some(Effect::Request(BrokerRequest::AlertAction(
+                    AlertAction::AddRule,
+                    label,
+                    record.to_string(),
+                )));
+            }
+        }
+        None
+    }
+
+    fn press_on_list(&mut self, code: KeyCode) -> Option<Effect> {
+        match code {
+            KeyCode::Char('/') => self.typing = true,
+            KeyCode::Char('s') => self.sort = self.sort.step(false),
+            KeyCode::Char('S') => self.sort = self.sort.step(true),
+            KeyCode::Char('r') => self.sort.reversed = !self.sort.reversed,
+            KeyCode::Char('n') => self.sort = self.sort.by_column(SortColumn::Name),
+            KeyCode::Char('c') => self.sort = self.sort.by_column(SortColumn::Cpu),
+            KeyCode::Char('m') => self.sort = self.sort.by_column(SortColumn::Memory),
+            KeyCode::Char('u') => self.sort = self.sort.by_column(SortColumn::Uptime),
+            KeyCode::Esc => self.filter = Filter::default(),
+            KeyCode::Enter | KeyCode::Right => {
+                let key = self.selected_row()?;
+                self.selected = Some(key.clone());
+                self.detail = Some(ContainerDetail::new(key.clone()));
+                return Some(Effect::Request(BrokerRequest::ContainerHistory(key)));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn type_filter(&mut self, code: KeyCode) {
+        let mut text = self.filter.text().to_owned();
+        match code {
+            KeyCode::Enter => self.typing = false,
+            KeyCode::Esc => {
+                self.typing = false;
+                text.clear();
+            }
+            KeyCode::Backspace => {
+                text.pop();
+            }
+            KeyCode::Char(c) if text.chars().count() < FILTER_CHARS_MAX => text.push(c),
+            _ => {}
+        }
+        self.filter = Filter::new(&text);
+    }
+
+    fn cycle_page(&mut self, by: usize) -> Option<Effect> {
+        let at = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
+        self.switch_page(PAGES[(at + by) % PAGES.len()].0)
+    }
+
+    fn switch_page(&mut self, page: Page) -> Option<Effect> {
+        if self.page == page {
+            self.detail = None;
+        }
+        self.page = page;
+        self.scroll = TableState::new();
+        self.page_requested_ms = self.now_ms;
+        self.page_request().map(Effect::Request)
+    }
+
+    /// Returns the request that is repeated while the current page is shown.
+    fn page_request(&self) -> Option<BrokerRequest> {
+        match self.page {
+            Page::Containers | Page::Alerts => None,
+            Page::Cluster => Some(BrokerRequest::Cluster),
+            Page::Queues => Some(BrokerRequest::Queues),
+            Page::Jobs => Some(BrokerRequest::Jobs),
+            Page::Metrics => Some(BrokerRequest::Metrics(self.metrics.query.clone())),
+        }
+    }
+
+    /// Returns the selected container. If the list does not contain it, returns the first container of the
+    /// list.
+    fn selected_row(&self) -> Option<ContainerKey> {
+        let rows = self.rows();
+        let selected = rows.iter().find(|row| Some(row.key) == self.selected.as_ref());
+        selected.or(rows.first()).map(|row| row.key.clone())
+    }
+
+    /// Moves the selection up or down.
+    fn move_selection(&mut self, steps: isize) {
+        match (self.page, &mut self.detail) {
+            (Page::Containers, Some(detail)) => {
+                let container = self.model.containers.get(&detail.key);
+                let events = container.map_or(&[][..], |container| &container.events);
+                let selected = detail.selected_event(events);
+                detail.select_event(move_index(Some(selected), events.len(), steps));
+            }
+            (Page::Containers, None) => {
+                let rows = self.rows();
+                let at = rows.iter().position(|row| Some(row.key) == self.selected.as_ref());
+                self.selected = move_index(at, rows.len(), steps).map(|at| rows[at].key.clone());
+            }
+            (Page::Alerts, _) => {
+                let alerts = self.alerts();
+                let selected = self.selected_alert.as_ref();
+                let at = alerts.iter().position(|(topic, _)| Some(*topic) == selected);
+                let to = move_index(at, alerts.len(), steps).map(|at| alerts[at].0.clone());
+                self.selected_alert = to;
+            }
+            (Page::Queues | Page::Jobs, _) => {
+                *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
+            }
+            (Page::Metrics, _) => {
+                self.metrics.move_selection(steps);
+                // Makes the page's request due, so that the next tick loads the chart of the newly selected metric.
+                self.page_requested_ms = 0;
+            }
+            (Page::Cluster, _) => {}
+        }
+    }
+
+    fn act_on_alert(&mut self, action: AlertAction) -> Option<Effect> {
+        let alerts = self.alerts();
+        let selected = self.selected_alert.as_ref();
+        let found = alerts.iter().find(|(topic, _)| Some(*topic) == selected).or(alerts.first());
+        let Some((topic, alert)) = found else {
+            self.show_message("there is no alert in the list".to_owned(), true);
+            return None;
+        };
+        let label = format!("{} of {}", alert.rule, alert.subject_label());
+        let request = BrokerRequest::AlertAction(
+            action,
+            label,
+            action.to_record(alert, &self.user, self.now_ms),
+        );
+        self.selected_alert = Some((*topic).clone());
+        Some(Effect::Request(request))
+    }
+
+    fn apply_stored(&mut self, messages: &[Message]) {
+        for message in messages {
+            self.apply(message, RecordSource::Stored);
+        }
+    }
+
+    fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
+        if message.topic.as_str().starts_with(ROLLUP) {
+            if let Some(detail) = &mut self.detail {
+                detail.apply_rollup(message);
+            }
+            return false;
+        }
+        self.model.apply(message, source, self.now_ms)
+    }
+}

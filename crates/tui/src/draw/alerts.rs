@@ -1,0 +1,161 @@
+//! The page of alerts. It lists the alerts that are firing, are pending, or ended within the last day, and shows the
+//! full text of the selected one.
+
+use std::collections::BTreeSet;
+
+use aklight_cli_support::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, format_mute};
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Modifier;
+use ratatui::text::{Line, Span, Text};
+use ratatui::widgets::{Paragraph, Row, Table, Wrap};
+
+use super::bars::{fit_name, fit_names};
+use super::theme::Theme;
+use super::{placeholder, section_title};
+use crate::alert::Alert;
+use crate::app::App;
+use crate::format::duration;
+use crate::rows::Tone;
+
+/// The height, in lines, of the area that shows the full text of the selected alert, including the separator line.
+const TEXT_LINES: u16 = 4;
+
+/// The maximum width of the column of rule names.
+const RULE_WIDTH_MAX: usize = 24;
+
+/// The indexes of the table columns RULE and SUBJECT, which hold names that may have to be shortened.
+const RULE: usize = 2;
+const SUBJECT: usize = 3;
+
+/// Draws the page of alerts.
+pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let consumers = consumer_lines(app, theme);
+    let consumer_height = u16::try_from(consumers.len()).unwrap_or(u16::MAX).min(area.height / 3);
+    let parts = [
+        Constraint::Length(1),
+        Constraint::Length(consumer_height),
+        Constraint::Min(1),
+        Constraint::Length(TEXT_LINES),
+    ];
+    let [line, above, list, text] = Layout::vertical(parts).areas(area);
+    frame.render_widget(Text::from(consumers), above);
+    let mut scroll = app.scroll;
+    let alerts = app.alerts();
+    let count = |state: &str| alerts.iter().filter(|(_, alert)| alert.state == state).count();
+    let title = vec![
+        Span::styled("Alerts ", theme.accent()),
+        Span::styled(
+            format!("{} firing · {} pending", count("firing"), count("pending")),
+            theme.quiet(),
+        ),
+    ];
+    frame.render_widget(section_title(theme, title, area.width), line);
+    if alerts.is_empty() {
+        let lines = if app.loaded {
+            ["No alert in the last day.", "", "aklight consumer   applies rules to the samples"]
+        } else {
+            ["Reading stored records…", "", ""]
+        };
+        return placeholder(theme, frame, list, &lines.map(str::to_owned));
+    }
+    let selected = app.selected_alert.as_ref();
+    let selected = alerts.iter().position(|(topic, _)| Some(*topic) == selected).unwrap_or(0);
+    scroll.select(Some(selected));
+    let longest = |text: &dyn Fn(&Alert) -> String, min: usize, max: usize| {
+        let widths = alerts.iter().map(|(_, alert)| Span::raw(text(alert)).width());
+        let width = widths.max().unwrap_or(0).clamp(min, max);
+        Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX))
+    };
+    let widths = [
+        Constraint::Length(9),
+        Constraint::Length(8),
+        longest(&|alert| alert.rule.clone(), 12, RULE_WIDTH_MAX),
+        longest(&Alert::subject_label, 20, 40),
+        longest(&|alert| alert.value.clone(), 10, 24),
+        Constraint::Length(6),
+        Constraint::Fill(1),
+    ];
+    let header = ["STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT"];
+    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    let heading = Row::new(header.map(|name| Span::styled(name, heading)));
+    // The column widths are computed here so that long names can be shortened in the middle. The table
+    // widget would cut off their ends instead.
+    let widths = Layout::horizontal(widths).spacing(1).split(list);
+    let widths: Vec<u16> = widths.iter().map(|column| column.width).collect();
+    let subjects: Vec<String> = alerts.iter().map(|(_, alert)| alert.subject_label()).collect();
+    let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
+    let subjects = fit_names(&subjects, usize::from(widths[SUBJECT]));
+    let rows = alerts.iter().zip(subjects).enumerate().map(|(at, ((_, alert), subject))| {
+        let row = row(app, theme, alert, subject, usize::from(widths[RULE]));
+        if at == selected { row.style(theme.selected()) } else { row }
+    });
+    let rows: Vec<Row<'_>> = rows.collect();
+    let table =
+        Table::new(rows, widths).header(heading).row_highlight_style(theme.selected_background());
+    frame.render_stateful_widget(table, list, &mut scroll);
+    let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(text);
+    let (_, alert) = alerts[selected];
+    let mut title = vec![Span::styled(
+        fit_name(&alert.subject_label(), usize::from(area.width) / 2),
+        theme.accent(),
+    )];
+    if !alert.acknowledged_by.is_empty() {
+        let text = format!(" · acknowledged by {}", alert.acknowledged_by);
+        title.push(Span::styled(text, theme.quiet()));
+    }
+    if let Some(ms) = alert.muted_ms(app.now_ms) {
+        let text = format!(" · muted for {}", duration(ms));
+        title.push(Span::styled(text, theme.tone(Tone::Warn)));
+    }
+    frame.render_widget(section_title(theme, title, area.width), line);
+    frame.render_widget(Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }), below);
+    app.scroll = scroll;
+}
+
+/// Returns the lines that say which consumers are working and what is muted.
+fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
+    let consumers: Vec<_> = app.model.consumer_statuses(app.now_ms).collect();
+    let mut lines = Vec::new();
+    if app.loaded && !consumers.iter().any(|consumer| consumer.is_active) {
+        lines.push(Line::styled(NO_CONSUMER_MESSAGE, theme.tone(Tone::Bad)));
+    }
+    for consumer in &consumers {
+        let tone = if consumer.is_active { Tone::Neutral } else { Tone::Bad };
+        lines.push(Line::styled(consumer.describe(), theme.tone(tone)));
+    }
+    let mutes: BTreeSet<_> = consumers
+        .iter()
+        .filter(|it| it.is_active)
+        .flat_map(ConsumerStatus::mutes)
+        .map(format_mute)
+        .collect();
+    lines.extend(mutes.into_iter().map(|mute| Line::styled(mute, theme.tone(Tone::Warn))));
+    lines
+}
+
+fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usize) -> Row<'static> {
+    let muted = alert.muted_ms(app.now_ms).is_some();
+    let acknowledged = !alert.acknowledged_by.is_empty();
+    let (glyph, label, tone) = match (alert.state.as_str(), alert.severity.as_str()) {
+        ("firing" | "pending", _) if muted => ("●", "muted", Tone::Neutral),
+        ("firing", _) if acknowledged => ("●", "acked", Tone::Warn),
+        ("firing", "info") => ("●", "firing", Tone::Warn),
+        ("firing", _) => ("●", "firing", Tone::Bad),
+        ("pending", _) => ("◐", "pending", Tone::Warn),
+        _ => ("○", alert.state.as_str(), Tone::Neutral),
+    };
+    let resolved = alert.is_resolved();
+    let quiet = theme.quiet();
+    let since = if resolved { alert.ts_ms } else { alert.since_ms };
+    let row = Row::new([
+        Line::styled(format!("{glyph} {label}"), theme.tone(tone)),
+        Line::styled(alert.severity.clone(), theme.tone(tone)),
+        Line::raw(fit_name(&alert.rule, rule_width)),
+        Line::raw(subject),
+        Line::raw(alert.value.clone()),
+        Line::styled(duration(app.now_ms.saturating_sub(since)), quiet).right_aligned(),
+        Line::styled(alert.description().to_owned(), quiet),
+    ]);
+    if resolved { row.style(quiet) } else { row }
+}

@@ -1,0 +1,279 @@
+//! The page of one container: its description, four charts, its events, and the CPU and memory use in the minute before
+//! the selected event.
+
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::text::{Line, Span, Text};
+use ratatui::widgets::{Row, Table, TableState};
+
+use super::bars::{bar, fit_name, sparkline};
+use super::charts::{self, ChartSpec, Scale};
+use super::theme::Theme;
+use super::{ago, placeholder, section_title};
+use crate::app::App;
+use crate::container::{Container, ContainerEvent, ContainerInfo};
+use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange as Reach};
+use crate::format::{bytes, cpus, duration, in_unit, percent};
+use crate::rows;
+use crate::rows::Tone;
+use crate::series::Series;
+
+/// The number of screen lines for the container's description (`SUMMARY_LINES`) and for its events (`EVENT_LINES`).
+const SUMMARY_LINES: u16 = 3;
+const EVENT_LINES: u16 = 6;
+
+/// The two possible widths, in characters, of the small chart that shows the minute before an event. One
+/// character covers one second on a wide screen, and two seconds on a narrow screen.
+const GLYPHS: [usize; 2] = [60, 30];
+
+/// A chart shows the minute before an event. On a screen at least this wide, the chart has one character for each
+/// second.
+const WIDTH_LONG: u16 = 130;
+
+/// The total width of the two labels next to the chart that shows the minute before an event. The left label is the
+/// metric's name, and the right label is the metric's highest value.
+const LABELS_WIDTH: usize = 11;
+
+/// A chart connects two points with a line only if they are at most this far apart in time. The first limit applies to
+/// samples, and the second to means per minute (rollups).
+const SAMPLE_GAP_MS: u64 = 15_000;
+const ROLLUP_GAP_MS: u64 = 180_000;
+
+/// Draws the page of the container.
+pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let Some(detail) = &app.detail else { return };
+    let Some(container) = app.model.containers.get(&detail.key) else {
+        let lines =
+            ["This container was removed.".to_owned(), String::new(), "esc goes back".to_owned()];
+        return placeholder(theme, frame, area, &lines);
+    };
+    let parts = [
+        Constraint::Length(SUMMARY_LINES),
+        Constraint::Fill(1),
+        Constraint::Fill(1),
+        Constraint::Length(EVENT_LINES),
+    ];
+    let [top, upper, lower, bottom] = Layout::vertical(parts).areas(area);
+    frame.render_widget(summary(app, theme, detail, container, top.width), top);
+    let halves = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).spacing(2);
+    let [cpu, memory] = halves.areas(upper);
+    let [network, disk] = halves.areas(lower);
+    for (spec, area) in
+        chart_specs(theme, detail, container).into_iter().zip([cpu, memory, network, disk])
+    {
+        charts::draw(theme, spec, app.now_ms, frame, area);
+    }
+    events(app, theme, detail, container, frame, bottom);
+}
+
+fn summary(
+    app: &App,
+    theme: Theme,
+    detail: &ContainerDetail,
+    container: &Container,
+    width: u16,
+) -> Text<'static> {
+    let alerts = app.model.firing().get(&detail.key).copied().unwrap_or_default();
+    let row = rows::ContainerRow::new(&detail.key, container, alerts, app.now_ms);
+    let none = ContainerInfo::default();
+    let info = container.info().unwrap_or(&none);
+    let quiet = theme.quiet();
+    let mut first = vec![
+        Span::styled(format!(" {}/", detail.key.producer), quiet),
+        Span::styled(fit_name(&row.name, usize::from(width) / 3), theme.accent()),
+        Span::raw("  "),
+        Span::styled(format!("{}{}", row.glyph(), row.status), theme.tone(row.tone)),
+    ];
+    let mut add_field = |name: &str, value: String| {
+        first.push(Span::styled(format!("   {name} "), quiet));
+        first.push(Span::raw(value));
+    };
+    if let Some(ms) = row.uptime_ms {
+        add_field("up", duration(ms));
+    }
+    if let Some(restarts) = container.restarts.get() {
+        add_field("restarts", restarts.to_string());
+    }
+    if row.alerts > 0 {
+        first.push(Span::styled(format!("   ▲ {} firing", row.alerts), theme.tone(Tone::Bad)));
+    }
+    if container.is_removed() {
+        first.push(Span::styled("   removed", theme.tone(Tone::Warn)));
+    }
+    let mut second = vec![Span::raw(" ")];
+    let mut add_field = |name: &str, value: String| {
+        if !value.is_empty() {
+            second.push(Span::styled(format!("{name} "), quiet));
+            second.push(Span::raw(value + "   "));
+        }
+    };
+    add_field("image", fit_name(&info.image, usize::from(width) / 3));
+    add_field("id", info.id.clone());
+    add_field("service", info.service.clone());
+    for (metric, value, limit) in container.numbers().filter(|_| row.is_running()) {
+        let of = if limit > 0.0 {
+            format!(" of {}", in_unit(limit, metric.unit))
+        } else {
+            String::new()
+        };
+        add_field(&metric.short.to_lowercase(), in_unit(value, metric.unit) + &of);
+    }
+    add_field("formerly", info.previous_name.clone());
+    add_field("network", info.network.clone());
+    add_field("read from", info.source.clone());
+    let mut spans = vec![Span::styled("Charts ", theme.accent())];
+    for span in TIME_RANGES {
+        let style = if span == detail.span { theme.selected() } else { quiet };
+        spans.push(Span::styled(format!(" {} ", span.name()), style));
+    }
+    if !detail.loaded {
+        spans.push(Span::styled(" reading stored records…", quiet));
+    }
+    Text::from(vec![Line::from(first), Line::from(second), section_title(theme, spans, width)])
+}
+
+fn chart_specs<'a>(
+    theme: Theme,
+    detail: &'a ContainerDetail,
+    container: &'a Container,
+) -> [ChartSpec<'a>; 4] {
+    let usage = &container.usage;
+    let (primary, second, quiet) = (theme.primary_line(), theme.secondary_line(), theme.quiet());
+    let live = detail.span == Reach::Minutes5;
+    let spec = |title, series, scale, max| ChartSpec {
+        title,
+        series,
+        scale,
+        max,
+        span_ms: detail.span.ms(),
+        gap_ms: usage.staleness_timeout_ms(if live { SAMPLE_GAP_MS } else { ROLLUP_GAP_MS }),
+        start_label: format!("-{}", detail.span.name()),
+    };
+    let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
+    let info = container.info();
+
+    let mut cpu = vec![title_span("CPU")];
+    if let Some(now) = usage.cpu.get().filter(|_| container.is_running()) {
+        cpu.push(Span::styled(
+            format!("{}% ", percent(now.percent)),
+            theme.utilization(now.utilization()),
+        ));
+        cpu.extend(bar(theme, now.utilization(), 8));
+        let of = match info.map_or(now.limit_cpus, |info| info.limit_cpus) {
+            limit if limit > 0.0 => format!(" limit {} CPUs ", cpus(limit)),
+            _ => format!(" of {} CPUs ", cpus(now.cpus)),
+        };
+        cpu.push(Span::styled(of, quiet));
+    }
+    let mut memory = vec![title_span("Memory")];
+    if let Some(now) = usage.memory.get().filter(|_| container.is_running()) {
+        let share = now.percent / 100.0;
+        memory.push(Span::styled(format!("{}% ", percent(now.percent)), theme.utilization(share)));
+        memory.extend(bar(theme, share, 8));
+        let limited = info.is_some_and(|info| info.limit_bytes > 0.0);
+        let of = if limited { "limit" } else { "of" };
+        let of = format!(" {} {of} {} ", bytes(now.bytes), bytes(now.limit_bytes));
+        memory.push(Span::styled(of, quiet));
+    }
+    let throughput_title =
+        |name, throughput: Option<&crate::container::Throughput>, labels: [&'static str; 2]| {
+            let mut title = vec![title_span(name)];
+            if let Some(throughput) = throughput.filter(|_| container.is_running()) {
+                title.push(Span::styled(
+                    format!("{} {}/s ", labels[0], bytes(throughput.inbound)),
+                    primary,
+                ));
+                title.push(Span::styled(
+                    format!("{} {}/s ", labels[1], bytes(throughput.outbound)),
+                    second,
+                ));
+            }
+            title
+        };
+    let network = throughput_title("Network", usage.network.get(), ["received", "sent"]);
+    let disk = throughput_title("Disk", usage.disk.get(), ["read", "written"]);
+    if live {
+        let pair = |(into, out): &'a (Series, Series)| vec![(into, primary), (out, second)];
+        [
+            spec(cpu, vec![(&usage.cpu_series, primary)], Scale::Percent, None),
+            spec(memory, vec![(&usage.memory_series, primary)], Scale::Percent, Some(100.0)),
+            spec(network, pair(&usage.network_series), Scale::Bytes, None),
+            spec(disk, pair(&usage.disk_series), Scale::Bytes, None),
+        ]
+    } else {
+        let rx_tx = |rx_tx: &'a RxTxSeries| {
+            let RxTxSeries { inbound: into, outbound: out, combined: together } = rx_tx;
+            vec![(&together.series, quiet), (&into.series, primary), (&out.series, second)]
+        };
+        [
+            spec(cpu, vec![(&detail.cpu.series, primary)], Scale::Percent, None),
+            spec(memory, vec![(&detail.memory.series, primary)], Scale::Percent, Some(100.0)),
+            spec(network, rx_tx(&detail.network), Scale::Bytes, None),
+            spec(disk, rx_tx(&detail.disk), Scale::Bytes, None),
+        ]
+    }
+}
+
+fn events(
+    app: &App,
+    theme: Theme,
+    detail: &ContainerDetail,
+    container: &Container,
+    frame: &mut Frame<'_>,
+    area: Rect,
+) {
+    let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(area);
+    let title = vec![
+        Span::styled("Events ", theme.accent()),
+        Span::styled(container.events.len().to_string(), theme.quiet()),
+    ];
+    frame.render_widget(section_title(theme, title, area.width), line);
+    if container.events.is_empty() {
+        let text = if detail.loaded { " No event was recorded in the last day." } else { "" };
+        return frame.render_widget(Span::styled(text, theme.quiet()), below);
+    }
+    let glyphs = GLYPHS[usize::from(area.width < WIDTH_LONG)];
+    let width = u16::try_from(glyphs + LABELS_WIDTH).unwrap_or(u16::MAX);
+    let halves = [Constraint::Fill(1), Constraint::Length(width)];
+    let [list, last] = Layout::horizontal(halves).spacing(1).areas(below);
+    let newest_first: Vec<&ContainerEvent> = container.events.iter().rev().collect();
+    let selected_index = detail.selected_event(&container.events);
+    let rows = newest_first.iter().enumerate().map(|(at, event)| {
+        let tone = if event.is_problem { Tone::Bad } else { Tone::Neutral };
+        let row = Row::new([
+            Line::styled(ago(app.now_ms, event.ts_ms), theme.quiet()).right_aligned(),
+            Line::styled(event.kind.clone(), theme.tone(tone)),
+            Line::raw(event.details.clone()),
+        ]);
+        if at == selected_index { row.style(theme.selected()) } else { row }
+    });
+    let widths = [Constraint::Length(10), Constraint::Length(8), Constraint::Fill(1)];
+    let table = Table::new(rows, widths).row_highlight_style(theme.selected_background());
+    let mut scroll = TableState::new().with_selected(selected_index);
+    frame.render_stateful_widget(table, list, &mut scroll);
+    frame.render_widget(last_minute(theme, newest_first[selected_index], glyphs), last);
+}
+
+/// Returns small charts of the container's CPU and memory use in the minute before an event.
+fn last_minute(theme: Theme, event: &ContainerEvent, glyphs: usize) -> Text<'static> {
+    if event.last_cpu.is_empty() && event.last_memory.is_empty() {
+        return Text::default();
+    }
+    let quiet = theme.quiet();
+    let line = |name: &str, samples: &[f64], min_top: f64| {
+        let per_glyph = samples.len().div_ceil(glyphs).max(1);
+        let peak = |samples: &[f64]| samples.iter().copied().reduce(f64::max);
+        let peaks: Vec<Option<f64>> = samples.chunks(per_glyph).map(peak).collect();
+        let highest = samples.iter().copied().fold(0.0, f64::max);
+        Line::from(vec![
+            Span::styled(format!("{name} "), quiet),
+            sparkline(&peaks, min_top, theme.sparkline()),
+            Span::styled(format!(" {}%", percent(highest)), quiet),
+        ])
+    };
+    Text::from(vec![
+        Line::styled(format!("the last minute before {}", event.kind), quiet),
+        line("CPU", &event.last_cpu, 5.0),
+        line("MEM", &event.last_memory, 100.0),
+    ])
+}

@@ -1,0 +1,191 @@
+//! The hosts, one line for each, above the list of containers.
+
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Rect};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Cell, Row, Table};
+
+use super::bars::{bar, fit_name, fit_names, sparkline};
+use super::theme::Theme;
+use crate::app::App;
+use crate::container::{Host, Throughput};
+use crate::format::{bytes, clock_skew, cpus, percent};
+use crate::record::unescape;
+use crate::rows::Tone;
+
+/// The maximum number of screen lines for the list of hosts. If there are more hosts, the last line says how many are
+/// not shown.
+pub const LINES_MAX: usize = 4;
+
+/// The widths of the columns after a host's name.
+#[derive(Clone, Copy)]
+struct HostLayout {
+    bar: u16,
+    sparkline_width: u16,
+    disk: u16,
+    agent_usage: u16,
+}
+
+/// The possible column widths (layouts) of a host's line, the widest first. The first layout that leaves enough space
+/// for the host names is used. If no layout does, the last one is used.
+const LAYOUTS: [HostLayout; 4] = [
+    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 17 },
+    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 0 },
+    HostLayout { bar: 10, sparkline_width: 12, disk: 0, agent_usage: 0 },
+    HostLayout { bar: 6, sparkline_width: 0, disk: 0, agent_usage: 0 },
+];
+
+/// The maximum width that is reserved for a host's name when a layout is chosen.
+const NAME_WIDTH: usize = 30;
+
+/// The time span that one character of a host's sparkline covers.
+const SPAN_MS: u64 = 5_000;
+
+/// The minimum value, in percent, for the top of a sparkline's scale. It keeps the sparklines of idle hosts flat.
+const PERCENT_AXIS_MIN: f64 = 10.0;
+
+/// Returns the height of the list of hosts, in screen lines.
+pub fn lines(app: &App) -> u16 {
+    u16::try_from(app.model.hosts.len().min(LINES_MAX)).unwrap_or(0)
+}
+
+/// Draws the hosts.
+pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let mut hosts: Vec<_> = app.model.hosts.iter().collect();
+    // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
+    // space for all.
+    hosts.sort_by_key(|(_, host)| host.usage.stale_ms(app.now_ms).is_some());
+    let shown = if hosts.len() > LINES_MAX { LINES_MAX - 1 } else { hosts.len() };
+    let names: Vec<String> = hosts.iter().map(|(name, _)| unescape(name)).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let longest = names.iter().map(|name| Span::raw(*name).width()).max().unwrap_or(0);
+    let (layout, name_width) = HostLayout::fitting(longest.min(NAME_WIDTH), area.width);
+    let mut rows: Vec<Row<'_>> = hosts[..shown]
+        .iter()
+        .zip(fit_names(&names, name_width))
+        .map(|((host_name, host), name)| {
+            let clock = clock_skew(app.model.clock_behind_ms(host_name));
+            row(app, theme, name, clock, host, layout)
+        })
+        .collect();
+    if shown < hosts.len() {
+        let more = format!("… and {} more", hosts.len() - shown);
+        rows.push(Row::new([Span::raw(""), Span::styled(more, theme.quiet())]));
+    }
+    let name_width = u16::try_from(name_width).unwrap_or(u16::MAX);
+    let widths = [1, name_width].into_iter().chain(layout.widths()).map(Constraint::Length);
+    frame.render_widget(Table::new(rows, widths), area);
+}
+
+impl HostLayout {
+    /// Returns the widths of the columns.
+    fn widths(self) -> impl Iterator<Item = u16> {
+        let Self { bar, sparkline_width, disk, agent_usage } = self;
+        let optional = [disk, agent_usage].into_iter().filter(|width| *width > 0);
+        [3, bar, 11, sparkline_width, 3, bar, 11, 18].into_iter().chain(optional)
+    }
+
+    /// Chooses the widest layout that leaves space for a name of `longest` characters. Returns the layout and
+    /// the width that remains for names.
+    fn fitting(longest: usize, width: u16) -> (Self, usize) {
+        let name_width = |layout: Self| {
+            // Each column needs a blank before it. The status symbol before the host's name needs two characters.
+            let used: u16 = 2 + layout.widths().map(|width| width + 1).sum::<u16>();
+            usize::from(width.saturating_sub(used))
+        };
+        let [.., narrowest] = LAYOUTS;
+        let layout =
+            LAYOUTS.into_iter().find(|layout| name_width(*layout) >= longest).unwrap_or(narrowest);
+        (layout, name_width(layout))
+    }
+}
+
+fn row<'a>(
+    app: &App,
+    theme: Theme,
+    name: String,
+    clock: String,
+    host: &Host,
+    layout: HostLayout,
+) -> Row<'a> {
+    let usage = &host.usage;
+    let stale = usage.stale_ms(app.now_ms);
+    let quiet = theme.quiet();
+    let mark = if stale.is_some() { ("○", Tone::Neutral) } else { ("●", Tone::Good) };
+    let mut cells = vec![
+        Cell::from(Span::styled(mark.0, theme.tone(mark.1))),
+        Cell::from(Span::styled(name, theme.accent())),
+    ];
+    match usage.cpu.get() {
+        Some(cpu) => {
+            let sparkline_data =
+                usage.cpu_series.peaks(app.now_ms, SPAN_MS, usize::from(layout.sparkline_width));
+            cells.extend([
+                Cell::from(Span::styled("CPU", quiet)),
+                Line::from(bar(theme, cpu.utilization(), layout.bar)).into(),
+                right(format!(
+                    "{}% of {}",
+                    percent(100.0 * cpu.utilization()),
+                    cpus(cpu.available())
+                )),
+                sparkline(&sparkline_data, PERCENT_AXIS_MIN * cpu.available(), theme.sparkline())
+                    .into(),
+            ]);
+        }
+        None => cells.extend([const { "" }; 4].map(Cell::from)),
+    }
+    match usage.memory.get() {
+        Some(memory) => cells.extend([
+            Cell::from(Span::styled("MEM", quiet)),
+            Line::from(bar(theme, memory.percent / 100.0, layout.bar)).into(),
+            right(format!("{}/{}", bytes(memory.bytes), bytes(memory.limit_bytes))),
+        ]),
+        None => cells.extend([const { "" }; 3].map(Cell::from)),
+    }
+    // `clock` is a warning text, which is empty unless the host's clock is wrong. The warning replaces the network use
+    // in this cell, because there is no space for both.
+    cells.push(match clock.is_empty() {
+        true => throughput_cell(theme, "NET", usage.network.get(), ["↓", "↑"]),
+        false => Line::styled(clock, theme.tone(Tone::Warn)).right_aligned().into(),
+    });
+    if layout.disk > 0 {
+        let full = host.fullest_disk().map(|(mount, full)| match mount {
+            "/" => format!("DISK {full:.0}%"),
+            mount => format!("{} {full:.0}%", fit_name(mount, 8)),
+        });
+        cells.push(throughput_cell(theme, &full.unwrap_or_default(), usage.disk.get(), ["r", "w"]));
+    }
+    if layout.agent_usage > 0 {
+        let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
+            Line::from(vec![
+                Span::styled("cost ", quiet),
+                Span::raw(format!("{}% {}", percent(*cpu), bytes(*memory))),
+            ])
+        });
+        cells.push(agent_usage.unwrap_or_default().right_aligned().into());
+    }
+    let row = Row::new(cells);
+    if stale.is_some() { row.style(quiet) } else { row }
+}
+
+fn throughput_cell<'a>(
+    theme: Theme,
+    before: &str,
+    throughput: Option<&Throughput>,
+    labels: [&'static str; 2],
+) -> Cell<'a> {
+    let Some(throughput) = throughput else { return Cell::from("") };
+    Line::from(vec![
+        Span::styled(format!("{before} "), theme.quiet()),
+        Span::styled(labels[0], theme.primary_line()),
+        Span::raw(format!("{:<6}", bytes(throughput.inbound))),
+        Span::styled(labels[1], theme.secondary_line()),
+        Span::raw(format!("{:<5}", bytes(throughput.outbound))),
+    ])
+    .right_aligned()
+    .into()
+}
+
+fn right<'a>(text: String) -> Cell<'a> {
+    Line::raw(text).right_aligned().into()
+}

@@ -1,0 +1,135 @@
+//! The page of jobs. It shows the state and the progress of each job, and the server with its workers.
+//!
+//! Errors and the hint for dead letters have lines of their own below the table, because a row has no space for them.
+
+use aklight_cli_support::output::printable;
+use aklight_protocol::jobs::{JobState, Stage, Status, Worker, check_name};
+use ratatui::Frame;
+use ratatui::layout::Rect;
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+
+use super::bars::{fit, fit_name};
+use super::queues::{Columns, NAME_WIDTH_DIVISOR, table};
+use super::theme::Theme;
+use super::{ago, placeholder, section_title};
+use crate::app::App;
+use crate::jobs::{JobsSnapshot, ServerState};
+use crate::rows::Tone;
+
+const JOBS: &Columns = &[
+    ("JOB", false),
+    ("STATE", false),
+    ("TASKS", true),
+    ("RUNS", true),
+    ("ROWS", true),
+    ("RETRIES", true),
+    ("DEAD", true),
+    ("COMPLETED", true),
+];
+
+const WORKERS: &Columns =
+    &[("WORKER", false), ("SCORE", true), ("BUSY", true), ("DONE", true), ("FAILED", true)];
+
+const NO_JOBS: [&str; 4] = [
+    "There are no jobs yet. A file describes one, and a server keeps it running:",
+    "",
+    "  aklight job run FILE.toml",
+    "  aklight-jobs server",
+];
+
+/// Draws the page of jobs.
+pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let JobsSnapshot { jobs, server } = match &app.jobs {
+        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
+        Some(Err(error)) => {
+            let text = format!("The jobs cannot be loaded: {}", printable(error.as_bytes()));
+            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
+        }
+        Some(Ok(all)) => all,
+    };
+    if jobs.is_empty() && !matches!(server, ServerState::Present(_)) {
+        return placeholder(theme, frame, area, &NO_JOBS.map(str::to_owned));
+    }
+    let title =
+        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let width = usize::from(area.width);
+    let short = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
+    let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
+    let rows = jobs.iter().map(|(name, it)| job(short(name), it, server, app.now_ms, theme));
+    lines.extend(table(theme, JOBS, rows.collect()));
+    for (name, status) in jobs {
+        let line = |(text, tone): (String, Tone)| {
+            Line::styled(fit(&format!(" {}: {text}", short(name)), width), theme.tone(tone))
+        };
+        lines.extend(problems(name, status).map(line));
+    }
+    lines.extend([Line::default(), title("Server".to_owned())]);
+    let note = |text: &'static str| Line::styled(text, theme.quiet());
+    match server {
+        ServerState::Hidden => {
+            lines.push(note(" Not shown: it needs the permission 'read jobs/server'."))
+        }
+        ServerState::Absent => {
+            lines.push(note(" No server running. Start one with: aklight-jobs server"))
+        }
+        ServerState::Present(lease) => {
+            let (name, queries, workers) = (short(&lease.server), lease.queries, &lease.workers);
+            let text = format!("{name}  running queries: {queries}  workers: {}", workers.len());
+            lines.push(Line::raw(text));
+            if !workers.is_empty() {
+                let rows = workers.iter().map(|it| worker(short(&it.name), it));
+                lines.extend(table(theme, WORKERS, rows.collect()));
+            }
+        }
+    }
+    let first = app.scroll.offset().min(lines.len().saturating_sub(area.height.into()));
+    *app.scroll.offset_mut() = first;
+    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+}
+
+fn job(
+    name: String,
+    status: &Status,
+    server: &ServerState,
+    now_ms: u64,
+    theme: Theme,
+) -> Vec<Span<'static>> {
+    let (state, tone) = match (status.state, server) {
+        (JobState::Running, ServerState::Absent) => ("no server", Tone::Warn),
+        (state @ (JobState::Running | JobState::Done), _) => (state.as_str(), Tone::Good),
+        (state @ JobState::Failed, _) => (state.as_str(), Tone::Bad),
+        (state @ JobState::Stopped, _) => (state.as_str(), Tone::Neutral),
+    };
+    // The sum saturates, because the numbers come from a record and may be arbitrarily large.
+    let sum = |of: fn(&Stage) -> u64| status.stages.iter().map(of).fold(0, u64::saturating_add);
+    let dead = if status.dead > 0 { theme.tone(Tone::Warn) } else { Style::new() };
+    vec![
+        Span::raw(name),
+        Span::styled(format!("● {state}"), theme.tone(tone)),
+        Span::raw(format!("{}/{}", sum(|stage| stage.done), sum(|stage| stage.tasks))),
+        Span::raw(status.runs.to_string()),
+        Span::raw(status.rows.to_string()),
+        Span::raw(status.retries.to_string()),
+        Span::styled(status.dead.to_string(), dead),
+        Span::raw(status.result_ts.map(|ms| ago(now_ms, ms)).unwrap_or_default()),
+    ]
+}
+
+/// Returns the job's error, and the command that lists its dead letters.
+fn problems(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)> + use<> {
+    let tone = if status.state == JobState::Failed { Tone::Bad } else { Tone::Warn };
+    let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
+    // Only a valid name is safe to copy into a shell.
+    let name = check_name(name).unwrap_or_default();
+    let hint = || (format!("list the dead letters with: aklight job dead {name}"), Tone::Warn);
+    error.into_iter().chain((status.dead > 0).then(hint))
+}
+
+fn worker(name: String, worker: &Worker) -> Vec<Span<'static>> {
+    let Worker { score, busy, slots, done, failed, .. } = worker;
+    let busy = format!("{busy}/{slots}");
+    [name, score.to_string(), busy, done.to_string(), failed.to_string()].map(Span::raw).into()
+}

@@ -1,0 +1,103 @@
+//! The page of application and custom metrics: their list, and below it the selected metric's labels and chart.
+
+use aklight_cli_support::output::printable;
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+
+use super::bars::{fit, fit_name};
+use super::charts::{self, ChartSpec, Scale};
+use super::queues::{Columns, table};
+use super::theme::Theme;
+use super::{placeholder, section_title};
+use crate::app::App;
+use crate::format;
+use crate::metrics::{CHART_MS, MetricRow};
+use crate::rows::Tone;
+
+const COLUMNS: &Columns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
+
+/// A line has a gap where two samples are further apart than `GAP_INTERVALS` sampling intervals. Samples that are at
+/// most `GAP_MS_MIN` apart are always connected.
+const GAP_INTERVALS: u64 = 3;
+const GAP_MS_MIN: u64 = 10_000;
+
+const NO_METRICS: [&str; 5] = [
+    "No application has sent metrics yet. Any of these does:",
+    "",
+    "  OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:7070 ./my-app",
+    "  aklight producer --scrape http://127.0.0.1:9100/metrics",
+    "  curl -d 42 http://127.0.0.1:7070/metrics/shop/orders",
+];
+
+/// Draws the page of metrics.
+pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let query = &app.metrics.query;
+    let listing = match &app.metrics.listing {
+        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
+        Some(Err(error)) => {
+            let text = format!("The metrics cannot be loaded: {}", printable(error.as_bytes()));
+            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
+        }
+        Some(Ok(listing)) => listing,
+    };
+    let index = listing.selected_index(query);
+    let Some(selected) = listing.rows.get(index) else {
+        let none = [format!("No metric matches {}. Esc shows all.", query.search)];
+        let all = NO_METRICS.map(str::to_owned);
+        return placeholder(theme, frame, area, if query.search.is_empty() { &all } else { &none });
+    };
+    let parts = [Constraint::Fill(1), Constraint::Fill(1), Constraint::Length(2)];
+    let [list, chart, labels] = Layout::vertical(parts).areas(area);
+    let count = listing.rows.len();
+    let title = format!("Metrics {count} of {} {}", count as u64 + listing.omitted, query.search);
+    let mut lines = vec![section_title(
+        theme,
+        vec![Span::styled(title.trim().to_owned(), theme.accent())],
+        area.width,
+    )];
+    let width = usize::from(area.width);
+    let cells = |row: &MetricRow| {
+        let [name, labels] = [&row.name, &row.labels].map(|text| printable(text.as_bytes()));
+        vec![
+            Span::raw(fit_name(&name, width * 2 / 5)),
+            Span::raw(value(row)),
+            Span::styled(fit(&labels, width), theme.quiet()),
+        ]
+    };
+    let page_size = usize::from(list.height).saturating_sub(2).max(1);
+    let shown = listing.rows.iter().skip(index / page_size * page_size).take(page_size);
+    lines.extend(table(theme, COLUMNS, shown.map(cells).collect()));
+    lines[2 + index % page_size].spans.iter_mut().for_each(|span| span.style = theme.selected());
+    frame.render_widget(Paragraph::new(lines), list);
+    let spec = ChartSpec {
+        title: vec![Span::styled(
+            printable(format!("{} {} ", selected.name, value(selected)).as_bytes()),
+            theme.accent(),
+        )],
+        series: listing
+            .chart
+            .iter()
+            .filter(|it| it.0 == selected.topic)
+            .map(|it| (&it.1, theme.primary_line()))
+            .collect(),
+        scale: Scale::Plain,
+        max: None,
+        span_ms: CHART_MS,
+        gap_ms: selected.interval_ms.saturating_mul(GAP_INTERVALS).max(GAP_MS_MIN),
+        start_label: format!("-{}", format::duration(CHART_MS)),
+    };
+    charts::draw(theme, spec, app.now_ms, frame, chart);
+    let text = Line::styled(printable(selected.labels.as_bytes()), theme.quiet());
+    frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), labels);
+}
+
+fn value(row: &MetricRow) -> String {
+    match (row.value, row.unit.as_str()) {
+        (None, _) => "-".to_owned(),
+        (Some(value), unit @ ("percent" | "bytes")) => format::in_unit(value, unit),
+        (Some(value), _) => format::short(value),
+    }
+}

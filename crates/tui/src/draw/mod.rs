@@ -1,0 +1,230 @@
+//! Draws the screen from the state. Drawing changes nothing in the state except how far the tables are scrolled.
+//!
+//! The top line shows the pages, the number of running containers and the connection. The bottom line
+//! shows the keys, the text that is being typed, or the last message. The current page is drawn between
+//! these two lines. The code of each page is in a file of its own.
+
+mod alerts;
+mod bars;
+mod charts;
+mod cluster;
+mod detail;
+mod help;
+mod hosts;
+mod jobs;
+mod list;
+mod metrics;
+mod queues;
+mod theme;
+
+use ratatui::Frame;
+use ratatui::layout::{Alignment, Constraint, Layout, Rect};
+use ratatui::text::{Line, Span, Text};
+use ratatui::widgets::Paragraph;
+pub use theme::Theme;
+
+use super::app::{App, ConnectionState};
+use super::format;
+use super::metrics::InputMode;
+use super::pages::{PAGES, Page};
+use super::rows::{self, Tone};
+
+/// The smallest screen on which everything fits.
+const COLUMNS_MIN: u16 = 80;
+const LINES_MIN: u16 = 24;
+
+/// The program's name and the number of running containers are shown only if the screen is at least this wide.
+const WIDTH_WIDE: u16 = 108;
+
+/// Draws the whole screen.
+pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
+    let area = frame.area();
+    if area.width < COLUMNS_MIN || area.height < LINES_MIN {
+        return too_small(frame);
+    }
+    let rows = [Constraint::Length(1), Constraint::Min(1), Constraint::Length(1)];
+    let [top, page, bottom] = Layout::vertical(rows).areas(area);
+    header(app, theme, frame, top);
+    match (app.page, app.detail.is_some()) {
+        (Page::Containers, true) => detail::draw(app, theme, frame, page),
+        (Page::Containers, false) => list::draw(app, theme, frame, page),
+        (Page::Alerts, _) => alerts::draw(app, theme, frame, page),
+        (Page::Cluster, _) => cluster::draw(app, theme, frame, page),
+        (Page::Queues, _) => queues::draw(app, theme, frame, page),
+        (Page::Jobs, _) => jobs::draw(app, theme, frame, page),
+        (Page::Metrics, _) => metrics::draw(app, theme, frame, page),
+    }
+    footer(app, theme, frame, bottom);
+    if app.help {
+        help::draw(theme, frame, page);
+    }
+}
+
+fn too_small(frame: &mut Frame<'_>) {
+    let area = frame.area();
+    let text = format!(
+        "aklight top needs {COLUMNS_MIN} columns and {LINES_MIN} lines.\nThis terminal has {} and {}.\n\nq quits",
+        area.width, area.height
+    );
+    frame.render_widget(Paragraph::new(text).wrap(ratatui::widgets::Wrap { trim: true }), area);
+}
+
+fn header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let right = connection_status(app, theme, usize::from(area.width) / 2);
+    // Page names are dropped until the connection status on the right fits, because it may show an important warning.
+    let fits = |left: &Line<'_>| left.width() + right.width() <= usize::from(area.width);
+    let left = (1..=PAGES.len())
+        .rev()
+        .map(|named_tabs| pages(app, theme, area.width, named_tabs))
+        .find(fits);
+    let left = left.unwrap_or_else(|| pages(app, theme, area.width, 0));
+    let right_width = u16::try_from(right.width()).unwrap_or(area.width);
+    let halves = [Constraint::Min(1), Constraint::Length(right_width)];
+    let [at_left, at_right] = Layout::horizontal(halves).areas(area);
+    frame.render_widget(left, at_left);
+    frame.render_widget(right, at_right);
+}
+
+/// Returns the page tabs and the container counts. Only the first `named_tabs` tabs and the current tab show their
+/// names.
+fn pages(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static> {
+    let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
+    let mut left = Vec::new();
+    if width >= WIDTH_WIDE {
+        left.push(Span::styled(" aklight ", theme.accent()));
+    }
+    for ((page, name), number) in PAGES.iter().zip(1..) {
+        let style = if *page == app.page { theme.selected() } else { theme.quiet() };
+        left.push(Span::styled(format!(" {number} "), style));
+        if number <= named_tabs || *page == app.page {
+            left.push(Span::styled(format!("{name} "), style));
+        }
+        if *page == Page::Alerts && firing > 0 {
+            left.push(Span::styled(format!("▲{firing} "), style.patch(theme.tone(Tone::Bad))));
+        }
+    }
+    left.extend(counts(app, theme, width));
+    Line::from(left)
+}
+
+/// Returns how many containers have a problem and, if there is space, how many run.
+fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
+    let (mut running, mut unhealthy) = (0, 0);
+    for (_, container) in app.model.shown(app.now_ms) {
+        let stale = container.usage.stale_ms(app.now_ms).is_some();
+        running += usize::from(container.is_running() && !stale);
+        unhealthy += usize::from(rows::status(container, app.now_ms).1 == Tone::Bad);
+    }
+    let mut spans = Vec::new();
+    if app.loaded && !app.model.consumer_statuses(app.now_ms).any(|consumer| consumer.is_active) {
+        spans.push(Span::styled("  alerting is down", theme.tone(Tone::Bad)));
+    }
+    if unhealthy > 0 {
+        spans.push(Span::styled(format!("  {unhealthy} unhealthy"), theme.tone(Tone::Warn)));
+    }
+    if running > 0 && width >= WIDTH_WIDE {
+        spans.push(Span::styled(format!("  {running} running"), theme.quiet()));
+    }
+    spans
+}
+
+fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static> {
+    let (text, tone) = match &app.connection {
+        ConnectionState::Connecting => ("○ connecting".to_owned(), Tone::Warn),
+        ConnectionState::Connected(broker) => (format!("● {broker}"), Tone::Good),
+        ConnectionState::Lost(reason, retry_ms) => {
+            let seconds = retry_ms.saturating_sub(app.now_ms).div_ceil(1000);
+            let retry = match seconds {
+                0 => "trying again".to_owned(),
+                seconds => format!("trying again in {seconds}s"),
+            };
+            (format!("○ lost, {retry}: {reason}"), Tone::Bad)
+        }
+    };
+    let text = format!(" {}", bars::fit(&text, width_max));
+    Line::from(Span::styled(text, theme.tone(tone))).alignment(Alignment::Right)
+}
+
+fn footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    if let Some((text, hint)) = prompt(app, theme) {
+        let typed = Line::raw(text.clone());
+        let cursor = u16::try_from(typed.width()).unwrap_or(area.width).min(area.width - 1);
+        frame.render_widget(Line::from(vec![Span::styled(text, theme.accent()), hint]), area);
+        frame.set_cursor_position((area.x + cursor, area.y));
+        return;
+    }
+    if let Some(message) = &app.status_message {
+        let tone = if message.is_error { Tone::Bad } else { Tone::Good };
+        let text = bars::fit(&format!(" {}", message.text), usize::from(area.width));
+        frame.render_widget(Span::styled(text, theme.tone(tone)), area);
+        return;
+    }
+    let keys: &[(&str, &str)] = match (app.page, app.detail.is_some()) {
+        (Page::Containers, false) => {
+            &[("↑↓", "select"), ("⏎", "open"), ("/", "filter"), ("s", "sort"), ("r", "reverse")]
+        }
+        (Page::Containers, true) => &[("t", "longer"), ("↑↓", "event"), ("esc", "back")],
+        (Page::Alerts, _) => {
+            &[("↑↓", "select"), ("a", "acknowledge"), ("m", "mute 1h"), ("u", "unmute")]
+        }
+        (Page::Cluster, _) => &[],
+        (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],
+        (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
+    };
+    let always = [("tab", "next page"), ("?", "help"), ("q", "quit")];
+    let mut spans = Vec::new();
+    for (key, label) in keys.iter().chain(&always) {
+        spans.push(Span::styled(format!(" {key}"), theme.accent()));
+        spans.push(Span::styled(format!(" {label} "), theme.quiet()));
+    }
+    frame.render_widget(Line::from(spans), area);
+}
+
+/// Returns the text that the user is typing, and a hint for it.
+fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
+    let (text, hint) = match &app.metrics.typing {
+        Some(InputMode::Search) => {
+            (format!(" / {}", app.metrics.query.search), "words in the name or the labels")
+        }
+        Some(InputMode::Limit(text)) => {
+            (format!(" alert me when it is {text}"), "as in > 90 or < 0.5")
+        }
+        None if app.typing => (
+            format!(" / {}", app.filter.text()),
+            "part of a name, image or state; or a pattern: metrics/docker/+/db/#",
+        ),
+        None => return None,
+    };
+    let error = app.filter.error().filter(|_| app.typing);
+    let (hint, style) =
+        error.map_or((hint, theme.quiet()), |error| (error, theme.tone(Tone::Warn)));
+    Some((text, Span::styled(format!("   {hint}"), style)))
+}
+
+/// Returns a horizontal separator line that contains the title of the section below it.
+fn section_title(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'static> {
+    let mut spans = vec![Span::styled("─ ", theme.track())];
+    spans.extend(title);
+    spans.push(Span::raw(" "));
+    let used: usize = spans.iter().map(Span::width).sum();
+    spans.push(Span::styled("─".repeat(usize::from(width).saturating_sub(used)), theme.track()));
+    Line::from(spans)
+}
+
+/// Draws a text in the middle of the area, in place of a table.
+fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]) {
+    let lines: Vec<Line<'_>> =
+        lines.iter().map(|line| Line::styled(line.clone(), theme.quiet())).collect();
+    let height = u16::try_from(lines.len()).unwrap_or(area.height).min(area.height);
+    let top = area.y + (area.height - height) / 3;
+    let area = Rect { y: top, height, ..area };
+    let text = Text::from(lines);
+    let width = u16::try_from(text.width()).unwrap_or(area.width).min(area.width);
+    let area = Rect { x: area.x + (area.width - width) / 2, width, ..area };
+    frame.render_widget(text, area);
+}
+
+/// Returns how long ago something happened, as text.
+fn ago(now_ms: u64, then_ms: u64) -> String {
+    format!("{} ago", format::duration(now_ms.saturating_sub(then_ms)))
+}

@@ -1,0 +1,147 @@
+//! The page of queues. It shows the message counts of each queue, and each worker with its circuit breaker.
+
+use aklight_cli_support::output::printable;
+use aklight_common::queue::{QueueCounts, QueueView};
+use aklight_protocol::worker::BreakerState;
+use ratatui::Frame;
+use ratatui::layout::Rect;
+use ratatui::style::{Modifier, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Wrap};
+
+use super::bars::fit_name;
+use super::theme::Theme;
+use super::{placeholder, section_title};
+use crate::app::App;
+use crate::format;
+use crate::queues::{QueueWorker, QueuesSnapshot};
+use crate::rows::Tone;
+
+/// The titles of the columns, and whether each holds numbers, which are aligned to the right.
+pub type Columns = [(&'static str, bool)];
+
+const QUEUES: &Columns = &[
+    ("QUEUE", false),
+    ("READY", true),
+    ("DELAYED", true),
+    ("IN FLIGHT", true),
+    ("MOVING", true),
+    ("DONE", true),
+    ("SENT", true),
+    ("OLDEST", true),
+];
+
+const WORKERS: &Columns = &[
+    ("QUEUE", false),
+    ("WORKER", false),
+    ("BREAKER", false),
+    ("RUNNING", true),
+    ("DONE", true),
+    ("FAILED", true),
+    ("LAST FAILURE", false),
+];
+
+/// A name is shortened to the screen's width divided by this constant. That leaves space for the columns of numbers,
+/// even on the smallest screen.
+pub const NAME_WIDTH_DIVISOR: usize = 5;
+
+const NO_QUEUES: [&str; 4] = [
+    "There are no queues yet. The first message creates one:",
+    "",
+    "  aklight queue send jobs 'resize 17.png'",
+    "  aklight work jobs -- ./resize.sh",
+];
+
+/// Draws the page of queues.
+pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
+    let QueuesSnapshot { queues, workers } = match &app.queues {
+        None => return placeholder(theme, frame, area, &["Loading…".to_owned()]),
+        Some(Err(error)) => {
+            let text = format!("The queues cannot be loaded: {}", printable(error.as_bytes()));
+            let text = Paragraph::new(text).style(theme.tone(Tone::Warn));
+            return frame.render_widget(text.wrap(Wrap { trim: true }), area);
+        }
+        Some(Ok(all)) => all,
+    };
+    if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
+        return placeholder(theme, frame, area, &NO_QUEUES.map(str::to_owned));
+    }
+    let title =
+        |text: String| section_title(theme, vec![Span::styled(text, theme.accent())], area.width);
+    let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
+    let mut lines = vec![title(format!("Queues {}", queues.len()))];
+    let rows: Vec<_> = queues.iter().map(|it| queue(it, app.now_ms, theme, name_width)).collect();
+    lines.extend(table(theme, QUEUES, rows));
+    lines.extend([Line::default(), title("Workers".to_owned())]);
+    let note = |text: &'static str| Line::styled(text, theme.quiet());
+    match workers.as_deref() {
+        None => lines.push(note(" Not shown: they need the permission 'read workers/#'.")),
+        Some([]) => {
+            lines.push(note(" No workers running. Start one with: aklight work QUEUE -- COMMAND"))
+        }
+        Some(workers) => {
+            let rows = workers.iter().map(|it| worker(it, theme, name_width)).collect();
+            lines.extend(table(theme, WORKERS, rows));
+        }
+    }
+    let first = app.scroll.offset().min(lines.len().saturating_sub(area.height.into()));
+    *app.scroll.offset_mut() = first;
+    frame.render_widget(Paragraph::new(lines.split_off(first)), area);
+}
+
+fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
+    let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = view.counts;
+    let has_dead_letters = view.name.source_queue().is_some() && waiting > 0;
+    let style = if has_dead_letters { theme.tone(Tone::Warn) } else { Style::new() };
+    let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];
+    cells.extend(
+        [waiting, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())),
+    );
+    let age = view.oldest_ms.map(|ms| format::duration(now_ms.saturating_sub(ms)));
+    cells.push(Span::raw(age.unwrap_or_default()));
+    cells
+}
+
+fn worker(
+    QueueWorker { queue, name, report }: &QueueWorker,
+    theme: Theme,
+    name_width: usize,
+) -> Vec<Span<'static>> {
+    let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), name_width));
+    let tone = match report.breaker {
+        BreakerState::Closed => Tone::Good,
+        BreakerState::HalfOpen => Tone::Warn,
+        BreakerState::Open => Tone::Bad,
+    };
+    let reason = printable(report.reason.as_deref().unwrap_or_default().as_bytes());
+    vec![
+        fit(queue),
+        fit(name),
+        Span::styled(format!("● {}", report.breaker.as_str()), theme.tone(tone)),
+        Span::raw(format!("{}/{}", report.running, report.jobs)),
+        Span::raw(report.done.to_string()),
+        Span::raw(report.failed.to_string()),
+        Span::styled(reason, theme.quiet()),
+    ]
+}
+
+/// Returns the lines of a table with its heading. Each column is as wide as its widest cell.
+pub fn table(
+    theme: Theme,
+    columns: &Columns,
+    mut rows: Vec<Vec<Span<'static>>>,
+) -> Vec<Line<'static>> {
+    let heading = theme.quiet().add_modifier(Modifier::BOLD);
+    rows.insert(0, columns.iter().map(|(title, _)| Span::styled(*title, heading)).collect());
+    let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..columns.len()).map(width).collect();
+    let line = |row: Vec<Span<'static>>| {
+        let cells = row.into_iter().zip(&widths).zip(columns);
+        let spans = cells.flat_map(|((cell, width), (_, is_number))| {
+            let (fill, gap) = (Span::raw(" ".repeat(width - cell.width())), Span::raw("  "));
+            if *is_number { [fill, cell, gap] } else { [cell, fill, gap] }
+        });
+        spans.collect()
+    };
+    rows.into_iter().map(line).collect()
+}

@@ -1,0 +1,105 @@
+//! The colours of the screen, chosen from the standard palette of 256 terminal colours. Everything that
+//! a colour shows is also shown by a word, a glyph or bold text, so that nothing is lost with
+//! `NO_COLOR`.
+//!
+//! Only the selected line has a background colour, because the terminal may be light or dark.
+
+use ratatui::style::{Color, Modifier, Style};
+
+use crate::rows::Tone;
+
+const ACCENT: Color = Color::Indexed(75);
+const GOOD: Color = Color::Indexed(114);
+const WARN: Color = Color::Indexed(179);
+const BAD: Color = Color::Indexed(203);
+const QUIET: Color = Color::Indexed(245);
+const TRACK: Color = Color::Indexed(239);
+const SECONDARY_LINE: Color = Color::Indexed(139);
+const PRIMARY_LINE: Color = Color::Indexed(73);
+const SPARKLINE: Color = Color::Indexed(67);
+const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
+
+/// The thresholds for the used fraction of a resource. From the first threshold on, the value is shown
+/// in the warning colour. From the second on, it is shown in the problem colour.
+const UTILIZATION_WARN: f64 = 0.7;
+const UTILIZATION_BAD: f64 = 0.9;
+
+/// The styles of the screen.
+#[derive(Debug, Clone, Copy)]
+pub struct Theme {
+    colours: bool,
+}
+
+impl Theme {
+    /// Creates the styles, with or without colours.
+    pub fn new(colours: bool) -> Self {
+        Self { colours }
+    }
+
+    fn fg(self, colour: Color) -> Style {
+        if self.colours { Style::new().fg(colour) } else { Style::new() }
+    }
+
+    /// Returns the style of names and titles.
+    pub fn accent(self) -> Style {
+        self.fg(ACCENT).add_modifier(Modifier::BOLD)
+    }
+
+    /// Returns the style of less important text.
+    pub fn quiet(self) -> Style {
+        if self.colours { self.fg(QUIET) } else { Style::new().add_modifier(Modifier::DIM) }
+    }
+
+    /// Returns the style of borders, separators and axes, and of the empty part of a bar.
+    pub fn track(self) -> Style {
+        if self.colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
+    }
+
+    /// Returns the style of lines for received or read data.
+    pub fn primary_line(self) -> Style {
+        self.fg(PRIMARY_LINE)
+    }
+
+    /// Returns the style of sparklines. They consist of filled blocks, so a bright colour would be too strong.
+    pub fn sparkline(self) -> Style {
+        self.fg(SPARKLINE)
+    }
+
+    /// Returns the style of lines for sent or written data.
+    pub fn secondary_line(self) -> Style {
+        self.fg(SECONDARY_LINE)
+    }
+
+    /// Returns the style of a status.
+    pub fn tone(self, tone: Tone) -> Style {
+        match tone {
+            Tone::Good => self.fg(GOOD),
+            Tone::Warn => self.fg(WARN),
+            Tone::Bad => self.fg(BAD).add_modifier(Modifier::BOLD),
+            Tone::Neutral => self.quiet(),
+        }
+    }
+
+    /// Returns the style (good, warning or bad) that shows how much of a resource is in use.
+    pub fn utilization(self, ratio: f64) -> Style {
+        match ratio {
+            ratio if ratio >= UTILIZATION_BAD => self.fg(BAD),
+            ratio if ratio >= UTILIZATION_WARN => self.fg(WARN),
+            _ => self.fg(GOOD),
+        }
+    }
+
+    /// Returns the background of the selected line. The text on it keeps its colours.
+    pub fn selected_background(self) -> Style {
+        if self.colours { Style::new().bg(SELECTED.1) } else { self.selected() }
+    }
+
+    /// Returns the style of selected text that has no colour of its own.
+    pub fn selected(self) -> Style {
+        if self.colours {
+            Style::new().fg(SELECTED.0).bg(SELECTED.1)
+        } else {
+            Style::new().add_modifier(Modifier::REVERSED)
+        }
+    }
+}

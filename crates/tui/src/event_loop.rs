@@ -1,0 +1,229 @@
+//! The event loop: waits for records, replies, keys, signals and time, passes them to the [`App`], and draws when
+//! something has changed.
+//!
+//! Invariants: at most ten frames a second are drawn, and none if nothing has changed. At most [`REQUESTS_MAX`]
+//! requests are in progress. Keys that have not been handled yet wait in a short queue.
+
+use std::time::Duration;
+use std::{io, thread};
+
+use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
+use aklight_client::{Subscription, SubscriptionEvent};
+use aklight_common::Pattern;
+use aklight_common::clock::{Clock, SystemClock};
+use anyhow::{Context, bail};
+use ratatui::crossterm::event::{self, Event};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::app::{App, Effect};
+use super::draw::{Theme, draw};
+use super::requests::{BrokerRequest, BrokerResponse, Requester};
+use super::screen::{Screen, SuspendSignal};
+
+/// The topics whose new records `aklight top` receives.
+const PATTERNS: [&str; 6] = [
+    "metrics/docker/#",
+    "info/docker/#",
+    "events/docker/#",
+    "alerts/#",
+    "consumers/+",
+    "rollup/1m/metrics/docker/#",
+];
+
+/// The minimum time between two frames. A higher frame rate would not be noticeable, and would
+/// overload a slow connection to the terminal.
+const FRAME_MS: u64 = 100;
+
+/// The interval between screen updates when no event arrives. Updates are needed even then, because the shown durations
+/// grow and containers without new samples must be marked as stale.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The maximum number of requests in progress. Each one has a connection. Above the limit, the user is asked to try
+/// again.
+const REQUESTS_MAX: usize = 8;
+
+/// The maximum number of key presses that wait to be handled. Nobody types that far ahead of the
+/// program.
+const KEYS_MAX: usize = 64;
+
+/// Shows the containers until the user ends the program. Returns the exit code.
+pub async fn run(
+    mut app: App,
+    theme: Theme,
+    requester: Requester,
+    refresh_interval: Duration,
+) -> anyhow::Result<u8> {
+    let clock = SystemClock::new();
+    let patterns = PATTERNS.iter().map(|text| Pattern::new(text)).collect::<Result<_, _>>()?;
+    let mut live = Subscription::open(requester.config.clone(), false, patterns);
+    let mut requests = PendingRequests { requester, in_flight: JoinSet::new() };
+    let suspend_signal = SuspendSignal::new()?;
+    let mut signals = Signals::new()?;
+    let mut screen = Screen::enter().context("the terminal cannot be switched to full screen")?;
+    let mut keys = spawn_input_thread()?;
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut frames = FrameScheduler {
+        interval_ms: u64::try_from(refresh_interval.as_millis())?,
+        drawn_ms: 0,
+        due: None,
+    };
+    frames.schedule(FRAME_MS);
+    loop {
+        app.set_clock(clock.wall_ms());
+        let wait = frames.wait(clock.monotonic_ms());
+        tokio::select! {
+            () = sleep(wait.unwrap_or_default()), if wait.is_some() => {
+                frames.drawn(clock.monotonic_ms());
+                if screen.draw(|frame| draw(&mut app, theme, frame)).is_err() {
+                    // The terminal has been closed.
+                    return Ok(EXIT_SUCCESS);
+                }
+            }
+            event = live.next() => {
+                let Some(event) = event else { bail!("the subscription ended unexpectedly") };
+                if let SubscriptionEvent::Rejected(error) = &event
+                    && error.code.is_auth_error()
+                {
+                    bail!("refused: {error}");
+                }
+                if app.on_event(event) {
+                    frames.schedule(frames.interval_ms);
+                }
+            }
+            Some(response) = requests.in_flight.join_next(), if !requests.in_flight.is_empty() => {
+                if let Some(request) = app.on_response(response.context("a request to the broker failed")?) {
+                    requests.submit(request, &mut app);
+                }
+                frames.schedule(FRAME_MS);
+            }
+            event = keys.recv() => {
+                let Some(event) = event else { bail!("the terminal's keys cannot be read any more") };
+                let effect = match event {
+                    Event::Key(key) if key.is_press() => app.press(key),
+                    _ => None,
+                };
+                match effect {
+                    Some(Effect::Exit(code)) => return Ok(code),
+                    Some(Effect::Suspend) => screen.suspend(&suspend_signal)?,
+                    Some(Effect::Request(request)) => requests.submit(request, &mut app),
+                    None => {}
+                }
+                frames.schedule(FRAME_MS);
+            }
+            () = suspend_signal.recv() => {
+                screen.suspend(&suspend_signal)?;
+                frames.schedule(FRAME_MS);
+            }
+            event = signals.recv() => match event {
+                SignalEvent::Exit(code) => return Ok(code),
+                SignalEvent::Continued => {
+                    screen.reenter()?;
+                    frames.schedule(FRAME_MS);
+                }
+            },
+            _ = ticks.tick() => {
+                if let Some(request) = app.tick(clock.wall_ms()) {
+                    requests.submit(request, &mut app);
+                }
+                frames.schedule(frames.interval_ms);
+            }
+        }
+    }
+}
+
+/// Keeps track of when the screen must be drawn next.
+struct FrameScheduler {
+    interval_ms: u64,
+    drawn_ms: u64,
+    due: Option<u64>,
+}
+
+impl FrameScheduler {
+    /// Schedules a redraw because something has changed. The frame is drawn as soon as possible, but at least
+    /// `after_ms` after the previous frame.
+    fn schedule(&mut self, after_ms: u64) {
+        let at = self.drawn_ms + after_ms.max(FRAME_MS);
+        self.due = Some(self.due.map_or(at, |due| due.min(at)));
+    }
+
+    /// Returns how long to wait for the next frame, or `None` if no redraw is scheduled.
+    fn wait(&self, now_ms: u64) -> Option<Duration> {
+        self.due.map(|due| Duration::from_millis(due.saturating_sub(now_ms)))
+    }
+
+    fn drawn(&mut self, now_ms: u64) {
+        *self = Self { drawn_ms: now_ms, due: None, ..*self };
+    }
+}
+
+/// The requests in flight.
+struct PendingRequests {
+    requester: Requester,
+    in_flight: JoinSet<BrokerResponse>,
+}
+
+impl PendingRequests {
+    fn submit(&mut self, request: BrokerRequest, app: &mut App) {
+        if self.in_flight.len() >= REQUESTS_MAX {
+            return app.show_message(
+                "the broker has not responded yet: try again shortly".to_owned(),
+                true,
+            );
+        }
+        let now_ms = app.time_for(&request);
+        self.in_flight.spawn(self.requester.clone().send(request, now_ms));
+    }
+}
+
+/// The signals that the program handles.
+struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Signal,
+    sigcont: Signal,
+}
+
+/// The meaning of a received signal: exit with a code, or resume.
+enum SignalEvent {
+    Exit(u8),
+    /// The process was stopped and has been continued.
+    Continued,
+}
+
+impl Signals {
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            hangup: signal(SignalKind::hangup())?,
+            sigcont: signal(SignalKind::from_raw(nix::libc::SIGCONT))?,
+        })
+    }
+
+    async fn recv(&mut self) -> SignalEvent {
+        tokio::select! {
+            _ = self.interrupt.recv() => SignalEvent::Exit(EXIT_INTERRUPTED),
+            _ = self.terminate.recv() => SignalEvent::Exit(EXIT_SUCCESS),
+            _ = self.hangup.recv() => SignalEvent::Exit(EXIT_SUCCESS),
+            _ = self.sigcont.recv() => SignalEvent::Continued,
+        }
+    }
+}
+
+/// Starts a thread that reads key presses and resize events from the terminal. A separate thread is
+/// needed because reading blocks. The thread ends with the process.
+fn spawn_input_thread() -> io::Result<mpsc::Receiver<Event>> {
+    let (sender, keys) = mpsc::channel(KEYS_MAX);
+    thread::Builder::new().name("keys".to_owned()).spawn(move || {
+        while let Ok(event) = event::read() {
+            if sender.blocking_send(event).is_err() {
+                return;
+            }
+        }
+    })?;
+    Ok(keys)
+}

@@ -1,0 +1,147 @@
+//! `aklight top`: shows every host and container live in a terminal.
+//!
+//! ```text
+//! new records (subscription) ─┐
+//! responses (`requests`) ─────┼─► event_loop ─► app: records, page, filter, order ─► draw
+//! keys, signals, time ────────┘
+//! ```
+//!
+//! These modules do no I/O: `record` (parses topics and payloads), `series`, `container`, `alert`, `queues`, `jobs` and
+//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `pages`, `metrics`,
+//! `detail` and `app` (the selection, and what keys do), `draw` (at most ten frames a second). These modules do I/O:
+//! `requests`, `screen` (the terminal) and `event_loop`.
+//!
+//! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
+//! returns the records of the last minutes, and the subscription delivers all new records. HTTP is used only for
+//! queues, for application and custom metrics, and for details of the cluster, such as the lag of each replica. The
+//! mouse is not supported, and nothing is stored in files.
+
+mod alert;
+mod app;
+mod container;
+mod detail;
+mod draw;
+mod event_loop;
+mod format;
+mod jobs;
+mod metrics;
+mod model;
+mod once;
+mod pages;
+mod queues;
+mod record;
+mod requests;
+mod rows;
+mod screen;
+mod series;
+
+#[cfg(test)]
+mod tests;
+
+use std::io::{IsTerminal, stdin, stdout};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use aklight_app::settings::{EXIT_SUCCESS, EXIT_USAGE, no_color};
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::HttpArgs;
+use aklight_cli_support::output::OutputArgs;
+use aklight_client::Client;
+use aklight_common::clock::{Clock, SystemClock};
+use app::App;
+use clap::Args;
+use draw::Theme;
+use nix::unistd::{Uid, User, gethostname};
+use requests::Requester;
+use rows::Filter;
+
+/// The shortest and the longest update interval that the user can choose.
+const INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
+
+/// The arguments of `aklight top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// Begin with this filter: a part of a name, or a pattern with + and #
+    #[arg(long = "match", value_name = "PATTERN", default_value = "", hide_default_value = true,
+          value_parser = parse_filter)]
+    filter: Filter,
+    /// How often to update the screen, as in 500ms or 2s
+    #[arg(long, default_value = "500ms", value_parser = parse_interval)]
+    interval: Duration,
+    /// Print the list once, as plain text or JSON, and exit
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    http: HttpArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+impl TopArgs {
+    /// Whether the program takes over the whole terminal.
+    pub fn is_full_screen(&self) -> bool {
+        !self.once
+    }
+}
+
+fn parse_filter(text: &str) -> Result<Filter, String> {
+    let filter = Filter::new(text);
+    match filter.error() {
+        Some(error) => Err(error.to_owned()),
+        None => Ok(filter),
+    }
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(interval) if (INTERVAL_RANGE[0]..=INTERVAL_RANGE[1]).contains(&interval) => Ok(interval),
+        Ok(_) => Err("from 100ms to 60s".to_owned()),
+        Err(error) => Err(format!("{error}: write 500ms or 2s")),
+    }
+}
+
+/// Shows the containers until the user ends the program, or prints them once.
+pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
+    let mut app = App::new(args.filter.clone(), current_user(), SystemClock::new().wall_ms());
+    if args.once {
+        block_on(once::print(app, &args.http.brokers, &args.output))?;
+        return Ok(ExitCode::from(EXIT_SUCCESS));
+    }
+    if !stdout().is_terminal() || !stdin().is_terminal() {
+        anstream::eprintln!(
+            "aklight: top needs a terminal: `aklight top --once` prints the list for scripts, and \
+             `aklight tail 'metrics/docker/#'` prints samples as they come"
+        );
+        return Ok(ExitCode::from(EXIT_USAGE));
+    }
+    screen::block_sigtstp()?;
+    let end = block_on(async {
+        // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
+        // would keep trying to connect instead of reporting the error.
+        let config = args.http.brokers.config().await?;
+        let mut client = Client::connect(config.clone()).await?;
+        sync_clock(&mut client, &mut app).await;
+        client.quit().await?;
+        let requester = Requester { config, http: args.http.clone() };
+        event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
+    })?;
+    Ok(ExitCode::from(end))
+}
+
+/// Returns the user's name, which is stored with each action on an alert.
+fn current_user() -> String {
+    let user = User::from_uid(Uid::current()).ok().flatten();
+    let user = user.map_or_else(|| Uid::current().to_string(), |user| user.name);
+    match gethostname() {
+        Ok(host) => format!("{user}@{}", host.to_string_lossy()),
+        Err(_) => user,
+    }
+}
+
+/// Sets the app's clock to the broker's time. If the broker's version is too old to report the time, the app keeps
+/// using this host's clock.
+pub async fn sync_clock(client: &mut Client, app: &mut App) {
+    if let Ok(now_ms) = client.time_ms().await {
+        app.sync_clock(now_ms);
+    }
+}

@@ -1,0 +1,262 @@
+//! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
+//! records, read the state of the cluster, the queues or the jobs, or store a user's action on an alert.
+//!
+//! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
+//! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
+
+use aklight_cli_support::cluster_view::ClusterView;
+use aklight_cli_support::http::HttpArgs;
+use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message};
+use aklight_common::Pattern;
+use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_consumer::removed_hosts::RemovedHosts;
+use aklight_protocol::jobs::{SERVER, STATUS};
+use aklight_protocol::worker::{REPORT_TTL_MS, REPORTS_PATTERN};
+
+use super::alert::AlertAction;
+use super::jobs::JobsSnapshot;
+use super::metrics::{MetricList, MetricsQuery};
+use super::queues::QueuesSnapshot;
+use super::record::{ContainerKey, Payload, ROLLUP, TopicSubject};
+
+/// The maximum number of records that are fetched from a partition for one pattern. If there are more, the newest ones
+/// are not fetched, and a chart has a gap before the live records.
+const RECORDS_MAX: usize = 20_000;
+
+/// The time span of history that is fetched for the small charts in the list of containers.
+const LIST_MS: u64 = 120_000;
+
+/// The time spans of the charts of a container: `MINUTES_MS` for charts of single samples, and `DAY_MS` for charts of
+/// means per minute (rollups).
+const MINUTES_MS: u64 = 300_000;
+const DAY_MS: u64 = 86_400_000;
+
+/// A request to a broker.
+#[derive(Debug, Clone)]
+pub enum BrokerRequest {
+    /// Requests the newest record of every topic that `aklight top` displays.
+    LatestRecords,
+    /// The CPU samples of the last minutes, of all hosts and containers.
+    RecentCpu,
+    /// The samples and events of a container, and its means per minute (rollups).
+    ContainerHistory(ContainerKey),
+    /// The brokers of the cluster, and the leader of each partition.
+    Cluster,
+    /// The queues and their workers.
+    Queues,
+    /// The jobs and their server.
+    Jobs,
+    /// The list of application and custom metrics, and the chart of the selected metric.
+    Metrics(MetricsQuery),
+    /// The broker's time.
+    Time,
+    /// Stores a user's action on an alert. The fields are the action, a text that names the alert or rule for the user,
+    /// and the record to store.
+    AlertAction(AlertAction, String, String),
+}
+
+/// A broker's reply, or the reason why there is none.
+#[derive(Debug)]
+pub enum BrokerResponse {
+    /// The stored records that `BrokerRequest::LatestRecords` or `BrokerRequest::RecentCpu` requested.
+    Stored(Vec<Message>),
+    /// A container, its samples and events, and its one-minute averages (rollups).
+    ContainerHistory(ContainerKey, Vec<Message>, Vec<Message>),
+    /// The state of the cluster.
+    Cluster(Box<ClusterSnapshot>),
+    /// The queues and their workers.
+    Queues(QueuesSnapshot),
+    /// The jobs and their server.
+    Jobs(JobsSnapshot),
+    /// The search text, and the application and custom metrics that match it.
+    Metrics(String, MetricList),
+    /// The broker's time, in Unix milliseconds.
+    Time(u64),
+    /// The broker has stored the user's action. The text names the alert or rule for the user.
+    ActionStored(AlertAction, String),
+    /// The request failed, for this reason.
+    Failed(BrokerRequest, String),
+}
+
+/// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
+#[derive(Debug, Default)]
+pub struct ClusterSnapshot {
+    /// The information that every broker gives over the line protocol.
+    pub info: ClusterInfo,
+    /// The state of the cluster, as one broker reports it over HTTP. `None` if no broker responded over HTTP,
+    /// or if the response was about another cluster.
+    pub view: Option<ClusterView>,
+    /// When the information was requested, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+/// Sends requests to the brokers, over the line protocol or HTTP.
+#[derive(Debug, Clone)]
+pub struct Requester {
+    /// The settings of the connections, with the addresses of the brokers.
+    pub config: ClientConfig,
+    /// The addresses at which the brokers serve HTTP.
+    pub http: HttpArgs,
+}
+
+impl Requester {
+    /// Sends a request and returns the reply.
+    pub async fn send(self, request: BrokerRequest, now_ms: u64) -> BrokerResponse {
+        match self.try_send(&request, now_ms).await {
+            Ok(response) => response,
+            Err(error) => BrokerResponse::Failed(request, error.to_string()),
+        }
+    }
+
+    async fn try_send(
+        &self,
+        request: &BrokerRequest,
+        now_ms: u64,
+    ) -> anyhow::Result<BrokerResponse> {
+        let mut client = Client::connect(self.config.clone()).await?;
+        let response = match request {
+            BrokerRequest::LatestRecords => {
+                BrokerResponse::Stored(latest_records(&mut client).await?)
+            }
+            BrokerRequest::RecentCpu => {
+                let mut found = Vec::new();
+                for pattern in ["metrics/docker/+/cpu", "metrics/docker/+/+/cpu"] {
+                    found.extend(
+                        fetch_since(&mut client, pattern, now_ms - LIST_MS.min(now_ms)).await?,
+                    );
+                }
+                BrokerResponse::Stored(found)
+            }
+            BrokerRequest::ContainerHistory(key) => {
+                container_history(&mut client, key, now_ms).await?
+            }
+            BrokerRequest::Cluster => {
+                let info = client.cluster().await?;
+                let view = self.view(&info).await;
+                BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view, at_ms: now_ms }))
+            }
+            BrokerRequest::Queues => BrokerResponse::Queues(self.queues(now_ms).await?),
+            BrokerRequest::Jobs => BrokerResponse::Jobs(jobs(&mut client).await?),
+            BrokerRequest::Metrics(query) => {
+                BrokerResponse::Metrics(query.search.clone(), self.metrics(query, now_ms).await?)
+            }
+            BrokerRequest::Time => BrokerResponse::Time(client.time_ms().await?),
+            BrokerRequest::AlertAction(action, label, record) => {
+                client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
+                BrokerResponse::ActionStored(*action, label.clone())
+            }
+        };
+        // The reply has arrived, so an error while closing the connection does not matter.
+        let _ = client.quit().await;
+        Ok(response)
+    }
+
+    /// Requests the queues, and the recent reports of their workers.
+    async fn queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
+        let mut http = self.http.polling()?;
+        let queues = http.get("/messages/queues").await?;
+        let (pattern, from) =
+            (REPORTS_PATTERN.replace('+', "%2B"), now_ms.saturating_sub(REPORT_TTL_MS));
+        // A failure of this request is tolerated, because an account may see queues without permission to read the
+        // reports.
+        let reports = http.get(&format!("/api/last?match={pattern}&from={from}")).await;
+        Ok(QueuesSnapshot::new(&queues, reports.as_ref().ok())?)
+    }
+
+    async fn metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {
+        let mut http = self.http.polling()?;
+        let mut listing = MetricList::new(&http.get(&query.path()).await?);
+        if let Some(row) = listing.rows.get(listing.selected_index(query)) {
+            listing.set_chart(row.topic.clone(), &http.get(&row.chart_path(now_ms)).await?);
+        }
+        Ok(listing)
+    }
+
+    /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about
+    /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
+    async fn view(&self, info: &ClusterInfo) -> Option<ClusterView> {
+        let view: ClusterView =
+            serde_json::from_value(self.http.polling().ok()?.get("/cluster").await.ok()?).ok()?;
+        let is_member = |(id, address): (u64, &str)| {
+            info.brokers.iter().any(|broker| broker.id.get() == id && broker.address == address)
+        };
+        let same = view.members().all(is_member);
+        same.then_some(view)
+    }
+}
+
+/// Returns the newest record of each topic that `aklight top` shows. If a user has removed a host
+/// with `aklight forget`, its records are left out, except for the record that marks it as forgotten.
+pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientError> {
+    let mut found = Vec::new();
+    for pattern in ["info/docker/#", "metrics/docker/#", "alerts/#", "consumers/+"] {
+        if let Ok(pattern) = Pattern::new(pattern) {
+            found.extend(client.last(&pattern).await?);
+        }
+    }
+    let forgotten = RemovedHosts::from_records(found.iter());
+    found.retain(|message| {
+        let is_tombstone = matches!(
+            TopicSubject::from_topic(message.topic.as_str()),
+            Some(TopicSubject::HostInfo(_))
+        );
+        is_tombstone == forgotten.covers(message.topic.as_str())
+    });
+    Ok(found)
+}
+
+async fn jobs(client: &mut Client) -> anyhow::Result<JobsSnapshot> {
+    let now_ms = client.time_ms().await?;
+    let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
+    let leases = match client.last(&Pattern::new(SERVER)?).await {
+        // An account that may see jobs may still lack permission to read the jobs server's lease.
+        Err(ClientError::Rejected(error)) if error.code.is_auth_error() => None,
+        leases => Some(leases?),
+    };
+    Ok(JobsSnapshot::new(&statuses, leases.as_deref(), now_ms))
+}
+
+async fn container_history(
+    client: &mut Client,
+    key: &ContainerKey,
+    now_ms: u64,
+) -> Result<BrokerResponse, ClientError> {
+    let ContainerKey { producer, container } = key;
+    let minutes = now_ms.saturating_sub(MINUTES_MS);
+    let day = now_ms.saturating_sub(DAY_MS);
+    let samples = format!("metrics/docker/{producer}/{container}/#");
+    let mut stored = fetch_since(client, &samples, minutes).await?;
+    let events = format!("events/docker/{producer}/{container}");
+    stored.extend(fetch_since(client, &events, day).await?);
+    let rollups = fetch_since(client, &format!("{ROLLUP}{samples}"), day).await?;
+    Ok(BrokerResponse::ContainerHistory(key.clone(), stored, rollups))
+}
+
+/// Returns the matching records that were measured since `from_ms`. Returns an empty list if the pattern
+/// exceeds the maximum length of a topic.
+async fn fetch_since(
+    client: &mut Client,
+    pattern: &str,
+    from_ms: u64,
+) -> Result<Vec<Message>, ClientError> {
+    let mut found = Vec::new();
+    let Ok(pattern) = Pattern::new(pattern) else { return Ok(found) };
+    for partition in client.cluster().await?.partitions {
+        let ts = |message: &Message| Payload::from_message(message).map(|payload| payload.ts());
+        let mut offset = client.offset_for_time(&pattern, &partition, from_ms, ts).await?;
+        let full = found.len() + RECORDS_MAX;
+        while offset < partition.end && found.len() < full {
+            let (pattern, partition) = (pattern.clone(), Some(partition.id));
+            let max = FETCH_RECORDS_DEFAULT;
+            let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
+            let response = client.fetch(&request).await?;
+            let next = response.next.iter().map(|(_, next)| *next).find(|next| *next > offset);
+            found.extend(response.messages);
+            match next {
+                Some(next) => offset = next,
+                None => break,
+            }
+        }
+    }
+    Ok(found)
+}

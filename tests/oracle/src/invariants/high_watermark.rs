@@ -1,0 +1,155 @@
+//! Checks the high watermarks that brokers report. The high watermark of a partition is the offset after the last
+//! record that readers may see.
+//!
+//! The high watermark that a broker reports must not decrease, unless the broker is restarted. It must not exceed the
+//! final end offset of any replica. A high watermark that is reported in response to a request must cover all records
+//! that were acknowledged or shown to any client before that request.
+
+use std::collections::BTreeMap;
+
+use aklight_common::{BrokerId, Offset, PartitionId};
+
+use super::Invariant;
+use crate::event::ProduceOutcome;
+use crate::violation::{Rule, Violations};
+use crate::{Event, History};
+
+/// The maximum number of open requests that are remembered. It is limited because some requests get no response.
+const REQUESTS_MAX: usize = 1024;
+
+type ByPartition = BTreeMap<PartitionId, Offset>;
+
+#[derive(Default)]
+pub(super) struct HighWatermarks {
+    /// The end offset that each broker last reported for each partition. The `u32` in the key counts the broker's
+    /// starts, because the offset may decrease after a restart.
+    last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
+    /// The highest end offset that was ever reported for each partition.
+    highest: ByPartition,
+    /// For each partition, the offset after the newest record that a broker has acknowledged or sent to any client.
+    known: ByPartition,
+    /// For each request, the end offsets that clients already knew when it was sent. The broker's response must not
+    /// report lower ones.
+    requests: BTreeMap<u64, ByPartition>,
+}
+
+impl HighWatermarks {
+    fn check_response(
+        &self,
+        request_id: u64,
+        partition: PartitionId,
+        end: Offset,
+        violations: &mut Violations,
+    ) {
+        let floor = self.requests.get(&request_id).and_then(|floors| floors.get(&partition));
+        if let Some(floor) = floor.filter(|floor| end < **floor) {
+            let text = format!(
+                "a broker reported that partition {partition} ends at {end}, although records up to {floor} were acknowledged or shown before the request"
+            );
+            violations.add(Rule::HighWatermarks, text);
+        }
+    }
+}
+
+impl HighWatermarks {
+    fn advance_known(&mut self, partition: PartitionId, offset: Offset) {
+        let end = self.known.entry(partition).or_default();
+        *end = (*end).max(offset.next());
+    }
+}
+
+impl Invariant for HighWatermarks {
+    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+        match event {
+            Event::ProduceCompleted {
+                outcome: ProduceOutcome::Acked(partition, offset), ..
+            } => {
+                self.advance_known(*partition, *offset);
+            }
+            Event::Read(seen) | Event::Delivered { seen, .. } => {
+                self.advance_known(seen.partition, seen.offset);
+            }
+            Event::EndOffsetsRequested { request_id } => {
+                if self.requests.len() >= REQUESTS_MAX {
+                    self.requests.pop_first();
+                }
+                self.requests.insert(*request_id, self.known.clone());
+            }
+            Event::EndOffsetObserved { broker, incarnation, partition, end, request_id } => {
+                let last = self.last.entry((*broker, *incarnation, *partition)).or_insert(*end);
+                if end < last {
+                    let text = format!(
+                        "broker {broker} reported that partition {partition} ends at {last}, and later at {end}"
+                    );
+                    violations.add(Rule::HighWatermarks, text);
+                }
+                *last = *end;
+                let highest = self.highest.entry(*partition).or_insert(*end);
+                *highest = (*highest).max(*end);
+                if let Some(request_id) = request_id {
+                    self.check_response(*request_id, *partition, *end, violations);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        for (partition, highest) in &self.highest {
+            if let Some(end) = history.end(*partition).filter(|end| end < highest) {
+                let text = format!(
+                    "a broker reported that partition {partition} ends at {highest}, but a replica ends at {end}"
+                );
+                violations.add(Rule::HighWatermarks, text);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::{BrokerId, Offset, PartitionId};
+
+    use super::super::fixtures::{HistoryBuilder, expect};
+    use crate::{Event, Rule};
+
+    fn end(incarnation: u32, end: u64, request_id: Option<u64>) -> Event {
+        let (broker, partition) = (BrokerId(1), PartitionId(0));
+        Event::EndOffsetObserved { broker, incarnation, partition, end: Offset(end), request_id }
+    }
+
+    #[test]
+    fn a_decreasing_high_watermark_is_found() {
+        expect(
+            &[],
+            HistoryBuilder::new()
+                .event(end(1, 5, None))
+                .event(end(1, 5, None))
+                .event(end(2, 3, None)),
+        );
+        expect(
+            &[Rule::HighWatermarks],
+            HistoryBuilder::new().event(end(1, 5, None)).event(end(1, 4, None)),
+        );
+    }
+
+    #[test]
+    fn a_high_watermark_beyond_the_log_end_is_found() {
+        let history = || HistoryBuilder::new().sent(1).acked(0, 0);
+        expect(&[], history().event(end(1, 1, None)).replicas(&[0]));
+        expect(&[Rule::HighWatermarks], history().event(end(1, 2, None)).replicas(&[0]));
+    }
+
+    #[test]
+    fn a_high_watermark_below_what_was_known_before_the_request_is_found() {
+        let requested = Event::EndOffsetsRequested { request_id: 9 };
+        let before = || HistoryBuilder::new().sent(1).acked(0, 0).event(requested.clone());
+        expect(&[], before().event(end(1, 1, Some(9))));
+        expect(&[Rule::HighWatermarks], before().event(end(1, 0, Some(9))));
+        let shown = || HistoryBuilder::new().sent(1).unknown(0).read(0, 0).event(requested.clone());
+        expect(&[], shown().event(end(1, 1, Some(9))));
+        expect(&[Rule::HighWatermarks], shown().event(end(1, 0, Some(9))));
+        let after = HistoryBuilder::new().event(requested.clone()).sent(1).acked(0, 0);
+        expect(&[], after.event(end(1, 0, Some(9))));
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks that a record is stored only once. With PRODUCE_ONCE, this must hold however often the record
+//! is sent. With PRODUCE, it must hold because the record is sent only once. The reply to a repeated
+//! record must give the partition and the offset of the first copy.
+
+use aklight_common::Offset;
+
+use super::Invariant;
+use crate::event::{ProduceOutcome, RecordId};
+use crate::ledger::OffsetSet;
+use crate::violation::{Rule, Violations};
+use crate::{Event, History};
+
+pub(super) struct StoredOnce;
+
+impl Invariant for StoredOnce {
+    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+        let Event::ProduceCompleted {
+            record: id,
+            outcome: ProduceOutcome::Acked(partition, offset),
+            ..
+        } = event
+        else {
+            return;
+        };
+        let first = history.record(*id).and_then(|record| record.acked());
+        if let Some(first) = first.filter(|first| *first != (*partition, *offset)) {
+            let text = format!(
+                "{id} was acknowledged at offset {} of partition {}, then at offset {offset} of partition {partition}",
+                first.1, first.0
+            );
+            violations.add(Rule::StoredOnce, text);
+        }
+    }
+
+    fn finish(&mut self, history: &History, violations: &mut Violations) {
+        // `OffsetSet` serves here as a set of record ids, so each id is wrapped in an `Offset`.
+        let mut stored = OffsetSet::default();
+        for (partition, ledger) in history.ledgers() {
+            for (offset, id) in ledger.iter().filter(|(_, id)| !id.is_foreign()) {
+                if !stored.insert(Offset(id.0)) {
+                    let how = match history.record(id) {
+                        Some(record) if record.is_idempotent => "sent by PRODUCE_ONCE",
+                        _ => "sent once, by PRODUCE",
+                    };
+                    let first = first_position(history, id);
+                    let text = format!(
+                        "{id} ({how}) is stored at offset {offset} of partition {partition} and at {first}"
+                    );
+                    violations.add(Rule::StoredOnce, text);
+                }
+            }
+        }
+    }
+}
+
+fn first_position(history: &History, id: RecordId) -> String {
+    history
+        .ledgers()
+        .find_map(|(partition, ledger)| {
+            let (offset, _) = ledger.iter().find(|(_, record)| *record == id)?;
+            Some(format!("offset {offset} of partition {partition}"))
+        })
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{HistoryBuilder, expect};
+    use crate::Rule;
+
+    #[test]
+    fn a_duplicate_record_is_found() {
+        expect(
+            &[],
+            HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 0).replicas(&[0]),
+        );
+        let doubled = HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 1);
+        expect(&[Rule::StoredOnce], doubled.replicas(&[0, 0]));
+        expect(&[Rule::StoredOnce], HistoryBuilder::new().sent(1).unknown(0).replicas(&[0, 0]));
+    }
+
+    #[test]
+    fn a_retry_acknowledged_at_another_offset_is_found() {
+        let history = HistoryBuilder::new().sent_once(1).acked(0, 0).sent_once(1).acked(1, 1);
+        expect(&[Rule::StoredOnce, Rule::Immutability], history.resent(0).acked(0, 1));
+    }
+}

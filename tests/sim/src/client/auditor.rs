@@ -1,0 +1,189 @@
+//! The audit at the end of a simulation: waits until the cluster is healthy, and reads the contents of every replica.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_common::{BrokerId, Offset, PartitionId};
+use aklight_oracle::{Event, ObservedRecord, ProduceOutcome};
+use aklight_protocol::wire::{Command, Reply};
+use parking_lot::Mutex;
+
+use super::connection::{Connection, ConnectionLost};
+use super::{ClientContext, KEYS, key_name, topic_name};
+
+/// A description of what the audit (the final check of all replicas) is waiting for. It is reported if the audit does
+/// not end in time.
+pub type AuditStatus = Arc<Mutex<String>>;
+
+/// The maximum number of records in one FETCH of the audit.
+const FETCH_RECORDS: u64 = 500;
+
+type OffsetRanges = Vec<(PartitionId, Offset, Offset)>;
+type Replicas = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
+
+/// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the test
+/// oracle, which checks them.
+pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
+    while !ctx.progress.is_drained() {
+        set_status(
+            &status,
+            format!(
+                "{} producers, senders or workers",
+                ctx.progress.producing.load(std::sync::atomic::Ordering::Relaxed)
+            ),
+        );
+        ctx.pause_ms(100, 100).await;
+    }
+    for broker in &brokers {
+        set_status(&status, format!("broker {broker} to accept a record for each key"));
+        while probe(&mut ctx, *broker).await.is_err() {
+            ctx.pause_ms(100, 300).await;
+        }
+    }
+    let (ends, replicas) = loop {
+        match read_all(&mut ctx, &brokers).await {
+            Ok(all) => break all,
+            Err(reason) => set_status(&status, reason),
+        }
+        ctx.pause_ms(100, 300).await;
+    };
+    while let Some(lagging) = lagging_consumer(&ctx, &replicas) {
+        set_status(&status, lagging);
+        ctx.pause_ms(100, 100).await;
+    }
+    report_replicas(&ctx, &ends, &replicas);
+    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    set_status(&status, String::new());
+}
+
+fn set_status(status: &AuditStatus, text: String) {
+    *status.lock() = text;
+}
+
+/// Sends one marker record (probe) for each of the simulation's record keys through `broker`.
+async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLost> {
+    let mut connection = Connection::connect(ctx, broker).ok_or(ConnectionLost)?;
+    for key in 1..=KEYS {
+        let record = ctx.recorder.send(connection.number, key, 0, None);
+        let (topic, key, payload) = (topic_name(0), key_name(key), record.0.to_string());
+        let (key, payload) = (Cow::Borrowed(key.as_bytes()), Cow::Borrowed(payload.as_bytes()));
+        let sent = connection.send(&[Command::Produce { topic: &topic, key, payload }]).await;
+        let response = match sent {
+            Ok(()) => connection.read_response().await,
+            Err(error) => Err(error),
+        };
+        let outcome = match response.as_ref().map(|line| Reply::decode(line)) {
+            Ok(Ok(Reply::Ack { offset, partition, .. })) => {
+                ProduceOutcome::Acked(partition, offset)
+            }
+            _ => ProduceOutcome::Unknown,
+        };
+        ctx.recorder.complete(record, outcome);
+        if outcome == ProduceOutcome::Unknown {
+            return Err(ConnectionLost);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the start and end offsets of all partitions, if all brokers report the same end offsets.
+async fn same_ends(ctx: &mut ClientContext, brokers: &[u64]) -> Result<OffsetRanges, String> {
+    let mut first: Option<OffsetRanges> = None;
+    for broker in brokers {
+        let refused = || format!("broker {broker} to report its end offsets");
+        let mut connection = Connection::connect(ctx, *broker).ok_or_else(refused)?;
+        let ends = connection.fetch_offset_ranges(ctx).await.ok().flatten().ok_or_else(refused)?;
+        match &mut first {
+            None => first = Some(ends),
+            Some(first) if first.len() != ends.len() => return Err(refused()),
+            Some(first) => {
+                for (mine, other) in first.iter_mut().zip(&ends) {
+                    if mine.2 != other.2 {
+                        return Err(format!("ends of broker {broker}, {ends:?}, to be the same"));
+                    }
+                    mine.1 = mine.1.max(other.1);
+                }
+            }
+        }
+    }
+    first.ok_or_else(|| "any broker".to_owned())
+}
+
+/// Reads all replicas. Fails if they do not end at the same offsets, or if retention deletes records in the meantime.
+async fn read_all(
+    ctx: &mut ClientContext,
+    brokers: &[u64],
+) -> Result<(OffsetRanges, Replicas), String> {
+    let ends = same_ends(ctx, brokers).await?;
+    let mut replicas = Replicas::new();
+    for broker in brokers {
+        for (partition, start, end) in &ends {
+            let replica = read_replica(ctx, *broker, *partition, (*start, *end)).await;
+            let failed = || format!("partition {partition} of broker {broker} up to {end}");
+            replicas.insert((*broker, *partition), replica.ok_or_else(failed)?);
+        }
+    }
+    Ok((ends, replicas))
+}
+
+/// Reads all records of one replica.
+async fn read_replica(
+    ctx: &mut ClientContext,
+    broker: u64,
+    partition: PartitionId,
+    (start, end): (Offset, Offset),
+) -> Option<Vec<ObservedRecord>> {
+    let mut connection = Connection::connect(ctx, broker)?;
+    let mut all = Vec::new();
+    // The pattern `#` does not match the topics of queues.
+    for pattern in ["#"].into_iter().chain(ctx.has_queues.then_some("$queue/#")) {
+        let mut next = start;
+        while next < end {
+            let fetched = connection.fetch(pattern, partition, next, FETCH_RECORDS, 100).await;
+            let fetched = fetched.ok()??;
+            next = fetched.next.filter(|further| *further > next)?;
+            all.extend(fetched.seen);
+        }
+    }
+    // With queues, the two patterns are fetched separately, so the results must be merged. Without queues, the records
+    // stay unsorted, so that the oracle can check the order in which the broker sent them.
+    if ctx.has_queues {
+        all.sort_by_key(|seen| seen.offset);
+    }
+    Some(all)
+}
+
+/// Returns a description of a persistent consumer that has not received all its records yet, if there is one.
+fn lagging_consumer(ctx: &ClientContext, replicas: &Replicas) -> Option<String> {
+    for (consumer, state) in ctx.progress.delivered.lock().iter() {
+        for ((_, partition), records) in replicas {
+            let is_subscribed = |seen: &&ObservedRecord| {
+                let topics = state.topics.as_ref();
+                !seen.record.is_foreign()
+                    && topics.is_none_or(|topics| topics.contains(&seen.topic))
+            };
+            let Some(last) = records.iter().rev().find(is_subscribed) else { continue };
+            let begin = state.begins.get(partition).copied().unwrap_or_default();
+            if last.offset >= begin && state.highest.get(partition) < Some(&last.offset) {
+                return Some(format!(
+                    "consumer {consumer} to be sent offset {} of partition {partition}",
+                    last.offset
+                ));
+            }
+        }
+    }
+    None
+}
+
+fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &Replicas) {
+    for ((broker, partition), records) in replicas {
+        let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else { continue };
+        let (broker, partition) = (BrokerId(*broker), *partition);
+        ctx.recorder.observe(&Event::ReplicaStart { broker, partition, start: *start });
+        for seen in records {
+            ctx.recorder.observe(&Event::Stored { broker, seen: *seen });
+        }
+        ctx.recorder.observe(&Event::ReplicaEnd { broker, partition, end: *end });
+    }
+}

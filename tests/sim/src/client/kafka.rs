@@ -1,0 +1,216 @@
+//! A simulated Kafka client. It is an idempotent producer with several batches in flight, and reads its topic back.
+//!
+//! The test oracle checks that each record is stored once, at the acknowledged offset. The client itself checks that it
+//! reads the records in the order in which it sent them, and that a committed offset is not lost.
+
+use std::collections::{HashSet, VecDeque};
+
+use aklight_common::record::{RawRecord, RecordAttributes};
+use aklight_common::{Offset, PartitionId};
+use aklight_kafka::batch::{BatchEncoder, BatchProducer, ProducedBatch};
+use aklight_kafka::wire::{Decoder, Encoder, frame_length};
+use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
+
+use super::frames::{FramedConnection, SessionError, expect, run_sessions};
+use super::{ClientContext, parse_number};
+use crate::listeners::Protocol;
+
+/// The topic's number in the simulation, and its name in Kafka's protocol.
+const TOPIC: (u16, &str) = (3, "t.3");
+
+/// The API keys of the Kafka requests that the client sends.
+const PRODUCE: i16 = 0;
+const FETCH: i16 = 1;
+const OFFSET_COMMIT: i16 = 8;
+const OFFSET_FETCH: i16 = 9;
+
+/// The maximum number of batches that are sent but not yet acknowledged.
+const IN_FLIGHT_MAX: usize = 4;
+
+#[derive(Default)]
+struct Client {
+    partition: i32,
+    sequence: i32,
+    /// The batches without an acknowledgement, each with its first sequence number.
+    unacknowledged: VecDeque<(i32, Vec<RecordId>)>,
+    /// The records that were sent and not read yet, in their order.
+    unread: VecDeque<RecordId>,
+    own: HashSet<RecordId>,
+    position: i64,
+    committed: i64,
+}
+
+/// Writes to a partition and reads it, until the simulation stops the clients.
+pub async fn run(partition: i32, mut ctx: ClientContext) {
+    let mut client = Client { partition, committed: -1, ..Client::default() };
+    run_sessions(&mut ctx, Protocol::Kafka, async move |ctx, mut frames| {
+        for _ in 0..ctx.rng.between(1, 60) {
+            client.produce(ctx, &mut frames).await?;
+            client.fetch(&mut frames).await?;
+            if ctx.rng.one_in(10) {
+                client.commit(&mut frames).await?;
+            }
+            ctx.pause_ms(1, 50).await;
+        }
+        Ok(ctx.is_draining() && client.unread.is_empty())
+    })
+    .await;
+}
+
+impl Client {
+    /// Sends a request about the client's partition. `head` writes the fields before the topic, and `tail` those after
+    /// the partition's number.
+    async fn send_request(
+        &self,
+        frames: &mut FramedConnection,
+        (key, version): (i16, i16),
+        head: impl FnOnce(&mut Encoder) -> &mut Encoder,
+        tail: impl FnOnce(&mut Encoder) -> &mut Encoder,
+    ) -> Result<(), SessionError> {
+        let mut out = Encoder::new(version);
+        head(out.i16(key).i16(version).i32(0).string("sim"));
+        tail(out.count(1).string(TOPIC.1).count(1).i32(self.partition));
+        frames.send(&out.finish().unwrap_or_default()).await
+    }
+
+    /// Reads the response to a request that `send_request` sent. `read` decodes the fields after the partition's
+    /// number.
+    async fn read_response<T>(
+        frames: &mut FramedConnection,
+        head_bytes: usize,
+        read: impl FnOnce(&mut Decoder<'_>) -> Option<T>,
+    ) -> Result<T, SessionError> {
+        let frame = frames.next(frame_length).await?;
+        let mut r = Decoder { rest: &frame, version: 0 };
+        let before = r.take(8 + head_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
+        before
+            .and_then(|_| read(&mut r))
+            .ok_or_else(|| SessionError::Violation("a Kafka response is not valid".to_owned()))
+    }
+
+    async fn produce(
+        &mut self,
+        ctx: &mut ClientContext,
+        frames: &mut FramedConnection,
+    ) -> Result<(), SessionError> {
+        while !ctx.is_draining() && self.unacknowledged.len() < IN_FLIGHT_MAX {
+            let producer_sequence = Some(ProducerSequence { producer: 100, sequence: 0 });
+            let new = || ctx.recorder.send(frames.number, 0, TOPIC.0, producer_sequence);
+            let records: Vec<_> =
+                std::iter::repeat_with(new).take(1 + self.own.len() / 7 % 3).collect();
+            self.unread.extend(&records);
+            self.own.extend(&records);
+            let count = records.len() as i32;
+            self.unacknowledged.push_back((self.sequence, records));
+            self.sequence += count;
+        }
+        for (sequence, records) in &self.unacknowledged {
+            let mut batches = BatchEncoder::default();
+            batches.producer = Some(BatchProducer { id: 7, epoch: 0, sequence: *sequence });
+            let mut bytes = Vec::new();
+            for (offset, record) in (0..).zip(records) {
+                let text = record.0.to_string();
+                let (topic, payload, attributes) =
+                    (&b""[..], text.as_bytes(), RecordAttributes::NONE);
+                batches.push(
+                    &mut bytes,
+                    offset,
+                    &RawRecord { time_us: 0, topic, key: b"", payload, sequence: None, attributes },
+                    false,
+                );
+            }
+            batches.close(&mut bytes);
+            self.send_request(
+                frames,
+                (PRODUCE, 3),
+                |out| out.nullable_string(None).i16(-1).i32(0),
+                |out| out.bytes(&bytes),
+            )
+            .await?;
+        }
+        while let Some((sequence, records)) = self.unacknowledged.front() {
+            let (code, first) = Self::read_response(frames, 0, |r| r.i16().zip(r.i64())).await?;
+            // A real client gives up if its oldest batch in flight is refused as out of order (error code 45).
+            expect(code != 45, || {
+                format!("Kafka: the batch with the sequence {sequence} is refused as out of order")
+            })?;
+            if code != 0 {
+                return Err(SessionError::Lost);
+            }
+            for (offset, record) in (first.cast_unsigned()..).zip(records) {
+                ctx.recorder.complete(
+                    *record,
+                    ProduceOutcome::Acked(
+                        PartitionId(self.partition.cast_unsigned()),
+                        Offset(offset),
+                    ),
+                );
+            }
+            self.unacknowledged.pop_front();
+        }
+        Ok(())
+    }
+
+    async fn fetch(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
+        let limits = (1 << 16, self.position);
+        self.send_request(
+            frames,
+            (FETCH, 4),
+            |out| out.i32(-1).i32(20).i32(1).i32(limits.0).i8(0),
+            |out| out.i64(limits.1).i32(limits.0),
+        )
+        .await?;
+        let (code, bytes) = Self::read_response(frames, 4, |r| {
+            Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
+        })
+        .await?;
+        expect(code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
+        let (mut rest, mut read) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let mut r = Decoder { rest, version: 0 };
+            let mut head = || Some((r.i64()?, r.i32()?, r.take(11).and_then(|_| r.i32())?));
+            let (first, size, last) = head()
+                .ok_or_else(|| SessionError::Violation("Kafka: a batch is truncated".to_owned()))?;
+            let batch =
+                ProducedBatch::parse(rest.split_off(..12 + size as usize).unwrap_or_default(), 0)
+                    .and_then(|batch| {
+                        batch.for_each(|entry| {
+                            read.push(RecordId(parse_number(entry.payload, "", u64::MAX)));
+                            Ok(())
+                        })
+                    });
+            batch.map_err(|error| SessionError::Violation(format!("Kafka: {error}")))?;
+            self.position = first + i64::from(last) + 1;
+        }
+        for record in read.into_iter().filter(|record| self.own.contains(record)) {
+            let next = self.unread.pop_front();
+            expect(next == Some(record), || {
+                format!("Kafka: {record} is read instead of {next:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Fetches the committed offset, then commits the current position. Only the group's coordinator accepts a commit.
+    async fn commit(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
+        let group = format!("g{}", self.partition);
+        self.send_request(frames, (OFFSET_FETCH, 1), |out| out.string(&group), |out| out).await?;
+        let (offset, code) =
+            Self::read_response(frames, 0, |r| Some((r.i64()?, r.string().and_then(|_| r.i16())?)))
+                .await?;
+        expect(code != 0 || offset >= self.committed, || {
+            format!("Kafka: {} was committed, and {offset} is stored", self.committed)
+        })?;
+        self.send_request(
+            frames,
+            (OFFSET_COMMIT, 0),
+            |out| out.string(&group),
+            |out| out.i64(self.position).string(""),
+        )
+        .await?;
+        if Self::read_response(frames, 0, |r| r.i16()).await? == 0 {
+            self.committed = self.position;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! A simulated sender. It sends bursts of messages to one queue with PRODUCE_ONCE, and repeats each message until it is
+//! acknowledged. Half of the messages have a group, and some have a delay.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use aklight_common::queue::{TOPIC_PREFIX, header};
+use aklight_oracle::QueueClientEvent;
+use aklight_protocol::wire::{Command, ProduceOptions, ProducerMode, Reply};
+
+use super::connection::{Connection, ConnectionLost};
+use super::{ClientContext, Queue, key_name};
+
+/// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
+/// its group.
+const GROUPS: u64 = 6;
+
+/// The longest delay of a message. It is long enough that retention deletes the message's original record meanwhile.
+const DELAY_MS_MAX: u64 = 12_000;
+
+/// A message that is not acknowledged yet.
+struct PendingMessage {
+    group: u32,
+    delay_ms: Option<u64>,
+}
+
+struct SenderState {
+    queue: Queue,
+    ctx: ClientContext,
+    /// The messages that are not acknowledged, by their numbers.
+    pending: BTreeMap<u64, PendingMessage>,
+}
+
+/// Sends messages until the simulation stops the clients, and all messages are acknowledged.
+pub async fn send(queue: Queue, ctx: ClientContext) {
+    let mut run = SenderState { queue, ctx, pending: BTreeMap::new() };
+    let mut last_broker = None;
+    while !run.is_done() {
+        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
+            last_broker = Some(connection.broker);
+            // After any error, the pending messages are sent again on the next connection.
+            let _ = run.run_session(connection).await;
+        }
+        run.ctx.pause_ms(10, 300).await;
+    }
+    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
+}
+
+impl SenderState {
+    fn is_done(&self) -> bool {
+        self.ctx.is_draining() && self.pending.is_empty()
+    }
+
+    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
+        let (id, mode) = (format!("s{}", self.queue.number), ProducerMode::PerRecord);
+        connection.request_ok(&Command::RegisterProducer { id: &id, mode }).await?;
+        let topic = format!("{TOPIC_PREFIX}{}", self.queue.name);
+        for _ in 0..self.ctx.rng.between(5, 100) {
+            if self.is_done() {
+                break;
+            }
+            if self.pending.is_empty() {
+                (0..self.ctx.rng.between(1, 5)).for_each(|_| self.add());
+            }
+            let commands: Vec<_> =
+                self.pending.iter().map(|(number, it)| it.command(&topic, *number)).collect();
+            connection.send(&commands).await?;
+            while let Some(oldest) = self.pending.first_entry() {
+                let line = connection.read_response().await?;
+                let Ok(Reply::Ack { offset, .. }) = Reply::decode(&line) else {
+                    return Err(ConnectionLost);
+                };
+                let (message, _) = oldest.remove_entry();
+                self.ctx.recorder.queue(QueueClientEvent::Accepted { message, id: offset.0 });
+            }
+            self.ctx.pause_ms(1, 250).await;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self) {
+        let rng = &mut self.ctx.rng;
+        let group = if rng.one_in(2) { 0 } else { rng.between(1, GROUPS) };
+        let group = u32::try_from(group).unwrap_or(0);
+        // A delayed message blocks its group, so only messages without a group get long delays.
+        let longest_ms = if group == 0 { DELAY_MS_MAX } else { DELAY_MS_MAX / 10 };
+        let delay_ms = rng.one_in(12).then(|| rng.between(1, longest_ms));
+        let (queue, attempts_max) = (self.queue.number, self.queue.attempts);
+        let message = self.ctx.recorder.queue_counts().sent;
+        self.ctx.recorder.queue(QueueClientEvent::Sent { message, queue, group, attempts_max });
+        self.pending.insert(message, PendingMessage { group, delay_ms });
+    }
+}
+
+impl PendingMessage {
+    fn command<'a>(&self, topic: &'a str, number: u64) -> Command<'a> {
+        let key = key_name(self.group).into_bytes().into();
+        let (sequence, payload) = (number + 1, number.to_string().into_bytes().into());
+        let Some(delay_ms) = self.delay_ms else {
+            return Command::ProduceOnce { sequence, topic, key, payload };
+        };
+        let mut options =
+            Box::new(ProduceOptions { sequence: Some(sequence), ..ProduceOptions::default() });
+        options.attributes.push(header::DELAY, delay_ms.to_string().as_bytes());
+        Command::ProduceWith { options, topic, key, payload }
+    }
+}

@@ -1,0 +1,504 @@
+//! A host with one broker: its disk, its clock and its runtime. It can lose power, be killed, be stopped, and be
+//! switched on again.
+//!
+//! A broker's runtime is a separate tokio runtime with paused time, on the only thread of the simulation. Dropping the
+//! runtime has the effect of `kill -9`: every task ends at the point where it waits. The contents of the disk after the
+//! crash are determined before the runtime is dropped ([`MemoryDisk::crash`] or [`MemoryDisk::kill`]), so writes that
+//! happen while the tasks are dropped do not reach the disk.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use aklight_auth::{AuthConfig, AuthRequest, Authenticator, Credential};
+use aklight_common::BrokerId;
+use aklight_common::clock::SharedClock;
+use aklight_kafka::KafkaServer;
+use aklight_line::LineServer;
+use aklight_log::disk::MemoryDisk;
+use aklight_log::{Fsync, LogOptions, Retention};
+use aklight_mqtt::MqttServer;
+use aklight_net::Limits;
+use aklight_store::transport::{Peer, PeerHandler};
+use aklight_store::{
+    AdvertisedAddresses, ClusterView, FaultInjector, Node, NodeEnvironment, PeerRpcHandler,
+    SharedPeerRpcHandler, ShutdownReason, StoreConfig, StoreHandle, Telemetry,
+};
+use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+use tokio::time::{Duration, Instant};
+
+use crate::clock::SimClock;
+use crate::disk::{DiskLatency, SimDisk};
+use crate::injected_bugs::InjectedBugs;
+use crate::listeners::{Servers, SimListeners};
+use crate::network::SimNetwork;
+use crate::rng::SimRng;
+use crate::trace::Trace;
+
+/// Returns an anonymous handle to a broker's store. The simulation uses it for its own requests, which do not come from
+/// a simulated client.
+fn anonymous_handle(node: &Node) -> StoreHandle {
+    let attempt = AuthRequest {
+        credential: Credential::None,
+        from: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        action: "",
+    };
+    node.store().handle(
+        node.store()
+            .authenticator()
+            .authenticate(&attempt)
+            .expect("simulated brokers require no authentication"),
+    )
+}
+
+/// The number of partitions in a simulated cluster: the default of a cluster.
+pub const PARTITIONS: u32 = 2;
+
+/// Returns the options of the logs. Segments are small, so that even a short run creates many segments. Little
+/// space is preallocated, because the simulated disk copies this space at each crash.
+fn log_options(sim: &SimContext) -> LogOptions {
+    LogOptions {
+        fsync: sim.fsync,
+        // Retention deletes only whole segments. So with a short retention, a segment must fill within about a second.
+        segment_bytes: if sim.retention_us < RETENTION_US { 8 << 10 } else { 32 << 10 },
+        preallocate_bytes: 8 << 10,
+        tail_cache_bytes: 16 << 10,
+        reserve_bytes: 64 << 10,
+        ..LogOptions::default()
+    }
+}
+
+/// The limits for clients of a simulated broker.
+const LIMITS: Limits = Limits {
+    line_bytes_max: 64 << 10,
+    connections_max: 64,
+    stall_timeout: Duration::from_secs(30),
+};
+
+/// How long brokers keep records: a day, in microseconds. A simulation lasts only minutes, so a broker must
+/// never delete a record, even if its clock is wrong.
+pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
+
+/// How long brokers keep records in a run with queues, in microseconds. The short time tests two cases: retention
+/// deletes the records of unfinished messages, and a broker needs a snapshot after a few seconds of downtime.
+pub const SHORT_RETENTION_US: u64 = 1_000_000;
+
+/// How long a broker that failed to start waits before the next attempt, in microseconds.
+const RETRY_US: u64 = 2_000_000;
+
+/// The parts that all hosts of a simulation share.
+#[derive(Clone)]
+pub struct SimContext {
+    /// The seed of the run, which determines all random numbers.
+    pub seed: u64,
+    /// The trace of the run, in which events are recorded.
+    pub trace: Trace,
+    /// The network between the brokers.
+    pub net: SimNetwork,
+    /// The ports that clients connect to.
+    pub listeners: SimListeners,
+    /// The deliberate bugs that this run includes.
+    pub bugs: InjectedBugs,
+    /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
+    /// power or corrupts a disk, because the records are then only guaranteed to survive `kill -9`.
+    pub fsync: Fsync,
+    /// How long brokers keep records, in microseconds.
+    pub retention_us: u64,
+}
+
+/// The state of the broker on a host that is on.
+enum BrokerState {
+    Starting,
+    Serving(Box<Node>),
+    Failed(String),
+    Stopping,
+    Stopped,
+}
+
+/// A host that is on.
+struct BrokerProcess {
+    runtime: Runtime,
+    began: Instant,
+    began_us: u64,
+    incarnation: u32,
+    node: Arc<Mutex<BrokerState>>,
+    accepts_clients: bool,
+}
+
+/// A host with one broker.
+pub struct Host {
+    sim: SimContext,
+    /// The broker's id.
+    pub id: u64,
+    peers: Vec<Peer>,
+    disk: MemoryDisk,
+    backup: Option<MemoryDisk>,
+    clock: Arc<SimClock>,
+    /// The speed of the host's disk.
+    pub latency: DiskLatency,
+    running: Option<BrokerProcess>,
+    /// Whether the broker is stopped, as by SIGSTOP.
+    pub is_paused: bool,
+    /// Whether the host was taken out of service, so that it is not switched on again.
+    pub is_decommissioned: bool,
+    /// The last reason why the broker failed to start, if it ever did.
+    pub start_error: Option<String>,
+    /// Whether the host lost power and its broker has not served clients since. In this state, the broker may not
+    /// notice if a log loses its last entries. The reason is that the broker relies on the file `committed` to detect
+    /// such a loss, and that file may be out of date after a power loss.
+    pub has_stale_hint: bool,
+    /// The number of crashes so far. It makes the random effects of each crash different.
+    crashes: u64,
+    /// The simulated time at which the host starts again by itself.
+    restart_at_us: Option<u64>,
+}
+
+/// Returns a broker's id together with the address at which other brokers reach it.
+#[must_use]
+pub fn peer(id: u64) -> Peer {
+    Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
+}
+
+fn kafka_addresses(id: u64) -> Vec<String> {
+    vec![format!("broker{id}:9092")]
+}
+
+/// How a host goes down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CrashKind {
+    /// The host loses power. Data that was not synced may be lost.
+    PowerLoss,
+    /// The process ends as by `kill -9`. The operating system still writes the data that the process gave it.
+    Kill,
+}
+
+impl Host {
+    /// Returns a host with an empty disk, switched off.
+    #[must_use]
+    pub fn new(sim: SimContext, id: u64, peers: Vec<Peer>) -> Self {
+        let clock = SimClock::new(sim.trace.clone());
+        let latency = DiskLatency::new(sim.seed, id);
+        Self {
+            sim,
+            id,
+            peers,
+            disk: MemoryDisk::new(),
+            backup: None,
+            clock,
+            latency,
+            running: None,
+            is_paused: false,
+            is_decommissioned: false,
+            start_error: None,
+            has_stale_hint: false,
+            crashes: 0,
+            restart_at_us: None,
+        }
+    }
+
+    /// Returns the host's disk, so that it can be filled or corrupted.
+    #[must_use]
+    pub const fn disk(&self) -> &MemoryDisk {
+        &self.disk
+    }
+
+    /// Returns the host's clock.
+    #[must_use]
+    pub fn clock(&self) -> &SimClock {
+        &self.clock
+    }
+
+    /// Whether the host is on.
+    #[must_use]
+    pub const fn is_up(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Switches the host on.
+    ///
+    /// # Errors
+    /// When there is no memory for a runtime.
+    pub fn start(&mut self) -> std::io::Result<()> {
+        self.restart_at_us = None;
+        if self.is_up() || self.is_decommissioned {
+            return Ok(());
+        }
+        let sim = &self.sim;
+        sim.trace.record("start", &[self.id]);
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build()?;
+        let began = runtime.block_on(async { Instant::now() });
+        let clock: SharedClock = self.clock.clone();
+        let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bugs);
+        let (logs, latency, log_clock) = (disk.clone(), self.latency.clone(), clock.clone());
+        let environment = NodeEnvironment {
+            clock: clock.clone(),
+            disk: Arc::new(disk),
+            open_log: Arc::new(move |dir, options| {
+                logs.open_log(dir, options, log_clock.clone(), &latency)
+            }),
+            transport: sim.net.transport(self.id),
+            authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
+        };
+        let peer_handler =
+            Arc::new(PeerRpcHandler::new(BrokerId(self.id), Arc::new(FaultInjector::new(false))));
+        let handler: Arc<dyn PeerHandler> = Arc::new(SharedPeerRpcHandler(peer_handler.clone()));
+        let incarnation = sim.net.join(self.id, runtime.handle().clone(), handler);
+        let addresses = AdvertisedAddresses {
+            client: format!("broker{}:7000", self.id),
+            http: format!("broker{}:7070", self.id),
+            kafka: kafka_addresses(self.id),
+        };
+        let config = self.config();
+        let node = Arc::new(Mutex::new(BrokerState::Starting));
+        let slot = node.clone();
+        runtime.spawn(async move {
+            let telemetry = Telemetry::new(clock);
+            let started =
+                Node::start(config, addresses, environment, peer_handler, telemetry).await;
+            *slot.lock() = match started {
+                Ok(node) => BrokerState::Serving(Box::new(node)),
+                Err(error) => BrokerState::Failed(error.to_string()),
+            };
+        });
+        self.is_paused = false;
+        let began_us = sim.trace.now_us();
+        self.running = Some(BrokerProcess {
+            runtime,
+            began,
+            began_us,
+            incarnation,
+            node,
+            accepts_clients: false,
+        });
+        Ok(())
+    }
+
+    fn config(&self) -> StoreConfig {
+        let age_us = if self.sim.bugs.hasty_retention { 1_000_000 } else { self.sim.retention_us };
+        StoreConfig {
+            broker: BrokerId(self.id),
+            data_dir: PathBuf::from("/data"),
+            peers: self.peers.clone(),
+            partitions: Some(PARTITIONS),
+            log: log_options(&self.sim),
+            compresses: true,
+            retention: Retention { bytes: None, age_us: Some(age_us) },
+            consumer_expiry: None,
+            disk_bytes: None,
+            inflight_bytes_max: 4 << 20,
+        }
+    }
+
+    /// Runs the host's broker up to the current simulated time.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::start`].
+    pub fn step(&mut self) -> std::io::Result<()> {
+        if !self.is_up() && self.restart_at_us.is_some_and(|at| at <= self.sim.trace.now_us()) {
+            self.start()?;
+        }
+        self.advance();
+        Ok(())
+    }
+
+    fn advance(&mut self) {
+        let Some(running) = &mut self.running else { return };
+        if self.is_paused {
+            return;
+        }
+        let now_us = self.sim.trace.now_us();
+        let until = running.began + Duration::from_micros(now_us - running.began_us);
+        running.runtime.block_on(async {
+            tokio::time::sleep_until(until).await;
+        });
+        let state = running.node.lock();
+        match &*state {
+            BrokerState::Serving(node) if !running.accepts_clients => {
+                running.accepts_clients = true;
+                self.has_stale_hint = false;
+                self.sim.trace.record("serves", &[self.id]);
+                let runtime = running.runtime.handle().clone();
+                let servers = Servers {
+                    line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
+                    kafka: KafkaServer::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
+                    mqtt: MqttServer::new(node.store().clone(), LIMITS, 0),
+                };
+                self.sim.listeners.open(self.id, running.incarnation, runtime, servers);
+            }
+            BrokerState::Serving(node) if node.store().shutdown_reason().borrow().is_some() => {
+                let reason = *node.store().shutdown_reason().borrow();
+                self.sim.trace.record("ends by itself", &[self.id]);
+                drop(state);
+                self.shutdown();
+                // The broker has stopped by itself. Like a real broker, it restarts if it stopped to repair a log
+                // (`RestartForRepair`), but not if it was removed from the cluster.
+                self.restart_at_us =
+                    (reason == Some(ShutdownReason::RestartForRepair)).then_some(now_us);
+            }
+            BrokerState::Failed(reason) => {
+                self.sim.trace.log(format_args!("broker {} does not start: {reason}", self.id));
+                self.start_error = Some(reason.clone());
+                drop(state);
+                self.crash(CrashKind::Kill);
+                // Start the broker again after a delay, as a service manager would.
+                self.restart_at_us = Some(now_us + RETRY_US);
+            }
+            BrokerState::Stopped => {
+                let restart_at_us = self.restart_at_us;
+                drop(state);
+                self.crash(CrashKind::Kill);
+                self.restart_at_us = restart_at_us;
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets the broker continue after [`Self::stop`]. All timers that should have fired in the meantime fire at once.
+    pub fn resume(&mut self) {
+        self.is_paused = false;
+        self.sim.net.set_paused(self.id, false);
+        let Some(running) = &mut self.running else { return };
+        let now_us = self.sim.trace.now_us();
+        let until = running.began + Duration::from_micros(now_us - running.began_us);
+        running.runtime.block_on(async {
+            let behind = until.saturating_duration_since(Instant::now());
+            tokio::time::advance(behind).await;
+        });
+    }
+
+    /// Stops the host's broker, as SIGSTOP does.
+    pub fn pause(&mut self) {
+        self.is_paused = true;
+        self.sim.net.set_paused(self.id, true);
+    }
+
+    /// Crashes the host.
+    pub fn crash(&mut self, kind: CrashKind) {
+        let Some(running) = self.running.take() else { return };
+        self.restart_at_us = None;
+        self.crashes += 1;
+        let kind = if self.sim.fsync == Fsync::Always { kind } else { CrashKind::Kill };
+        self.has_stale_hint |= kind == CrashKind::PowerLoss;
+        self.sim.trace.record("crash", &[self.id, u64::from(kind == CrashKind::PowerLoss)]);
+        let crash_seed = crate::rng::mix(self.sim.seed ^ (self.id << 32) ^ self.crashes);
+        let after = match kind {
+            CrashKind::PowerLoss => self.disk.crash(crash_seed),
+            CrashKind::Kill => self.disk.kill(),
+        };
+        self.disk = match self.backup.take() {
+            Some(backup) if self.sim.bugs.restored_backup => backup,
+            _ => after,
+        };
+        self.sim.listeners.close(self.id);
+        self.sim.net.leave(self.id);
+        let BrokerProcess { runtime, node, .. } = running;
+        drop(runtime);
+        drop(node);
+        self.is_paused = false;
+    }
+
+    /// Makes a backup of the disk. If the run includes the deliberate bug `restored_backup`, the backup replaces the
+    /// disk at the next crash.
+    pub fn back_up(&mut self) {
+        self.backup = Some(self.disk.kill());
+    }
+
+    /// Calls a function with the broker, if it is serving.
+    pub fn with_node<T>(&self, f: impl FnOnce(&Node) -> T) -> Option<T> {
+        let running = self.running.as_ref()?;
+        // Enter the broker's runtime, so that code that reads the clock gets the broker's simulated time.
+        let _guard = running.runtime.enter();
+        match &*running.node.lock() {
+            BrokerState::Serving(node) => Some(f(node)),
+            _ => None,
+        }
+    }
+
+    /// Returns the cluster as its broker sees it, or `None` if the broker is not serving.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterView> {
+        self.with_node(|node| anonymous_handle(node).cluster())
+    }
+
+    /// Whether the host is still on although its broker is shutting down.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| {
+            matches!(*running.node.lock(), BrokerState::Stopping | BrokerState::Stopped)
+        })
+    }
+
+    /// Whether one of the broker's logs has failed, and accepts no more writes until a restart.
+    #[must_use]
+    pub fn log_failed(&self) -> bool {
+        let failed =
+            |node: &Node| node.store().status().groups.iter().any(|group| group.failed.is_some());
+        self.with_node(failed).unwrap_or(false)
+    }
+
+    /// Whether the host's broker leads a partition or the metadata.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        let leads = |node: &Node| node.store().status().groups.iter().any(|g| g.is_leader);
+        self.with_node(leads).unwrap_or(false)
+    }
+
+    /// Breaks all client connections of the host's broker.
+    pub fn reset_clients(&self) {
+        self.sim.listeners.reset(self.id);
+    }
+
+    /// Runs a task on the host's broker in the background. Returns false, and does nothing, if the broker is not
+    /// serving.
+    pub fn spawn<F>(&self, work: impl FnOnce(StoreHandle) -> F) -> bool
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let Some(store) = self.with_node(anonymous_handle) else { return false };
+        let Some(running) = &self.running else { return false };
+        running.runtime.spawn(work(store));
+        true
+    }
+
+    /// Corrupts the host's disk: flips one bit of a log segment, or truncates one. The host must be off.
+    pub fn corrupt_disk(&self, rng: &mut SimRng) {
+        let files = self.disk.files();
+        let segments: Vec<_> = files
+            .iter()
+            .filter(|(path, bytes)| path.extension().is_some_and(|e| e == "log") && *bytes > 0)
+            .collect();
+        let Some((path, bytes)) = rng.pick(&segments) else { return };
+        let position = usize::try_from(rng.below(*bytes)).unwrap_or(0);
+        self.sim.trace.record("corruption", &[self.id, position as u64]);
+        if rng.one_in(4) {
+            self.disk.truncate(path, position);
+        } else {
+            self.disk.flip_bit(path, position * 8 + 3);
+        }
+    }
+
+    /// Shuts the host's broker down cleanly. The host goes down when the broker has ended.
+    pub fn shutdown(&mut self) {
+        let Some(running) = &mut self.running else { return };
+        self.sim.listeners.close(self.id);
+        let node = std::mem::replace(&mut *running.node.lock(), BrokerState::Stopping);
+        let slot = running.node.clone();
+        match node {
+            BrokerState::Serving(node) => {
+                running.runtime.spawn(async move {
+                    node.shutdown().await;
+                    *slot.lock() = BrokerState::Stopped;
+                });
+            }
+            _ => self.crash(CrashKind::Kill),
+        }
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        self.crash(CrashKind::Kill);
+    }
+}

@@ -1,0 +1,216 @@
+//! Bugs that are injected on purpose, to check that the simulation finds bugs.
+//!
+//! The broker's own code has no injected bugs. Each bug is in something that the simulation provides to the
+//! broker: a disk that reports false results, a network that repeats responses, a wrong setting. To the broker's
+//! clients, such a bug looks like a bug in the broker itself.
+
+use std::fmt;
+use std::str::FromStr;
+
+use aklight_oracle::Rule;
+use aklight_store::transport::RpcKind;
+use bytes::Bytes;
+
+/// The prefix of the producer id that a broker uses to move messages between queues (`crates/store/src/writer.rs`). A digit
+/// follows the prefix.
+const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
+
+/// The beginning of the state records `take` and `take_new` (`crates/queue/src/event.rs`).
+const TAKE: &[u8] = b"{\"take";
+
+/// Whether these bytes of a log contain a `take` record, which assigns messages of a queue to a worker.
+#[must_use]
+pub fn has_take(bytes: &[u8]) -> bool {
+    bytes.windows(TAKE.len()).any(|window| window == TAKE)
+}
+
+/// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
+/// queues. The byte `mark` replaces a digit of the id. The batch begins with its checksum
+/// (`crates/store/src/partition/forward_codec.rs`).
+#[must_use]
+pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
+    let mut bytes = batch.to_vec();
+    let Some((checksum, rest)) = bytes.split_first_chunk_mut::<4>() else { return batch.clone() };
+    for at in MOVE_PRODUCER_PREFIX.len()..rest.len() {
+        if rest[..at].ends_with(MOVE_PRODUCER_PREFIX) {
+            rest[at] = mark;
+        }
+    }
+    *checksum = crc32c::crc32c(rest).to_le_bytes();
+    bytes.into()
+}
+
+/// The deliberate bugs that a run includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct InjectedBugs {
+    /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
+    /// before they are synced. The bug deliberately also affects the file `committed`, which names the last
+    /// acknowledged entry. If that file were up to date after a crash, the broker would notice that records are lost,
+    /// and would not continue.
+    pub early_sync: bool,
+    /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
+    pub forgotten_vote: bool,
+    /// A crashed broker comes back with an older state of its disk, as if somebody had restored a backup.
+    pub restored_backup: bool,
+    /// Two messages of a stream of records are swapped.
+    pub swapped_messages: bool,
+    /// The network drops a request to change the metadata, and replies with the response to an earlier request. So
+    /// consumers' offsets are reported as stored although they are not.
+    pub replayed_responses: bool,
+    /// A broker that requests a partition's end offset from the leader gets an old response. So a reader may miss
+    /// records that other readers have already seen.
+    pub old_ends: bool,
+    /// Brokers delete records that are older than a second, although they must keep them for a day.
+    pub hasty_retention: bool,
+    /// The disk postpones the sync of a write that holds a queue's `take` record, as with [`Self::early_sync`]. So a
+    /// worker gets a message before the record of this delivery is durable.
+    pub early_take: bool,
+    /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
+    /// timeouts of the previous leader end at once instead of starting again.
+    pub stale_timeouts: bool,
+    /// The network changes the producer id of dead letters each time that one broker forwards them to another. So the
+    /// receiver cannot recognize a repeated move by its sequence numbers.
+    pub unnumbered_moves: bool,
+    /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
+    /// first copy the unfinished messages of queues to the end of the log.
+    pub uncarried_messages: bool,
+}
+
+impl InjectedBugs {
+    /// Whether the network repeats earlier responses to messages of this kind.
+    #[must_use]
+    pub const fn replays(&self, kind: u32) -> bool {
+        kind == RpcKind::Command as u32 && self.replayed_responses
+            || kind == RpcKind::Barrier as u32 && self.old_ends
+    }
+
+    /// Whether any bug is injected.
+    #[must_use]
+    pub fn any(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
+/// A deliberate bug that can be switched on to check that the simulation finds it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InjectedBug {
+    /// See [`InjectedBugs::early_sync`].
+    EarlySync,
+    /// See [`InjectedBugs::forgotten_vote`].
+    ForgottenVote,
+    /// See [`InjectedBugs::restored_backup`].
+    RestoredBackup,
+    /// See [`InjectedBugs::swapped_messages`].
+    SwappedMessages,
+    /// See [`InjectedBugs::replayed_responses`].
+    ReplayedResponses,
+    /// See [`InjectedBugs::old_ends`].
+    OldEnds,
+    /// See [`InjectedBugs::hasty_retention`].
+    HastyRetention,
+    /// See [`InjectedBugs::early_take`].
+    EarlyTake,
+    /// See [`InjectedBugs::stale_timeouts`].
+    StaleTimeouts,
+    /// See [`InjectedBugs::unnumbered_moves`].
+    UnnumberedMoves,
+    /// See [`InjectedBugs::uncarried_messages`].
+    UncarriedMessages,
+}
+
+impl InjectedBug {
+    /// All deliberate bugs.
+    pub const ALL: [Self; 11] = [
+        Self::EarlySync,
+        Self::ForgottenVote,
+        Self::RestoredBackup,
+        Self::SwappedMessages,
+        Self::ReplayedResponses,
+        Self::OldEnds,
+        Self::HastyRetention,
+        Self::EarlyTake,
+        Self::StaleTimeouts,
+        Self::UnnumberedMoves,
+        Self::UncarriedMessages,
+    ];
+
+    /// Whether the bug shows only in a run with queues.
+    #[must_use]
+    pub const fn needs_queues(self) -> bool {
+        matches!(
+            self,
+            Self::EarlyTake | Self::StaleTimeouts | Self::UnnumberedMoves | Self::UncarriedMessages
+        )
+    }
+
+    /// Returns the guarantees of AKLight that the bug violates. The simulation has found the bug if it reports a
+    /// violation of one of them.
+    #[must_use]
+    pub const fn violates(self) -> &'static [Rule] {
+        match self {
+            Self::EarlySync => &[Rule::Durable, Rule::Immutability],
+            Self::ForgottenVote => &[Rule::Leaders],
+            Self::RestoredBackup => &[Rule::Durable, Rule::Immutability, Rule::Leaders],
+            Self::SwappedMessages => &[Rule::Immutability, Rule::KeyOrder],
+            Self::ReplayedResponses => &[Rule::Positions],
+            Self::OldEnds => &[Rule::HighWatermarks, Rule::ReadFreshness],
+            Self::HastyRetention => &[Rule::Retention],
+            Self::EarlyTake => &[Rule::Attempts],
+            Self::StaleTimeouts => &[Rule::ExclusiveDelivery],
+            Self::UnnumberedMoves => &[Rule::DeadLetterOnce],
+            Self::UncarriedMessages => &[Rule::NoLoss],
+        }
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::EarlySync => "early-sync",
+            Self::ForgottenVote => "forgotten-vote",
+            Self::RestoredBackup => "restored-backup",
+            Self::SwappedMessages => "swapped-messages",
+            Self::ReplayedResponses => "replayed-answers",
+            Self::OldEnds => "old-ends",
+            Self::HastyRetention => "hasty-retention",
+            Self::EarlyTake => "early-take",
+            Self::StaleTimeouts => "stale-timeouts",
+            Self::UnnumberedMoves => "unnumbered-moves",
+            Self::UncarriedMessages => "uncarried-messages",
+        }
+    }
+}
+
+impl fmt::Display for InjectedBug {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for InjectedBug {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::ALL.into_iter().find(|bug| bug.as_str() == name).ok_or_else(|| {
+            let names: Vec<_> = Self::ALL.iter().map(ToString::to_string).collect();
+            format!("unknown plant: write one of {}", names.join(", "))
+        })
+    }
+}
+
+impl From<Option<InjectedBug>> for InjectedBugs {
+    fn from(bug: Option<InjectedBug>) -> Self {
+        let is = |other| bug == Some(other);
+        Self {
+            early_sync: is(InjectedBug::EarlySync),
+            forgotten_vote: is(InjectedBug::ForgottenVote),
+            restored_backup: is(InjectedBug::RestoredBackup),
+            swapped_messages: is(InjectedBug::SwappedMessages),
+            replayed_responses: is(InjectedBug::ReplayedResponses),
+            old_ends: is(InjectedBug::OldEnds),
+            hasty_retention: is(InjectedBug::HastyRetention),
+            early_take: is(InjectedBug::EarlyTake),
+            stale_timeouts: is(InjectedBug::StaleTimeouts),
+            unnumbered_moves: is(InjectedBug::UnnumberedMoves),
+            uncarried_messages: is(InjectedBug::UncarriedMessages),
+        }
+    }
+}

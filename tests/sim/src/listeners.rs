@@ -1,0 +1,118 @@
+//! Simulated ports, through which clients connect to the brokers in memory instead of over TCP.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_kafka as kafka;
+use aklight_kafka::KafkaServer;
+use aklight_line as line;
+use aklight_line::LineServer;
+use aklight_mqtt as mqtt;
+use aklight_mqtt::MqttServer;
+use aklight_net::connection_limit::ConnectionPermit;
+use aklight_net::framed::ClientConnection;
+use parking_lot::Mutex;
+use tokio::io::DuplexStream;
+use tokio::runtime::Handle;
+
+use crate::breakable::{BreakableStream, ConnectionBreaker};
+
+/// The number of bytes that a connection buffers in each direction. It is about the size of the kernel's buffers for a
+/// socket. A simulated client never sends more than this amount without reading.
+const SOCKET_BYTES: usize = 256 << 10;
+
+/// The ports that clients connect to. Clones share them.
+#[derive(Clone, Default)]
+pub struct SimListeners {
+    inner: Arc<Mutex<BTreeMap<u64, Listener>>>,
+}
+
+/// The protocol servers of a broker, one for each client protocol.
+#[derive(Clone)]
+pub struct Servers {
+    /// The server for clients of the line protocol.
+    pub line: Arc<LineServer>,
+    /// The server for Kafka clients.
+    pub kafka: Arc<KafkaServer>,
+    /// The server for MQTT clients.
+    pub mqtt: Arc<MqttServer>,
+}
+
+/// The protocol that a client speaks.
+#[derive(Debug, Clone, Copy)]
+pub enum Protocol {
+    /// The line protocol.
+    Line,
+    /// Kafka's protocol.
+    Kafka,
+    /// MQTT.
+    Mqtt,
+}
+
+struct Listener {
+    incarnation: u32,
+    runtime: Handle,
+    servers: Servers,
+    connections: Vec<ConnectionBreaker>,
+}
+
+impl SimListeners {
+    /// Lets clients connect to a broker.
+    pub fn open(&self, broker: u64, incarnation: u32, runtime: Handle, servers: Servers) {
+        let listener = Listener { incarnation, runtime, servers, connections: Vec::new() };
+        self.inner.lock().insert(broker, listener);
+    }
+
+    /// Lets no more clients connect to a broker.
+    pub fn close(&self, broker: u64) {
+        let removed = self.inner.lock().remove(&broker);
+        drop(removed);
+    }
+
+    /// Returns the brokers that accept clients.
+    #[must_use]
+    pub fn brokers(&self) -> Vec<u64> {
+        self.inner.lock().keys().copied().collect()
+    }
+
+    /// Connects to a broker. Returns the connection, and how many times the broker has been started so far.
+    #[must_use]
+    pub fn connect(&self, broker: u64, protocol: Protocol) -> Option<(DuplexStream, u32)> {
+        let mut inner = self.inner.lock();
+        let listener = inner.get_mut(&broker)?;
+        let (client_end, server_end) = tokio::io::duplex(SOCKET_BYTES);
+        let (breakable, breaker) = BreakableStream::new(server_end);
+        let (reading, writing) = tokio::io::split(breakable);
+        let servers = listener.servers.clone();
+        listener.runtime.spawn(async move {
+            // The result of serving the connection is ignored, because a client may disconnect at any time.
+            let permit = Arc::new(ConnectionPermit::unlimited());
+            let link = ClientConnection {
+                reader: Box::new(reading),
+                writer: Box::new(writing),
+                permit,
+                pre_auth_permit: None,
+            };
+            let _ = match protocol {
+                Protocol::Line => {
+                    line::serve_connection(link.reader, link.writer, servers.line, link.permit)
+                        .await
+                }
+                Protocol::Kafka => Box::pin(kafka::serve_connection(link, servers.kafka, 0)).await,
+                Protocol::Mqtt => Box::pin(mqtt::serve_connection(link, servers.mqtt)).await,
+            };
+        });
+        listener.connections.retain(ConnectionBreaker::is_used);
+        listener.connections.push(breaker);
+        Some((client_end, listener.incarnation))
+    }
+
+    /// Breaks all client connections of a broker.
+    pub fn reset(&self, broker: u64) {
+        let connections = match self.inner.lock().get_mut(&broker) {
+            Some(listener) => std::mem::take(&mut listener.connections),
+            None => Vec::new(),
+        };
+        connections.iter().for_each(ConnectionBreaker::disconnect);
+    }
+}

@@ -1,0 +1,309 @@
+//! `aklight-bench`: compares AKLight with similar systems, or puts load on a running broker.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aklight_bench::agents::{self, Agent};
+use aklight_bench::counts::{self, WorkloadCost};
+use aklight_bench::load::Load;
+use aklight_bench::plan::{SystemSet, run_row};
+use aklight_bench::receiver::Receiver;
+use aklight_bench::rows::{QUEUE_ROWS, ROWS, ReportRow};
+use aklight_bench::sender::{Sender, pipelined};
+use aklight_bench::sizes::WorkloadSizes;
+use aklight_bench::systems::aklight::{AckMode, AklightPublisher, Fetcher, Subscription};
+use aklight_bench::systems::{self, Durability, LoadShard, ReadCodec, SystemDriver};
+use aklight_bench::tail::{self, TailConfig};
+use aklight_bench::workloads::float;
+use aklight_bench::workloads::pubsub::PubSubClients;
+use aklight_bench::{disk, programs, report};
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Parser, Subcommand};
+
+/// Compare AKLight with similar systems on this host, or put load on a running broker
+#[derive(Parser)]
+#[command(version, about)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Send records to a running broker, for example to profile it
+    Load(LoadArgs),
+    /// Count with valgrind how many instructions and allocations a record costs the broker and its client
+    Instructions(CountArgs),
+    /// Measure AKLight and similar systems in five minutes
+    Quick(RunArgs),
+    /// Measure AKLight and similar systems with large sizes, and how costs scale; takes a night
+    Full(RunArgs),
+    /// Measure work queues (compared with similar systems), server-sent events and SQS, in three minutes
+    Queue(QueueArgs),
+    /// Measure latency for minutes at half of AKLight's highest rate, while retention deletes segments and a subscriber
+    /// pauses
+    Tail(TailArgs),
+}
+
+#[derive(Args)]
+struct RunArgs {
+    /// Measure only this row of the report; may be repeated
+    #[arg(long, value_name = "ROW")]
+    only: Vec<String>,
+
+    /// Measure only systems whose names begin with one of these, for example aklight,redis
+    #[arg(long, value_delimiter = ',')]
+    systems: Vec<String>,
+
+    /// Start AKLight with --closed: clients authenticate with keys, and brokers use TLS between each other
+    #[arg(long)]
+    closed: bool,
+
+    /// Number of rounds of each row
+    #[arg(long)]
+    rounds: Option<u32>,
+
+    /// Also count the instructions and allocations of a record, which takes some minutes more
+    #[arg(long)]
+    instructions: bool,
+
+    /// Directory for the report
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    out: PathBuf,
+
+    /// The aklight program to measure [default: the one of this repository, built like the packages]
+    #[arg(long, env = "AKLIGHT_BIN", value_name = "PATH")]
+    aklight: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct QueueArgs {
+    /// Use the sizes and rounds of the full run
+    #[arg(long)]
+    full: bool,
+
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+#[derive(Args)]
+struct TailArgs {
+    /// Length of the run in minutes
+    #[arg(long, default_value_t = 10.0)]
+    minutes: f64,
+
+    /// Number of records a second [default: half of the highest rate, which is measured first]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    rate: Option<u64>,
+
+    /// Acknowledge records when they are in the page cache, without waiting for a sync
+    #[arg(long)]
+    cached: bool,
+
+    /// Size of the records that each partition keeps, in MiB; if more records arrive while the subscriber pauses, it
+    /// misses some and the run fails [default: one and a half times what arrives during the pause]
+    #[arg(long)]
+    retention_mib: Option<u64>,
+
+    /// Directory for the report
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    out: PathBuf,
+
+    /// The aklight program to measure [default: the one of this repository, built like the packages]
+    #[arg(long, env = "AKLIGHT_BIN", value_name = "PATH")]
+    aklight: Option<PathBuf>,
+}
+
+#[derive(Args)]
+struct LoadArgs {
+    /// Address of the broker
+    #[arg(long, value_name = "HOST:PORT")]
+    broker: SocketAddr,
+
+    /// Number of records to send
+    #[arg(long, default_value_t = 2_000_000)]
+    records: u64,
+
+    /// Maximum number of unacknowledged records on each connection
+    #[arg(long, default_value_t = 4_096)]
+    window: u64,
+
+    /// Request an ACK line for each record, and check each line (the default)
+    #[arg(long, conflicts_with = "cumulative")]
+    own: bool,
+
+    /// Request one ACKS line for many records
+    #[arg(long)]
+    cumulative: bool,
+
+    /// Number of topics, which are used round-robin
+    #[arg(long, default_value_t = 1_000)]
+    topics: usize,
+
+    /// Size of a payload in bytes
+    #[arg(long, default_value_t = 100)]
+    size: usize,
+
+    /// Number of connections that share the records
+    #[arg(long, default_value_t = 1)]
+    connections: u64,
+
+    /// Also connect a subscriber that receives each record; possible with one sending connection only
+    #[arg(long, conflicts_with = "connections")]
+    follow: bool,
+
+    /// Then read all records this many times; the broker must have been empty before
+    #[arg(long, default_value_t = 0, value_name = "TIMES")]
+    read: u64,
+}
+
+#[derive(Args)]
+struct CountArgs {
+    /// Number of records in each workload
+    #[arg(long, default_value_t = COUNTED_RECORDS)]
+    records: u64,
+
+    /// Directory for the output of valgrind
+    #[arg(long, value_name = "DIR", default_value = "target/bench/counts")]
+    out: PathBuf,
+
+    /// The aklight program to measure [default: the one of this repository, built like the packages]
+    #[arg(long, env = "AKLIGHT_BIN", value_name = "PATH")]
+    aklight: Option<PathBuf>,
+}
+
+/// The number of records whose cost is counted. They take a second or two under valgrind, and are enough to measure
+/// a cost as small as 0.001 allocations per record.
+const COUNTED_RECORDS: u64 = 100_000;
+
+fn main() -> anyhow::Result<()> {
+    match Cli::parse().command {
+        Command::Load(args) => load(&args),
+        Command::Instructions(args) => instructions(&args),
+        Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
+        Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
+        Command::Queue(args) => {
+            ensure!(!args.run.closed, "the bench has no key for queues: leave out --closed");
+            run(
+                QUEUE_ROWS,
+                if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK },
+                &args.run,
+            )
+        }
+        Command::Tail(args) => run_tail(&args),
+    }
+}
+
+fn run_tail(args: &TailArgs) -> anyhow::Result<()> {
+    let program = programs::aklight(args.aklight.as_deref())?;
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the length of a run is small; NaN and negative numbers become 0"
+    )]
+    let seconds = (args.minutes * 60.0) as u64;
+    ensure!(seconds >= 10, "the run must last at least ten seconds: --minutes 0.2");
+    let plan = TailConfig {
+        seconds,
+        rate: args.rate,
+        durability: if args.cached { Durability::Cached } else { Durability::Synced },
+        retention_bytes: args.retention_mib.map(|mib| mib << 20),
+        topics: WorkloadSizes::QUICK.topics,
+        payload_bytes: WorkloadSizes::QUICK.payload_bytes,
+        window: WorkloadSizes::QUICK.window,
+    };
+    let sync = disk::measure()?;
+    let tail = tail::run(&program, plan)?;
+    report::write_tail(&args.out, &tail, sync)?;
+    eprintln!("{}", args.out.join("tail.md").display());
+    Ok(())
+}
+
+fn load(args: &LoadArgs) -> anyhow::Result<()> {
+    let load = Arc::new(Load::new(args.topics, args.size)?);
+    let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
+    let senders = (0..args.connections).map(|first| {
+        let share = LoadShard { first, step: args.connections };
+        let publisher = AklightPublisher::new(&load, share, acks);
+        Sender::connect(args.broker, Box::new(publisher))
+    });
+    let mut senders = senders.collect::<anyhow::Result<Vec<_>>>()?;
+    let reader = |feed: Box<dyn ReadCodec>| Receiver::connect(args.broker, feed);
+    if args.follow {
+        let follower = reader(Box::<Subscription>::default())?;
+        let sender = senders.pop().context("there is one connection")?;
+        PubSubClients::new(sender, vec![follower], args.window)?
+            .run(args.records, f64::INFINITY)?;
+        println!("the subscriber received each of {} records", args.records);
+    } else {
+        let sent = pipelined(&mut senders, args.records, args.window, f64::INFINITY)?;
+        let records = float(sent.records);
+        println!(
+            "{:.0} records/s ({} in {:.3} s), client {:.3} µs of CPU per record",
+            records / sent.seconds,
+            sent.records,
+            sent.seconds,
+            sent.client_cpu_seconds * 1e6 / records,
+        );
+    }
+    for _ in 0..args.read {
+        reader(Box::new(Fetcher::new(b"metrics/#".to_vec())))?.read_until(args.records)?;
+    }
+    Ok(())
+}
+
+fn instructions(args: &CountArgs) -> anyhow::Result<()> {
+    let costs = measure_costs(args.aklight.as_deref(), args.records, &args.out)?;
+    print!("{}", report::costs::table(&costs));
+    Ok(())
+}
+
+fn measure_costs(
+    aklight: Option<&Path>,
+    records: u64,
+    out: &Path,
+) -> anyhow::Result<Vec<WorkloadCost>> {
+    let aklight = programs::aklight(aklight)?;
+    counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
+}
+
+fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> anyhow::Result<()> {
+    let program = programs::aklight(args.aklight.as_deref())?;
+    let all = systems::all(&program, args.closed);
+    let agents = agents::all(&program);
+    let has_prefix = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
+    let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
+    let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
+    let drivers: Vec<&dyn SystemDriver> =
+        all.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
+    let agents: Vec<&Agent> = agents.iter().filter(|agent| is_selected(agent.name())).collect();
+    let systems = SystemSet { drivers, agents };
+    let is_known = |key: &String| rows.iter().any(|row| row.key == key);
+    if let Some(unknown) = args.only.iter().find(|key| !is_known(key)) {
+        let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
+        bail!("there is no row {unknown}; the rows are {}", keys.join(", "));
+    }
+    let sync = disk::measure()?;
+    let mut outcomes = Vec::new();
+    let is_selected = |row: &&ReportRow| match args.only.as_slice() {
+        [] => sizes.is_full || !row.is_full_only,
+        only => only.iter().any(|key| key == row.key),
+    };
+    for row in rows.iter().filter(is_selected) {
+        eprintln!("{}", row.title);
+        run_row(row, &systems, sizes, args.rounds.unwrap_or(sizes.rounds), &mut |outcome| {
+            eprintln!("  {outcome}");
+            outcomes.push(outcome);
+        })?;
+        // The report is written after every row, so that an interrupted run keeps its results.
+        report::write(&args.out, &systems, sizes, sync, &outcomes, &[])?;
+    }
+    if args.instructions {
+        let dir = args.out.join("counts");
+        let costs = measure_costs(Some(&program), COUNTED_RECORDS, &dir)?;
+        report::write(&args.out, &systems, sizes, sync, &outcomes, &costs)?;
+    }
+    eprintln!("{}", args.out.join("report.md").display());
+    Ok(())
+}

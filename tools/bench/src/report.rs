@@ -1,0 +1,110 @@
+//! Writes the results of a run: `report.md`, `results.json`, and a chart for each row.
+
+mod chart;
+pub mod costs;
+mod host;
+mod line;
+mod number;
+mod results;
+mod svg;
+mod table;
+mod tail;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use host::HostInfo;
+use results::ResultSet;
+use serde::Serialize;
+
+use crate::counts::WorkloadCost;
+use crate::disk::SyncLatency;
+use crate::plan::{RoundResult, SystemSet};
+use crate::rows;
+use crate::sizes::WorkloadSizes;
+use crate::tail::TailResults;
+
+/// All results of a run, stored for later comparisons.
+#[derive(Serialize)]
+struct RawResults<'a> {
+    #[serde(rename = "machine")]
+    host: &'a HostInfo,
+    sizes: &'a WorkloadSizes,
+    systems: Vec<SystemInfo>,
+    outcomes: &'a [RoundResult],
+    costs: &'a [WorkloadCost],
+}
+
+/// A system as the report describes it: its name, what it does, and its version.
+#[derive(Serialize)]
+struct SystemInfo {
+    name: &'static str,
+    #[serde(rename = "about")]
+    description: &'static str,
+    // `None` if the system's program is not on this host.
+    version: Option<String>,
+}
+
+/// Writes the report of a run into a directory, which is created if it is missing.
+///
+/// # Errors
+/// When the directory cannot be written to.
+pub fn write(
+    dir: &Path,
+    measured: &SystemSet<'_>,
+    sizes: &WorkloadSizes,
+    sync: SyncLatency,
+    outcomes: &[RoundResult],
+    costs: &[WorkloadCost],
+) -> anyhow::Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
+    let host = HostInfo::detect(sync);
+    let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
+    let drivers = measured.drivers.iter().map(|driver| SystemInfo {
+        name: driver.name(),
+        description: if driver.is_persistent() { "stores records" } else { "stores no records" },
+        version: version(driver.program()),
+    });
+    let agents = measured.agents.iter().map(|agent| SystemInfo {
+        name: agent.name(),
+        description: "measures the host",
+        version: version(agent.program()),
+    });
+    let systems: Vec<_> = drivers.chain(agents).collect();
+    let results = ResultSet::new(outcomes);
+    let mut charts = Vec::new();
+    for row in rows::all().filter(|row| results.has(row.key)) {
+        let is_line = row.key.starts_with("scale-");
+        let svg =
+            if is_line { Some(line::draw(row, &results)) } else { chart::draw(row, &results) };
+        let Some(svg) = svg else { continue };
+        let name = format!("{}.svg", row.key);
+        save(&dir.join(&name), svg.as_bytes())?;
+        charts.push((row.title, name));
+    }
+    let mut text = table::write(&host, &systems, sizes, &results, &charts);
+    if !costs.is_empty() {
+        text += "\n## Instructions and allocations of AKLight\n\n";
+        text += &costs::table(costs);
+    }
+    save(&dir.join("report.md"), text.as_bytes())?;
+    let raw = RawResults { host: &host, sizes, systems, outcomes, costs };
+    save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
+}
+
+/// Writes the results of the latency measurement over several minutes (`crate::tail`) into a directory, as `tail.md`
+/// and `tail.svg`.
+///
+/// # Errors
+/// When the directory cannot be written to.
+pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> anyhow::Result<()> {
+    fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
+    save(&dir.join("tail.svg"), tail::draw(tail).as_bytes())?;
+    let text = tail::write(tail, &HostInfo::detect(sync), "tail.svg");
+    save(&dir.join("tail.md"), text.as_bytes())
+}
+
+fn save(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))
+}

@@ -1,0 +1,432 @@
+//! The driver for NATS 2.9, which is measured in two configurations: `JetStream` with a file store, and
+//! core NATS, which stores nothing.
+//!
+//! One stream holds all topics, and each topic is a NATS subject. This is the usual way to use NATS.
+//! JetStream acknowledges a record as soon as it is in the page cache, whether there is one server or three.
+//! Versions before 2.10 offer no other mode. Stored records are read by a push consumer without
+//! acknowledgements, because that is the fastest method here.
+
+mod queue;
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use memchr::{memchr, memmem};
+
+use super::{
+    AckProgress, LoadShard, PublishCodec, QueueDriver, ReadCodec, ReadSelection, ReceivedRecord,
+    ServerConfig, SystemDriver,
+};
+use crate::connection::Connection;
+use crate::load::Load;
+use crate::programs::find_in_path;
+
+/// The name of the JetStream stream that stores all records.
+const STREAM: &str = "BENCH";
+
+/// The first bytes that a client sends. They enable message headers, which the server needs to report a
+/// missing stream.
+const CONNECT: &[u8] =
+    b"CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":true}\r\nPING\r\n";
+
+/// The prefix of the acknowledgement that JetStream sends when it has stored a record.
+const STORED: &[u8] = b"{\"stream\":";
+
+/// A request is repeated while the cluster has no leader. `RETRY_INTERVAL` is the pause between attempts, and
+/// `ATTEMPTS_MAX` is the maximum number of attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: usize = 300;
+
+/// How long the client waits for a response before it retries, in milliseconds.
+const TIMEOUT_MS: u16 = 500;
+
+/// How long the client waits for a new stream, including the election of its leader, in milliseconds.
+const CREATE_TIMEOUT_MS: u16 = 20_000;
+
+/// The text that precedes the id of the leading server in JetStream's response to a `STREAM.INFO` request.
+const LEADER: &[u8] = b"\"leader\":\"bench-";
+
+/// The number of checks that a new replicated stream must pass before it is measured. In each check, the stream must
+/// report a leader and store a record.
+const READY_CHECKS: usize = 20;
+
+/// How NATS is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Nats {
+    /// Publish to a stream, with acknowledgements.
+    JetStream,
+    /// Core NATS: publish to the current subscribers, without storing the records.
+    Core,
+}
+
+impl SystemDriver for Nats {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::JetStream => "nats jetstream",
+            Self::Core => "nats core",
+        }
+    }
+
+    fn is_persistent(&self) -> bool {
+        *self == Self::JetStream
+    }
+
+    fn program(&self) -> Option<PathBuf> {
+        find_in_path("nats-server")
+    }
+
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+        let mut command = Command::new(program);
+        command.arg("--addr").arg(server.own.clients.ip().to_string());
+        command.arg("--port").arg(server.own.clients.port().to_string());
+        command.arg("--jetstream").arg("--store_dir").arg(server.dir);
+        if let Some(own) = server.members.get(server.number) {
+            let routes = server.members.iter().map(|m| format!("nats://{}", m.peers));
+            command.arg("--server_name").arg(format!("bench-{}", server.number));
+            command.args(["--cluster_name", "bench", "--cluster"]);
+            command.arg(format!("nats://{}", own.peers));
+            command.arg("--routes").arg(routes.collect::<Vec<_>>().join(","));
+        }
+        Ok(command)
+    }
+
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        // The response begins with the server's INFO and ends with PONG.
+        conn.round_trip(CONNECT, |bytes| Ok(memmem::find(bytes, b"PONG\r\n").map(|at| at + 6)))
+    }
+
+    fn prepare(&self, server: SocketAddr, replicas: usize) -> anyhow::Result<()> {
+        if *self == Self::Core {
+            return Ok(());
+        }
+        // Only JetStream's leader responds to this request, so a new cluster does not respond until it has elected
+        // a leader.
+        self.retry_until(server, "$JS.API.STREAM.NAMES", |response| !is_error(response))
+            .context("JetStream has no leader")?;
+        let config = format!(
+            "{{\"name\":\"{STREAM}\",\"subjects\":[\"metrics.>\"],\"retention\":\"limits\",\
+             \"storage\":\"file\",\"num_replicas\":{replicas},\"max_consumers\":-1,\"max_msgs\":-1,\
+             \"max_bytes\":-1,\"max_age\":0,\"discard\":\"old\"}}"
+        );
+        // The request to create the stream is sent only once. When it was repeated every half second, some streams
+        // later had no leader. It is not proven that the repetition was the cause.
+        let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
+        let response = request(&mut conn, &format!("$JS.API.STREAM.CREATE.{STREAM}"), &config)?;
+        ensure!(!is_error(&response), "it creates no stream: {}", response.escape_ascii());
+        if replicas == 1 {
+            return Ok(());
+        }
+        for _ in 0..READY_CHECKS {
+            self.retry_until(server, &format!("$JS.API.STREAM.INFO.{STREAM}"), |response| {
+                memmem::find(response, LEADER).is_some()
+            })
+            .context("its stream has no leader")?;
+            self.retry_until(server, "metrics.ready", |response| response.starts_with(STORED))
+                .context("its stream stores nothing")?;
+        }
+        Ok(())
+    }
+
+    fn leader(&self, server: SocketAddr) -> anyhow::Result<Option<usize>> {
+        let mut conn = self.connect(server, TIMEOUT_MS)?;
+        let response = request(&mut conn, &format!("$JS.API.STREAM.INFO.{STREAM}"), "")?;
+        let at = memmem::find(&response, LEADER).map(|at| at + LEADER.len());
+        Ok(at.and_then(|at| response.get(at)).map(|digit| usize::from(digit.wrapping_sub(b'0'))))
+    }
+
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+        Box::new(NatsPublisher::new(load, shard, *self))
+    }
+
+    fn queue(&self) -> Option<&dyn QueueDriver> {
+        (*self == Self::JetStream).then_some(self)
+    }
+
+    fn read_codec(&self, load: &Arc<Load>, selection: ReadSelection) -> Option<Box<dyn ReadCodec>> {
+        let filter = match selection {
+            ReadSelection::All | ReadSelection::Live => "metrics.>".to_owned(),
+            ReadSelection::Quarter => "metrics.docker.*.cpu".to_owned(),
+            ReadSelection::Topic(topic) => subject(load.topic(topic)),
+        };
+        let is_live = selection == ReadSelection::Live;
+        (is_live || self.is_persistent())
+            .then(|| Box::new(NatsSubscriber { mode: *self, filter, is_live, ready: false }) as _)
+    }
+}
+
+impl Nats {
+    fn connect(self, server: SocketAddr, timeout_ms: u16) -> anyhow::Result<Connection> {
+        let mut conn = Connection::connect(server)?;
+        conn.timeout_ms = timeout_ms;
+        self.handshake(&mut conn)?;
+        Ok(conn)
+    }
+
+    /// Repeats a request until `is_expected` accepts the response. Each request has a connection of its own, so that a
+    /// late response is not mistaken for the response to the next request.
+    fn retry_until(
+        self,
+        server: SocketAddr,
+        subject: &str,
+        is_expected: impl Fn(&[u8]) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut last = Ok(Vec::new());
+        for _ in 0..ATTEMPTS_MAX {
+            let mut conn = self.connect(server, TIMEOUT_MS)?;
+            last = request(&mut conn, subject, "");
+            if last.as_ref().is_ok_and(|response| is_expected(response)) {
+                return Ok(());
+            }
+            sleep(RETRY_INTERVAL);
+        }
+        let last = last?;
+        bail!("the response to {subject} is '{}'", last.escape_ascii())
+    }
+}
+
+fn is_error(response: &[u8]) -> bool {
+    memmem::find(response, b"\"error\"").is_some()
+}
+
+/// Converts a topic to a subject, which is the NATS equivalent of a topic.
+fn subject(topic: &[u8]) -> String {
+    String::from_utf8_lossy(topic).replace('/', ".")
+}
+
+/// Sends a request to JetStream and returns the response.
+fn request(conn: &mut Connection, subject: &str, body: &str) -> anyhow::Result<Vec<u8>> {
+    let commands = format!("SUB _INBOX.q 9\r\nPUB {subject} _INBOX.q {}\r\n{body}\r\n", body.len());
+    let mut response = Vec::new();
+    conn.round_trip(commands.as_bytes(), |bytes| {
+        let mut consumed = 0;
+        while let Some((parsed, length)) = parse_message(&bytes[consumed..])? {
+            consumed += length;
+            if let ServerMessage::Message { body, .. } = parsed {
+                response.extend_from_slice(body);
+                return Ok(Some(consumed));
+            }
+        }
+        Ok(None)
+    })?;
+    Ok(response)
+}
+
+/// A protocol message from the server.
+#[derive(Debug, PartialEq, Eq)]
+enum ServerMessage<'a> {
+    /// A message for one of the client's subscriptions. `reply` is the subject for a reply, if it has one.
+    Message { subscription: &'a [u8], reply: &'a [u8], body: &'a [u8] },
+    /// The server checks that the client is alive.
+    Ping,
+    /// The server has processed everything before the client's PING.
+    Pong,
+    /// INFO or +OK, which need no reaction.
+    Ignored,
+}
+
+/// Parses the first protocol message. Returns it with its length in bytes, or `None` if it is incomplete.
+///
+/// # Errors
+/// When the server reports an error, or reports that a request has no receiver.
+#[inline]
+fn parse_message(bytes: &[u8]) -> anyhow::Result<Option<(ServerMessage<'_>, usize)>> {
+    let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
+    let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
+    let head = end + 1;
+    if let Some(rest) = line.strip_prefix(b"MSG ") {
+        return message(rest, 0, bytes, head);
+    }
+    if let Some(rest) = line.strip_prefix(b"HMSG ") {
+        let (before, _) = last_word(rest)?;
+        let (_, headers) = last_word(before)?;
+        let found = message(rest, number(headers)?, bytes, head)?;
+        ensure!(
+            found.is_none() || !bytes[head..].starts_with(b"NATS/1.0 503"),
+            "the message has no receiver"
+        );
+        return Ok(found);
+    }
+    let found = match line {
+        b"PING" => ServerMessage::Ping,
+        b"PONG" => ServerMessage::Pong,
+        _ if line.starts_with(b"-ERR") => bail!("the server reports: {}", line.escape_ascii()),
+        _ => ServerMessage::Ignored,
+    };
+    Ok(Some((found, head)))
+}
+
+// Parses a NATS message. `line` holds its first line, `<subject> <sid> [reply] <length>`. The rest of the message
+// begins at `bytes[head]`: first `skip` bytes of headers, then the body.
+fn message<'a>(
+    line: &'a [u8],
+    skip: usize,
+    bytes: &'a [u8],
+    head: usize,
+) -> anyhow::Result<Option<(ServerMessage<'a>, usize)>> {
+    let (_, total) = last_word(line)?;
+    let total = number(total)?;
+    let Some(whole) = bytes.get(head..head + total + 2) else { return Ok(None) };
+    let mut words = line.split(|byte| *byte == b' ');
+    let subscription = words.nth(1).unwrap_or_default();
+    // The line ends with one length, or with two if the message has headers.
+    let reply = words.nth_back(1 + usize::from(skip > 0)).unwrap_or_default();
+    let body = whole.get(skip..total).context("headers longer than their message")?;
+    Ok(Some((ServerMessage::Message { subscription, reply, body }, head + total + 2)))
+}
+
+fn last_word(line: &[u8]) -> anyhow::Result<(&[u8], &[u8])> {
+    let at = memchr::memrchr(b' ', line).context("a message without a length")?;
+    Ok((&line[..at], &line[at + 1..]))
+}
+
+fn number(digits: &[u8]) -> anyhow::Result<usize> {
+    ensure!(!digits.is_empty() && digits.len() < 12, "not a length");
+    digits.iter().try_fold(0, |value, digit| {
+        ensure!(digit.is_ascii_digit(), "not a length: {}", digits.escape_ascii());
+        Ok(value * 10 + usize::from(digit - b'0'))
+    })
+}
+
+struct NatsPublisher {
+    load: Arc<Load>,
+    shard: LoadShard,
+    mode: Nats,
+    // `prefixes` holds one NATS command line (`PUB <subject> <reply> <bytes>`) for each topic, back to back. `ends`
+    // holds the position at which each line ends.
+    prefixes: Vec<u8>,
+    ends: Vec<usize>,
+    sent: u64,
+    ready: bool,
+}
+
+impl NatsPublisher {
+    fn new(load: &Arc<Load>, shard: LoadShard, mode: Nats) -> Self {
+        let (mut prefixes, mut ends) = (String::new(), Vec::with_capacity(load.topics()));
+        for number in 0..load.topics() {
+            let subject = subject(load.topic(number));
+            let reply = if mode == Nats::JetStream {
+                format!(" _INBOX.p{}", shard.first)
+            } else {
+                String::new()
+            };
+            // Writing to a String cannot fail.
+            let _ = write!(prefixes, "PUB {subject}{reply} {}\r\n", load.payload_bytes());
+            ends.push(prefixes.len());
+        }
+        let (load, prefixes) = (Arc::clone(load), prefixes.into_bytes());
+        Self { load, shard, mode, prefixes, ends, sent: 0, ready: false }
+    }
+}
+
+impl PublishCodec for NatsPublisher {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        if self.mode == Nats::JetStream {
+            out.extend_from_slice(format!("SUB _INBOX.p{} 1\r\n", self.shard.first).as_bytes());
+        }
+        out.extend_from_slice(CONNECT);
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        let n = self.shard.first + self.sent * self.shard.step;
+        let topic = self.load.topic_index(n);
+        let begin = if topic == 0 { 0 } else { self.ends[topic - 1] };
+        out.extend_from_slice(&self.prefixes[begin..self.ends[topic]]);
+        self.load.payload(n, out);
+        out.extend_from_slice(b"\r\n");
+        self.sent += 1;
+    }
+
+    fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
+        let mut progress = AckProgress::default();
+        while let Some((parsed, length)) = parse_message(&bytes[progress.consumed..])? {
+            match parsed {
+                ServerMessage::Message { body, .. } => {
+                    let is_ack = body.starts_with(STORED);
+                    ensure!(is_ack, "not stored: {}", body.escape_ascii());
+                    progress.acknowledged += 1;
+                }
+                ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),
+                ServerMessage::Pong => self.ready = true,
+                ServerMessage::Ignored => {}
+            }
+            progress.consumed += length;
+        }
+        Ok(progress)
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        self.mode == Nats::JetStream
+    }
+}
+
+struct NatsSubscriber {
+    mode: Nats,
+    filter: String,
+    is_live: bool,
+    ready: bool,
+}
+
+impl ReadCodec for NatsSubscriber {
+    fn start(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(CONNECT);
+        if self.mode == Nats::Core {
+            out.extend_from_slice(format!("SUB {} 1\r\nPING\r\n", self.filter).as_bytes());
+            return;
+        }
+        // All clients of a server share one namespace for inboxes (the subjects on which they receive replies). The
+        // memory address of `self` makes this connection's inbox names unique.
+        let own = std::ptr::from_ref(self).addr();
+        let policy = if self.is_live { "new" } else { "all" };
+        let config = format!(
+            "{{\"stream_name\":\"{STREAM}\",\"config\":{{\"deliver_subject\":\"_INBOX.f{own}\",\
+             \"deliver_policy\":\"{policy}\",\"ack_policy\":\"none\",\
+             \"replay_policy\":\"instant\",\"filter_subject\":\"{}\"}}}}",
+            self.filter
+        );
+        let commands = format!(
+            "SUB _INBOX.f{own} 1\r\nSUB _INBOX.r{own} 2\r\n\
+             PUB $JS.API.CONSUMER.CREATE.{STREAM} _INBOX.r{own} {}\r\n{config}\r\n",
+            config.len()
+        );
+        out.extend_from_slice(commands.as_bytes());
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some((parsed, length)) = parse_message(&bytes[consumed..])? {
+            match parsed {
+                ServerMessage::Message { subscription: b"1", body, .. } => {
+                    sink(ReceivedRecord::from_payload(body))
+                }
+                ServerMessage::Message { body, .. } => {
+                    ensure!(!is_error(body), "it creates no consumer: {}", body.escape_ascii());
+                    self.ready = true;
+                }
+                ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),
+                ServerMessage::Pong => self.ready |= self.mode == Nats::Core,
+                ServerMessage::Ignored => {}
+            }
+            consumed += length;
+        }
+        Ok(consumed)
+    }
+}

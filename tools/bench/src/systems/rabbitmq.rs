@@ -1,0 +1,272 @@
+//! The driver for RabbitMQ 3.10, which is measured as a work queue only: a quorum queue on one node.
+//!
+//! The sender uses publisher confirms, which a quorum queue sends after a sync. The server pushes messages to the
+//! worker, up to one batch ahead. One `basic.ack` acknowledges a batch. AMQP defines no reply to `basic.ack`, so the
+//! worker cannot wait until the server has processed it.
+//!
+//! RabbitMQ needs Erlang's port mapper, `epmd`. By default, Erlang starts `epmd` as a daemon that would outlive the
+//! bench. The bench disables this automatic start, and runs its own `epmd` on a reserved port.
+
+mod amqp;
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use amqp::{Frame, Method, frame, long, method, ok, short};
+use anyhow::{Context, bail, ensure};
+
+use super::{
+    AckProgress, BATCH_SIZE, LoadShard, PublishCodec, QUEUE_NAME, QueueDriver, ReadCodec,
+    ReadSelection, ReceivedRecord, ServerAddresses, ServerConfig, SystemDriver, WorkerCodec,
+};
+use crate::connection::Connection;
+use crate::load::Load;
+use crate::programs::find_in_path;
+
+/// The start script that Linux packages install. The script of the same name in `PATH` is not suitable, because it
+/// switches to the user and the directories of the system-wide RabbitMQ service.
+const PACKAGED: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
+
+/// The maximum size of a frame. It equals the size that RabbitMQ proposes.
+const FRAME_BYTES_MAX: u32 = 128 << 10;
+
+/// An unused 16-bit field that is the first argument of several AMQP methods (commands).
+const RESERVED: &[u8] = &[0, 0];
+
+/// RabbitMQ with a quorum queue.
+#[derive(Debug, Clone, Copy)]
+pub struct RabbitMq;
+
+impl SystemDriver for RabbitMq {
+    fn name(&self) -> &'static str {
+        "rabbitmq quorum"
+    }
+
+    fn is_persistent(&self) -> bool {
+        true
+    }
+
+    fn program(&self) -> Option<PathBuf> {
+        let packaged = Some(PathBuf::from(PACKAGED)).filter(|script| script.is_file());
+        find_in_path("epmd").and(packaged.or_else(|| find_in_path("rabbitmq-server")))
+    }
+
+    fn command(&self, program: &Path, server: &ServerConfig<'_>) -> anyhow::Result<Command> {
+        let ServerAddresses { clients, peers, service } = server.own;
+        let config = format!(
+            "listeners.tcp.1 = {clients}\ndistribution.listener.interface = {}\n",
+            peers.ip()
+        );
+        fs::write(server.dir.join("rabbitmq.conf"), config)?;
+        let mut command = Command::new(program);
+        for (name, file) in [
+            ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
+            ("RABBITMQ_ADVANCED_CONFIG_FILE", "advanced.config"),
+            ("RABBITMQ_CONF_ENV_FILE", "rabbitmq-env.conf"),
+            ("RABBITMQ_ENABLED_PLUGINS_FILE", "enabled_plugins"),
+            ("RABBITMQ_MNESIA_BASE", "data"),
+            ("RABBITMQ_LOG_BASE", "log"),
+        ] {
+            command.env(name, server.dir.join(file));
+        }
+        command.env("HOME", server.dir).env("RABBITMQ_LOGS", "-");
+        command.env("RABBITMQ_NODENAME", "bench@localhost");
+        command.env("RABBITMQ_DIST_PORT", peers.port().to_string());
+        command.env("ERL_EPMD_PORT", service.port().to_string());
+        command.env("ERL_AFLAGS", "-start_epmd false");
+        // With this variable, the script `exec`s the server, so that the bench measures and ends the right process.
+        command.env("RUNNING_UNDER_SYSTEMD", "true");
+        Ok(command)
+    }
+
+    fn companion(&self, own: ServerAddresses) -> Option<Command> {
+        let mut command = Command::new(find_in_path("epmd")?);
+        command.arg("-address").arg(own.service.ip().to_string());
+        command.arg("-port").arg(own.service.port().to_string());
+        Some(command)
+    }
+
+    /// Logs in, and opens channel 1.
+    fn handshake(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        exchange(conn, b"AMQP\x00\x00\x09\x01", amqp::START)?;
+        let (mut request, login) = (Vec::new(), long(b"\0guest\0guest"));
+        method(
+            &mut request,
+            amqp::START_OK,
+            &[&long(b""), &short("PLAIN"), &login, &short("en_US")],
+        );
+        exchange(conn, &request, amqp::TUNE)?;
+        // The client requests at most one channel, and disables heartbeats.
+        method(&mut conn.out, amqp::TUNE_OK, &[&[0, 1], &FRAME_BYTES_MAX.to_be_bytes(), &[0, 0]]);
+        call(conn, amqp::OPEN, &[&short("/"), &short(""), &[0]])?;
+        call(conn, amqp::CHANNEL_OPEN, &[&short("")])
+    }
+
+    fn publisher(&self, load: &Arc<Load>, shard: LoadShard) -> Box<dyn PublishCodec> {
+        let mut head = Vec::new();
+        // The exchange without a name routes a message to the queue that the routing key names.
+        method(&mut head, amqp::PUBLISH, &[RESERVED, &short(""), &short(QUEUE_NAME), &[0]]);
+        amqp::header(&mut head, load.payload_bytes());
+        Box::new(ConfirmPublisher { load: Arc::clone(load), shard, head, sent: 0, confirmed: 0 })
+    }
+
+    fn queue(&self) -> Option<&dyn QueueDriver> {
+        Some(self)
+    }
+
+    fn read_codec(
+        &self,
+        _load: &Arc<Load>,
+        _selection: ReadSelection,
+    ) -> Option<Box<dyn ReadCodec>> {
+        None
+    }
+}
+
+impl QueueDriver for RabbitMq {
+    fn create(&self, server: SocketAddr) -> anyhow::Result<()> {
+        const DURABLE: &[u8] = &[0b10];
+        let mut conn = Connection::connect(server)?;
+        self.handshake(&mut conn)?;
+        let table = long(&[short("x-queue-type"), b"S".to_vec(), long(b"quorum")].concat());
+        call(&mut conn, amqp::QUEUE_DECLARE, &[RESERVED, &short(QUEUE_NAME), DURABLE, &table])
+    }
+
+    fn sender(&self, load: &Arc<Load>) -> Box<dyn PublishCodec> {
+        self.publisher(load, LoadShard::ALL)
+    }
+
+    fn worker(&self) -> Box<dyn WorkerCodec> {
+        Box::<AmqpConsumer>::default()
+    }
+}
+
+/// Sends an AMQP method (a command), and waits until the server confirms it.
+fn call(conn: &mut Connection, request_method: Method, arguments: &[&[u8]]) -> anyhow::Result<()> {
+    let mut request = Vec::new();
+    method(&mut request, request_method, arguments);
+    exchange(conn, &request, ok(request_method))
+}
+
+fn exchange(conn: &mut Connection, request: &[u8], expected: Method) -> anyhow::Result<()> {
+    conn.round_trip(request, |bytes| match frame(bytes)? {
+        None => Ok(None),
+        Some((Frame::Method(found, _), length)) if found == expected => Ok(Some(length)),
+        Some((found, _)) => bail!("the server sent {found:?}, but {expected:?} was expected"),
+    })
+}
+
+/// A connection that sends messages with publisher confirms.
+struct ConfirmPublisher {
+    load: Arc<Load>,
+    shard: LoadShard,
+    // The frames before the payload, which are the same for all messages.
+    head: Vec<u8>,
+    sent: u64,
+    confirmed: u64,
+}
+
+impl PublishCodec for ConfirmPublisher {
+    fn authenticate(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        RabbitMq.handshake(conn)?;
+        call(conn, amqp::CONFIRM_SELECT, &[&[0]])
+    }
+
+    fn start(&mut self, _out: &mut Vec<u8>) {}
+
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    fn publish(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.head);
+        amqp::body(out, |out| {
+            self.load.payload(self.shard.first + self.sent * self.shard.step, out)
+        });
+        self.sent += 1;
+    }
+
+    fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>) -> anyhow::Result<AckProgress> {
+        let mut progress = AckProgress::default();
+        while let Some((found, length)) = frame(&bytes[progress.consumed..])? {
+            let Frame::Method(amqp::ACK, arguments) = found else {
+                bail!("not a confirmation: {found:?}");
+            };
+            // Delivery tags number the messages from 1. If the flag after the tag is set, all earlier messages are
+            // confirmed too.
+            let (tag, flag) = amqp::tag(arguments)?;
+            let is_next = tag == self.confirmed + 1 || (flag == [1] && tag > self.confirmed);
+            ensure!(is_next, "message {tag} was confirmed after message {}", self.confirmed);
+            progress.acknowledged += tag - self.confirmed;
+            progress.consumed += length;
+            self.confirmed = tag;
+        }
+        Ok(progress)
+    }
+}
+
+#[derive(Default)]
+struct AmqpConsumer {
+    requested: u64,
+    received: u64,
+    last_tag: u64,
+}
+
+impl WorkerCodec for AmqpConsumer {
+    fn open(&self, conn: &mut Connection) -> anyhow::Result<()> {
+        RabbitMq.handshake(conn)?;
+        // The server may send one batch of messages ahead. Their total size is not limited.
+        call(conn, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH_SIZE)?.to_be_bytes(), &[0]])
+    }
+
+    // Only the first call sends a request to the server. From then on, the server pushes a new message for each
+    // acknowledged message.
+    fn request(&mut self, count: u64, out: &mut Vec<u8>) {
+        if self.requested == 0 {
+            method(
+                out,
+                amqp::CONSUME,
+                &[RESERVED, &short(QUEUE_NAME), &short("bench"), &[0], &long(b"")],
+            );
+        }
+        self.requested += count;
+    }
+
+    fn ack(&mut self, out: &mut Vec<u8>) {
+        method(out, amqp::ACK, &[&self.last_tag.to_be_bytes(), &[1]]);
+    }
+
+    fn is_idle(&self) -> bool {
+        self.received >= self.requested
+    }
+
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        _out: &mut Vec<u8>,
+        sink: &mut dyn FnMut(ReceivedRecord<'_>),
+    ) -> anyhow::Result<usize> {
+        let mut consumed = 0;
+        while let Some((found, length)) = frame(&bytes[consumed..])? {
+            match found {
+                Frame::Method(amqp::DELIVER, [name_bytes, rest @ ..]) => {
+                    let rest = rest.get(usize::from(*name_bytes)..).context("a short delivery")?;
+                    self.last_tag = amqp::tag(rest)?.0;
+                }
+                Frame::Method(found, _) => {
+                    ensure!(found == ok(amqp::CONSUME), "the server sent the method {found:?}");
+                }
+                Frame::Header => {}
+                Frame::Body(payload) => {
+                    sink(ReceivedRecord::from_payload(payload));
+                    self.received += 1;
+                }
+            }
+            consumed += length;
+        }
+        Ok(consumed)
+    }
+}

@@ -1,0 +1,377 @@
+//! Measures tail latency, which is the latency of the slowest records. Records are sent for several minutes
+//! at half of the broker's highest rate.
+//!
+//! Each record has a scheduled send time. The latency of its acknowledgement and of its delivery is measured
+//! from that time. If the broker stalls, the delay therefore counts for every record that had to wait (no
+//! coordinated omission). Retention deletes segments during the whole run. One subscriber reads all the
+//! time. A second one pauses in the middle of the run, and must then receive all missed records from the
+//! disk. The publisher checks the topic and offset of each acknowledgement, and the module `order` checks
+//! each delivery.
+//!
+//! The sender and the subscribers run in one thread, as in the other measurements of the bench. This thread
+//! also collects statistics every second, so the latencies include the time for collecting them.
+
+mod sampler;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use hdrhistogram::Histogram;
+pub use sampler::SecondStats;
+use sampler::StatsSampler;
+
+use crate::clock::{SECOND_NS, now_ns, seconds, seconds_since};
+use crate::connection::wait_ns;
+use crate::load::Load;
+use crate::order::OrderChecker;
+use crate::receiver::Receiver;
+use crate::sender::{Sender, histogram, pipelined};
+use crate::server::ServerGroup;
+use crate::systems::aklight::Aklight;
+use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
+use crate::usage::{CpuTime, own_cpu_seconds};
+use crate::workloads::float;
+
+/// The settings of the measurement.
+#[derive(Debug, Clone)]
+pub struct TailConfig {
+    /// The length of the run.
+    pub seconds: u64,
+    /// The number of records to send per second. If `None`, half of the broker's measured maximum rate is used.
+    pub rate: Option<u64>,
+    /// Whether a record must be on the disk before it is acknowledged, or only in the page cache.
+    pub durability: Durability,
+    /// The retention limit of a partition, in bytes. If `None`, the limit is 1.5 times the bytes that a partition
+    /// receives during the pause that the benchmark imposes on one subscriber.
+    pub retention_bytes: Option<u64>,
+    /// The number of topics, which are used round-robin.
+    pub topics: usize,
+    /// The size of a payload.
+    pub payload_bytes: usize,
+    /// The maximum number of unacknowledged records while the highest rate is measured.
+    pub window: u64,
+}
+
+/// How long the broker's maximum rate is measured, in seconds. A warm-up of equal length comes first, because shared
+/// CPUs are faster in the first seconds than over minutes.
+const MAX_RATE_SECONDS: f64 = 10.0;
+
+/// One of the two subscribers stops reading for a fifth of the run, but for at most this many seconds.
+const PAUSE_SECONDS_MAX: u64 = 60;
+
+/// The number of partitions of a new broker.
+const PARTITIONS: u64 = 2;
+
+/// An upper bound on the disk overhead of a record: the number of bytes stored in addition to its payload.
+const RECORD_BYTES_MAX: u64 = 60;
+
+/// The time, in nanoseconds, from the start of the run to the scheduled send time of the first record.
+const LEAD_NS: u64 = 1_000_000;
+
+/// The run fails if nothing is received for `STALL_TIMEOUT_SECONDS` seconds.
+const STALL_TIMEOUT_SECONDS: f64 = 30.0;
+
+/// The maximum number of bytes that are buffered for a broker that does not keep up. This is enough for several seconds
+/// at the highest rate.
+const UNSENT_BYTES_MAX: usize = 1 << 30;
+
+/// The results of the measurement.
+pub struct TailResults {
+    /// The settings.
+    pub config: TailConfig,
+    /// The highest rate that the broker reached, in records per second. `None` if it was not measured, because the user
+    /// gave a rate.
+    pub max_rate: Option<f64>,
+    /// The rate at which records were sent.
+    pub rate: u64,
+    /// The number of records sent. Each was acknowledged once.
+    pub records: u64,
+    /// The time from each record's scheduled send time to its acknowledgement, in nanoseconds.
+    pub acks: Histogram<u64>,
+    /// The time from each record's scheduled send time to its delivery, in nanoseconds. Only the subscriber
+    /// that never pauses is measured.
+    pub deliveries: Histogram<u64>,
+    /// The latencies, memory use and disk use of each second of the run.
+    pub seconds: Vec<SecondStats>,
+    /// The length of the deliberate pause in which the second subscriber read nothing.
+    pub pause_seconds: u64,
+    /// How many records the second subscriber was behind at the end of its pause in reading.
+    pub lag: u64,
+    /// How long the second subscriber needed after its pause to catch up with the first subscriber.
+    pub caught_up_seconds: f64,
+    /// The number of log segments that the broker deleted during the run.
+    pub segments_deleted: usize,
+    /// The average number of CPUs that the broker used.
+    pub server_cores: f64,
+    /// The average number of CPUs that the bench used.
+    pub client_cores: f64,
+}
+
+/// Runs the measurement.
+///
+/// # Errors
+/// When the broker fails, sends a wrong acknowledgement, or does not deliver each record once in order.
+pub fn run(program: &Path, config: TailConfig) -> anyhow::Result<TailResults> {
+    let load = Arc::new(Load::new(config.topics, config.payload_bytes)?);
+    let pause_seconds = PAUSE_SECONDS_MAX.min(config.seconds / 5);
+    let max_rate = match config.rate {
+        Some(_) => None,
+        None => Some(measure_max_rate(&Aklight::new(program), &load, &config)?),
+    };
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a rate of records is positive and far below 2^53"
+    )]
+    let rate = config.rate.unwrap_or_else(|| (max_rate.unwrap_or_default() / 2.0) as u64).max(1);
+    eprintln!("{} s at {rate} records/s", config.seconds);
+    let record_bytes = config.payload_bytes as u64 + RECORD_BYTES_MAX;
+    let pause_bytes = rate * record_bytes * pause_seconds / PARTITIONS;
+    let retention_bytes = config.retention_bytes.unwrap_or(pause_bytes + pause_bytes / 2).max(1);
+    // The broker must not disconnect the subscriber that pauses.
+    let slow_client_seconds = pause_seconds + PAUSE_SECONDS_MAX;
+    let flags =
+        [("--retention-bytes", retention_bytes), ("--slow-client-seconds", slow_client_seconds)];
+    let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value.to_string()]);
+    let driver = Aklight { flags: flags.collect(), ..Aklight::new(program) };
+    let config = TailConfig { retention_bytes: Some(retention_bytes), ..config };
+    let servers = ServerGroup::start(&driver, config.durability, false, 1)?;
+    let mut tail_run =
+        TailRun::start(&driver, &load, &servers, rate, config.seconds, pause_seconds)?;
+    tail_run.run(&servers)?;
+    tail_run.into_results(config, max_rate, &servers)
+}
+
+/// Measures the broker's maximum rate, in records per second. The sender always has as many unacknowledged records
+/// as `config.window` allows.
+fn measure_max_rate(
+    driver: &Aklight,
+    load: &Arc<Load>,
+    config: &TailConfig,
+) -> anyhow::Result<f64> {
+    let servers = ServerGroup::start(driver, config.durability, false, 1)?;
+    let publisher = driver.publisher(load, LoadShard::ALL);
+    let mut senders = [Sender::connect(servers.address(0), publisher)?];
+    pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
+    let sent = pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
+    Ok(float(sent.records) / sent.seconds)
+}
+
+/// The state of a run of the measurement.
+struct TailRun<'a> {
+    driver: &'a Aklight,
+    load: &'a Load,
+    rate: u64,
+    records: u64,
+    first_ns: u64,
+    // When the second subscriber stops reading, and when it resumes.
+    pause_ns: (u64, u64),
+    sender: Sender,
+    steady: Receiver,
+    pausing: Receiver,
+    checkers: [OrderChecker; 2],
+    acks: Histogram<u64>,
+    deliveries: Histogram<u64>,
+    sampler: StatsSampler,
+    lag: u64,
+    caught_up_ns: Option<u64>,
+    cpu: CpuTime,
+    client_cpu: f64,
+}
+
+impl<'a> TailRun<'a> {
+    fn start(
+        driver: &'a Aklight,
+        load: &'a Arc<Load>,
+        servers: &ServerGroup<'_>,
+        rate: u64,
+        seconds: u64,
+        pause_seconds: u64,
+    ) -> anyhow::Result<Self> {
+        let receiver = || {
+            let feed =
+                driver.read_codec(load, ReadSelection::Live).context("it pushes no records")?;
+            Receiver::connect(servers.address(0), feed)
+        };
+        let (steady, pausing) = (receiver()?, receiver()?);
+        let sender = Sender::connect(servers.address(0), driver.publisher(load, LoadShard::ALL))?;
+        let first_ns = now_ns() + LEAD_NS;
+        let stops_ns = first_ns + seconds * SECOND_NS / 2 - pause_seconds * SECOND_NS / 2;
+        Ok(Self {
+            driver,
+            load,
+            rate,
+            records: rate * seconds,
+            first_ns,
+            pause_ns: (stops_ns, stops_ns + pause_seconds * SECOND_NS),
+            sender,
+            steady,
+            pausing,
+            checkers: [OrderChecker::default(), OrderChecker::default()],
+            acks: histogram()?,
+            deliveries: histogram()?,
+            sampler: StatsSampler::new(first_ns)?,
+            lag: 0,
+            caught_up_ns: None,
+            cpu: servers.cpu(),
+            client_cpu: own_cpu_seconds(),
+        })
+    }
+
+    fn due_ns(&self, number: u64) -> u64 {
+        due_ns(self.first_ns, self.rate, number)
+    }
+
+    fn is_pausing(&self, now: u64) -> bool {
+        (self.pause_ns.0..self.pause_ns.1).contains(&now)
+    }
+
+    fn run(&mut self, servers: &ServerGroup<'_>) -> anyhow::Result<()> {
+        let mut progress_ns = self.first_ns;
+        while !self.is_finished() {
+            let now = now_ns();
+            self.send(now)?;
+            let mut received = self.receive_acks()?;
+            received |= self.receive_deliveries()?;
+            if self.is_pausing(now) {
+                self.lag = self.lag.max(self.sender.sent() - self.pausing.records);
+            } else {
+                received |= self.receive_late_deliveries(now)?;
+            }
+            self.sampler.sample(now, servers);
+            if received {
+                progress_ns = now;
+            } else {
+                self.wait_for_io(now)?;
+            }
+            ensure!(
+                now < progress_ns || seconds_since(progress_ns) < STALL_TIMEOUT_SECONDS,
+                "{} of {} records were received, and then none",
+                self.steady.records,
+                self.sender.sent()
+            );
+        }
+        Ok(())
+    }
+
+    fn is_finished(&self) -> bool {
+        let received = self.steady.records.min(self.pausing.records);
+        received.min(self.sender.acknowledged()) == self.records
+    }
+
+    fn send(&mut self, now: u64) -> anyhow::Result<()> {
+        while self.sender.sent() < self.records && self.due_ns(self.sender.sent()) <= now {
+            self.sender.publish();
+        }
+        self.sender.flush()?;
+        ensure!(
+            self.sender.unsent() < UNSENT_BYTES_MAX,
+            "the broker does not keep up with {} records/s: after {:.0} s it has acknowledged {} of {}; if the host was faster when the highest rate was measured, give a lower --rate",
+            self.rate,
+            seconds_since(self.first_ns),
+            self.sender.acknowledged(),
+            self.sender.sent()
+        );
+        Ok(())
+    }
+
+    fn receive_acks(&mut self) -> anyhow::Result<bool> {
+        let before = self.sender.acknowledged();
+        let received = self.sender.receive()?;
+        let now = now_ns();
+        for number in before..self.sender.acknowledged() {
+            let latency = now.saturating_sub(self.due_ns(number));
+            self.acks.saturating_record(latency);
+            self.sampler.acks.saturating_record(latency);
+        }
+        Ok(received)
+    }
+
+    fn receive_deliveries(&mut self) -> anyhow::Result<bool> {
+        let Self { steady, checkers, driver, load, deliveries, sampler, first_ns, rate, .. } = self;
+        let (mut received_ns, mut error) = (None, None);
+        let received = steady.receive(&mut |number, record| {
+            let now = *received_ns.get_or_insert_with(now_ns);
+            let latency = now.saturating_sub(due_ns(*first_ns, *rate, number));
+            deliveries.saturating_record(latency);
+            sampler.deliveries.saturating_record(latency);
+            error = error.take().or(checkers[0].check(*driver, load, number, record).err());
+        })?;
+        error.map_or(Ok(received), Err)
+    }
+
+    fn receive_late_deliveries(&mut self, now: u64) -> anyhow::Result<bool> {
+        let Self { pausing, checkers, driver, load, .. } = self;
+        let mut error = None;
+        let received = pausing.receive(&mut |number, record| {
+            error = error.take().or(checkers[1].check(*driver, load, number, record).err());
+        })?;
+        // The subscriber that paused has caught up when it has as many records as the one that never pauses.
+        let is_caught_up = self.pausing.records >= self.steady.records;
+        if now >= self.pause_ns.1 && self.caught_up_ns.is_none() && is_caught_up {
+            self.caught_up_ns = Some(now - self.pause_ns.1);
+        }
+        error.map_or(Ok(received), Err).context("the subscriber that had paused")
+    }
+
+    // Waits until the next record is due, or until an acknowledgement or a delivery arrives. Deliveries to the
+    // subscriber that pauses are ignored during its pause.
+    fn wait_for_io(&self, now: u64) -> anyhow::Result<()> {
+        let sent = self.sender.sent();
+        let next_ns = if sent < self.records { self.due_ns(sent) } else { now + SECOND_NS };
+        let left_ns = next_ns.saturating_sub(now_ns());
+        let mut fds = vec![self.steady.poll_fd(), self.sender.poll_fd()];
+        if !self.is_pausing(now) {
+            fds.push(self.pausing.poll_fd());
+        }
+        wait_ns(&mut fds, left_ns)
+    }
+
+    fn into_results(
+        self,
+        config: TailConfig,
+        max_rate: Option<f64>,
+        servers: &ServerGroup<'_>,
+    ) -> anyhow::Result<TailResults> {
+        let sum = self.records * (self.records - 1) / 2;
+        let is_complete =
+            [&self.steady, &self.pausing].iter().all(|r| r.records == self.records && r.sum == sum);
+        ensure!(is_complete, "not every record was received exactly once");
+        let elapsed = seconds_since(self.first_ns);
+        Ok(TailResults {
+            config,
+            max_rate,
+            rate: self.rate,
+            records: self.records,
+            acks: self.acks,
+            deliveries: self.deliveries,
+            seconds: self.sampler.seconds,
+            pause_seconds: (self.pause_ns.1 - self.pause_ns.0) / SECOND_NS,
+            lag: self.lag,
+            caught_up_seconds: seconds(self.caught_up_ns.unwrap_or_default()),
+            segments_deleted: self.sampler.segments.deleted(),
+            server_cores: servers.cpu().seconds_since(&self.cpu) / elapsed,
+            client_cores: (own_cpu_seconds() - self.client_cpu) / elapsed,
+        })
+    }
+}
+
+/// Returns the time at which record `number` must be sent, at `rate` records a second.
+fn due_ns(first_ns: u64, rate: u64, number: u64) -> u64 {
+    // Whole seconds are computed separately, because `number * SECOND_NS` would overflow in a long run.
+    first_ns + number / rate * SECOND_NS + number % rate * SECOND_NS / rate
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schedule_neither_drifts_nor_overflows() {
+        assert_eq!(due_ns(5, 3, 0), 5);
+        assert_eq!(due_ns(0, 3, 1), 333_333_333);
+        assert_eq!(due_ns(0, 3, 3), SECOND_NS);
+        assert_eq!(due_ns(0, 300_000, 300_000 * 86_400), 86_400 * SECOND_NS);
+    }
+}

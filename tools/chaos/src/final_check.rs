@@ -1,0 +1,246 @@
+//! Ends a run of `aklight-chaos`. This module first waits until the repaired cluster has settled: all
+//! clients are served, and all brokers hold the same records. It then reads these records, and compares
+//! them with the replies that clients received.
+//!
+//! ```text
+//!  healed ─► producers get their last replies ─► a new record in each partition ─► consumers reach it
+//!         ─► all brokers report the same end offsets ─► settled ─► every broker is read from start to end
+//! ```
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use aklight_client::PartitionInfo;
+use aklight_common::limits::FETCH_RECORDS_DEFAULT;
+use aklight_common::{BrokerId, Offset, PartitionId};
+use aklight_oracle::{ObservedRecord, ProduceOutcome};
+use aklight_protocol::wire::{Command, Reply};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::connection::LineConnection;
+use super::consumers::ConsumedOffsets;
+use super::context::{ChaosContext, Stage};
+use super::producers::encode_fields;
+use super::recorder::{SETTLE_MAX_S, SendAttempt, TopicSet};
+use super::timeline::Timeline;
+
+/// How long a broker may take to respond while no fault is active.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The interval between two checks while the run waits for a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of records that are requested at once when the replicas are read.
+const FETCH_BATCH_RECORDS: u64 = 5 * FETCH_RECORDS_DEFAULT;
+
+/// The topics that a consumer follows, and the offsets that it has reached.
+pub type ConsumerProgress = (TopicSet, watch::Receiver<ConsumedOffsets>);
+
+/// Called after all faults have ended. Waits until the cluster has responded to all clients and all brokers report the
+/// same end offsets. Reports an error if this takes too long.
+pub async fn settle(
+    context: &ChaosContext,
+    stage: &watch::Sender<Stage>,
+    producers: &mut JoinSet<()>,
+    consumers: &[ConsumerProgress],
+    timeline: &Timeline,
+) {
+    context.recorder.healed();
+    stage.send_replace(Stage::Draining);
+    let mut waiting_for = "the last replies to producers and workers".to_owned();
+    let steps = async {
+        while producers.join_next().await.is_some() {}
+        "acknowledgements of new records".clone_into(&mut waiting_for);
+        let probes = probe(context).await;
+        "consumers to catch up".clone_into(&mut waiting_for);
+        for (topics, progress) in consumers {
+            wait_for_catch_up(*topics, progress.clone(), &probes).await;
+        }
+        "all brokers to report the same end offsets".clone_into(&mut waiting_for);
+        while !end_offsets_agree(context).await {
+            sleep(POLL_INTERVAL).await;
+        }
+        context.recorder.settled();
+    };
+    let settled = timeout(Duration::from_secs(SETTLE_MAX_S), steps).await;
+    if settled.is_err() {
+        let text = format!("{SETTLE_MAX_S} s after the repair: still waiting for {waiting_for}");
+        timeline.event(&text);
+        context.recorder.record_error(text);
+    }
+    stage.send_replace(Stage::Finished);
+}
+
+type Probes = BTreeMap<(PartitionId, bool), Offset>;
+
+/// Appends two marker records (probes) to each partition, and returns their offsets. One has an even-numbered topic and
+/// one an odd-numbered topic, because a consumer may subscribe to only one of these two sets.
+async fn probe(context: &ChaosContext) -> Probes {
+    let mut probes = Probes::new();
+    let mut broker = 0;
+    loop {
+        match probe_at(context, broker, &mut probes).await {
+            Ok(()) => return probes,
+            Err(reason) => tracing::debug!(%reason, "the probe failed, trying the next broker"),
+        }
+        broker = (broker + 1) % context.addresses.len();
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn probe_at(
+    context: &ChaosContext,
+    broker: usize,
+    probes: &mut Probes,
+) -> Result<(), String> {
+    let mut conn =
+        LineConnection::open(&context.addresses[broker], REPLY_TIMEOUT, &context.clock).await?;
+    let partitions = conn.partitions().await?;
+    let connection = context.recorder.next_connection_id();
+    for topic in [0_u16, 1] {
+        // `key: 0` means that the record has no key. The broker assigns such records to the partitions round-robin, so
+        // this loop reaches every partition.
+        while partitions.iter().any(|p| !probes.contains_key(&(p.id, topic == 1))) {
+            let record = context.recorder.record_send(SendAttempt {
+                connection,
+                key: 0,
+                topic,
+                sequence: None,
+            });
+            let ((key, payload), name) = (encode_fields(0, record), context.recorder.topic(topic));
+            let (key, payload) = (key.into(), payload.into());
+            let mut outcome = ProduceOutcome::Unknown;
+            let result = conn
+                .request(&Command::Produce { topic: &name, key, payload }, |reply| match reply {
+                    Reply::Ack { offset, partition, .. } => {
+                        outcome = ProduceOutcome::Acked(partition, offset);
+                        Ok(true)
+                    }
+                    other => Err(format!("unexpected reply to PRODUCE: {other:?}")),
+                })
+                .await;
+            context.recorder.record_outcome(record, outcome);
+            result?;
+            if let ProduceOutcome::Acked(partition, offset) = outcome {
+                probes.insert((partition, topic == 1), offset);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a consumer has received the marker records (probes) that were written to its topics at the end of the
+/// run. The consumer has then also received all earlier records.
+async fn wait_for_catch_up(
+    topics: TopicSet,
+    mut progress: watch::Receiver<ConsumedOffsets>,
+    probes: &Probes,
+) {
+    let has_caught_up = |progress: &ConsumedOffsets| {
+        probes
+            .iter()
+            .filter(|((_, odd), _)| topics.contains(u16::from(*odd)))
+            .all(|((partition, _), probe)| progress.get(partition).is_some_and(|at| at >= probe))
+    };
+    // An error means that the consumer has ended. The consumer reports the reason itself.
+    let _ = progress.wait_for(has_caught_up).await;
+}
+
+async fn end_offsets_agree(context: &ChaosContext) -> bool {
+    let mut all: Vec<Vec<(PartitionId, Offset)>> = Vec::new();
+    for address in context.addresses.iter() {
+        match partitions(context, address).await {
+            Ok(found) => all.push(found.iter().map(|p| (p.id, p.end)).collect()),
+            Err(reason) => {
+                tracing::debug!(%reason, "a broker did not report where its partitions end");
+                return false;
+            }
+        }
+    }
+    all.windows(2).all(|pair| pair[0] == pair[1])
+}
+
+async fn partitions(context: &ChaosContext, address: &str) -> Result<Vec<PartitionInfo>, String> {
+    LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?.partitions().await
+}
+
+/// Reads every replica of every partition, and reports the records to the oracle, which compares them with the
+/// replies that clients received. Returns the number of records that each broker holds.
+pub async fn read_replicas(context: &ChaosContext) -> Vec<u64> {
+    let mut all = Vec::new();
+    for (n, address) in context.addresses.iter().enumerate() {
+        let broker = BrokerId(n as u64 + 1);
+        let mut records = 0;
+        if let Err(reason) = read_replica(context, address, broker, &mut records).await {
+            context
+                .recorder
+                .record_error(format!("broker{broker} cannot be read at the end: {reason}"));
+        }
+        all.push(records);
+    }
+    all
+}
+
+async fn read_replica(
+    context: &ChaosContext,
+    address: &str,
+    broker: BrokerId,
+    records: &mut u64,
+) -> Result<(), String> {
+    let mut conn = LineConnection::open(address, REPLY_TIMEOUT, &context.clock).await?;
+    for PartitionInfo { id, start, end, .. } in conn.partitions().await? {
+        let (mut all, end) = fetch(context, &mut conn, "#", id, start..end).await?;
+        // The pattern `#` does not match the topics of queues.
+        let (queue_records, _) = fetch(context, &mut conn, "$queue/#", id, start..end).await?;
+        if !queue_records.is_empty() {
+            all.extend(queue_records.into_iter().filter(|seen| seen.offset < end));
+            all.sort_by_key(|seen| seen.offset);
+        }
+        *records += all.len() as u64;
+        context.recorder.replica_start(broker, id, start);
+        all.into_iter().for_each(|seen| context.recorder.stored(broker, seen));
+        context.recorder.replica_end(broker, id, end);
+    }
+    Ok(())
+}
+
+/// Reads the records in the range `offsets` of partition `id` that match `pattern`. The last request may read past the
+/// end of the range. Returns the records, and the offset at which reading ended.
+async fn fetch(
+    context: &ChaosContext,
+    conn: &mut LineConnection,
+    pattern: &str,
+    id: PartitionId,
+    offsets: Range<Offset>,
+) -> Result<(Vec<ObservedRecord>, Offset), String> {
+    let (mut all, mut at) = (Vec::new(), offsets.start);
+    while at < offsets.end {
+        let (partition, max) = (Some(id), FETCH_BATCH_RECORDS);
+        let mut next = None;
+        conn.request(
+            &Command::Fetch { pattern, offset: at, partition, max, wait_ms: 0 },
+            |reply| {
+                if let Some(seen) = context.recorder.parse_record(&reply) {
+                    all.push(seen);
+                    return Ok(false);
+                }
+                match reply {
+                    Reply::End { next: next_offsets, .. } => {
+                        next = next_offsets.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
+                        Ok(true)
+                    }
+                    other => Err(format!("FETCH at offset {at} of partition {id}: {other:?}")),
+                }
+            },
+        )
+        .await?;
+        at = match next {
+            Some((_, next)) if next > at => next,
+            _ => return Err(format!("FETCH does not get past offset {at} of partition {id}")),
+        };
+    }
+    Ok((all, at))
+}

@@ -1,0 +1,468 @@
+//! `aklight chaos`: injects faults into a cluster under load, and checks that it loses no data.
+//!
+//! The command creates a cluster on this host, sends records to it, and causes faults in an order
+//! that a random seed determines. Then the command repairs the cluster, and checks that each broker's
+//! records match the replies that clients received. It also compares the brokers' directories with each
+//! other. With `--against`, the command only sends records to an existing cluster and checks them, while
+//! another tool injects the faults.
+//!
+//! ```text
+//!  producers, client_workload ─records─► brokers ─records, offsets─► consumers, watch, final_check
+//!                                           ▲
+//!                                           └── nemesis (kill -9, SIGSTOP, isolation, full disks …)
+//!
+//!  all clients of the brokers ──observations──► recorder ──► oracle ──► violations
+//! ```
+//!
+//! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
+//!
+//! The modules: [`brokers`] are the [`process`]es, [`nemesis`] breaks them, and [`disk`] is a small disk.
+//! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
+//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers. It is not
+//! used with `--against`, because its queue would remain in the user's cluster. [`watch`] observes the brokers.
+//! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
+//! repeated records. [`final_check`] waits until the repaired cluster has settled and reads it, and [`timeline`] prints
+//! the events of the run.
+//!
+//! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
+//!
+//! A seed gives the same faults in the same order, but their timing depends on the host. For runs that can be
+//! repeated exactly, use the simulation in `sim/`.
+
+mod brokers;
+mod client_workload;
+mod connection;
+mod consumers;
+mod context;
+mod disk;
+mod final_check;
+mod jobs;
+mod nemesis;
+mod process;
+mod producers;
+mod queue;
+mod recorder;
+mod report;
+mod sales;
+mod timeline;
+mod watch;
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_app::file_mode;
+use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::findings::Findings;
+use aklight_cli_support::jobs_program::ProgramArgs;
+use aklight_cli_support::log_check;
+use aklight_cli_support::log_check::CheckStats;
+use aklight_client::parse_brokers;
+use aklight_common::clock::{SharedClock, SystemClock};
+use anyhow::{Context, bail};
+use clap::Parser;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch::Sender;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::brokers::TestBroker;
+use self::consumers::ConsumerTask;
+use self::context::{ChaosContext, Stage};
+use self::disk::SmallDisk;
+use self::final_check::ConsumerProgress;
+use self::nemesis::Nemesis;
+use self::producers::ProducerTask;
+use self::recorder::{HistoryRecorder, TopicSet};
+use self::report::ChaosReport;
+use self::timeline::Timeline;
+use self::watch::ChaosHttpClient;
+
+/// How long a new cluster may take until it serves clients.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
+const EXTERNAL_RECOVERY_TIMEOUT_MS: u64 = 180_000;
+
+/// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
+const PLAIN_PRODUCERS: u32 = 3;
+const IDEMPOTENT_PRODUCERS: u32 = 2;
+
+/// The base size of the small disk that one broker gets for disk-full faults. The actual size is this
+/// value plus the space for the producers' records. The base size covers the open log segments and a
+/// reserve.
+const SMALL_DISK_BYTES: u64 = 256 << 20;
+
+/// The maximum disk space that a record takes. This includes its share of the batch header, which is large in small
+/// batches.
+const RECORD_BYTES: u64 = 400;
+
+/// Inject faults into an AKLight cluster under load, and check that it loses nothing.
+#[derive(Debug, Parser)]
+#[command(name = "aklight-chaos", version, max_term_width = 100)]
+struct ChaosArgs {
+    /// How many brokers to run
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
+    brokers: u8,
+    /// How long to inject faults, in minutes; fractions are allowed
+    #[arg(long, default_value_t = 2.0, value_name = "MINUTES", value_parser = minutes)]
+    minutes: f64,
+    /// The seed for the order of the faults [default: another one each time]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// The directory for the data, which must not exist yet [default: a new one in /tmp]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// How many records to send per second, all producers together
+    #[arg(long, default_value_t = 500, value_name = "N",
+          value_parser = clap::value_parser!(u32).range(1..=20_000))]
+    records_per_second: u32,
+    /// Keep the directory; it is always kept if a problem is found
+    #[arg(long)]
+    keep: bool,
+    /// Load and check these running brokers, without causing any faults
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = addresses,
+          conflicts_with_all = ["brokers", "dir", "keep"])]
+    against: Option<Addresses>,
+    /// Test SQL and jobs: four clients run queries while brokers, jobs servers and workers are killed
+    #[arg(long, conflicts_with_all = ["brokers", "against", "records_per_second"])]
+    jobs: bool,
+    #[command(flatten)]
+    program: ProgramArgs,
+}
+
+/// A list of broker addresses whose format has been checked.
+#[derive(Debug, Clone)]
+struct Addresses(Vec<String>);
+
+fn addresses(list: &str) -> Result<Addresses, String> {
+    parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
+}
+
+fn minutes(text: &str) -> Result<f64, String> {
+    match text.parse() {
+        Ok(minutes) if (0.01..=1440.0).contains(&minutes) => Ok(minutes),
+        _ => Err("write a number of minutes from 0.01 to 1440".to_owned()),
+    }
+}
+
+fn main() -> ExitCode {
+    run(&ChaosArgs::parse()).unwrap_or_else(|error| {
+        eprintln!("aklight-chaos: {error:#}");
+        ExitCode::from(EXIT_FAILED)
+    })
+}
+
+/// Breaks the cluster, repairs it, and checks it.
+fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
+    let clock = SystemClock::shared();
+    let seed = args.seed.unwrap_or_else(|| clock.wall_us() % 1_000_000);
+    let chaos = ChaosRun {
+        duration_ms: (args.minutes * 60_000.0) as u64,
+        records_per_second: f64::from(args.records_per_second),
+        seed,
+        // Each run has a name of its own, so that several runs against one cluster use different topics and clients.
+        run_id: format!("{:x}", clock.wall_us()),
+        timeline: Timeline::new(clock.clone()),
+        clock,
+    };
+    match &args.against {
+        Some(Addresses(addresses)) => {
+            chaos.timeline.line(&format!("load and checks only, seed {seed}"));
+            block_on(chaos.run_external(addresses.clone()))
+        }
+        None => run_local_cluster(&chaos, args),
+    }
+}
+
+fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
+    let dir =
+        args.dir.clone().unwrap_or_else(|| format!("/tmp/aklight-chaos-{}", chaos.run_id).into());
+    if dir.exists() {
+        bail!("{} exists: chaos needs a directory of its own, choose another one", dir.display());
+    }
+    let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
+    file_mode::set_private_umask();
+    fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
+    let dir = dir.canonicalize()?;
+    let (count, seed) = (usize::from(args.brokers), chaos.seed);
+    chaos.timeline.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
+    let rng = SmallRng::seed_from_u64(seed);
+    let brokers = brokers::prepare(&dir, count)?;
+    let (exit, is_clean) = match jobs_program {
+        Some(program) => block_on(jobs::run(chaos, &dir, brokers, &program, rng))?,
+        None => run_record_workload(chaos, brokers, rng, args.keep)?,
+    };
+    if args.keep || !is_clean {
+        let path = dir.display();
+        chaos.timeline.line(&format!("kept data and logs of the brokers in {path}, seed {seed}"));
+    } else {
+        fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
+    }
+    Ok(exit)
+}
+
+/// Breaks the brokers under a load of records. Returns the exit code, and whether no error was found.
+fn run_record_workload(
+    chaos: &ChaosRun,
+    brokers: Vec<TestBroker>,
+    rng: SmallRng,
+    keep: bool,
+) -> anyhow::Result<(ExitCode, bool)> {
+    let small = small_disk(chaos, &brokers);
+    let (http, clock, timeline) =
+        (ChaosHttpClient::new()?, chaos.clock.clone(), chaos.timeline.clone());
+    let mut nemesis = Nemesis::new(brokers, small, http, clock, timeline, rng);
+    let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
+    if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
+        // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
+        let home = &nemesis.brokers[victim].home;
+        disk::copy(home, &home.with_extension("disk"))
+            .with_context(|| format!("{} cannot be copied", home.display()))?;
+    }
+    Ok((exit, is_clean))
+}
+
+/// Gives the last broker a small disk that can be filled, if this process may mount one.
+fn small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, SmallDisk)> {
+    let victim = brokers.len().checked_sub(1)?;
+    let per_second = chaos.records_per_second + queue::RECORDS_PER_SECOND_MAX;
+    let records = chaos.duration_ms as f64 / 1000.0 * per_second;
+    let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
+    match SmallDisk::mount(&brokers[victim].home, bytes) {
+        Ok(disk) => {
+            let (name, mib) = (brokers[victim].id, bytes >> 20);
+            chaos
+                .timeline
+                .line(&format!("broker{name} has a {mib} MiB disk that is filled at times"));
+            Some((victim, disk))
+        }
+        Err(reason) => {
+            chaos.timeline.line(&format!("the test does not fill a disk: {reason}"));
+            None
+        }
+    }
+}
+
+struct ChaosRun {
+    clock: SharedClock,
+    timeline: Timeline,
+    seed: u64,
+    run_id: String,
+    duration_ms: u64,
+    records_per_second: f64,
+}
+
+/// The tasks of a run and their shared state. The task that injects faults into the brokers is not included.
+struct Workload {
+    context: ChaosContext,
+    stage: Sender<Stage>,
+    producers: JoinSet<()>,
+    consumers: Vec<ConsumerProgress>,
+    background: JoinSet<()>,
+}
+
+impl ChaosRun {
+    /// Forms a cluster, lets `nemesis` inject faults into it, and checks the results. Returns the exit code, and
+    /// whether no error was found.
+    async fn run_with_nemesis(&self, nemesis: &mut Nemesis) -> anyhow::Result<(ExitCode, bool)> {
+        let mut signals = ShutdownSignals::new()?;
+        let formed = async {
+            nemesis.heal().await?;
+            nemesis.wait_until_serving(STARTUP_TIMEOUT).await
+        };
+        let formed = tokio::select! {
+            formed = formed => formed,
+            exit = signals.next() => return Ok((ExitCode::from(exit), true)),
+        };
+        if let Err(reason) = formed {
+            self.timeline.event(&format!("the cluster did not start: {reason}"));
+            return Ok((ExitCode::FAILURE, false));
+        }
+        self.timeline.event("the cluster is ready; starting the load");
+        let addresses = nemesis.brokers.iter().map(|broker| broker.line.to_string()).collect();
+        let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
+        queue::start(&workload.context, &mut workload.producers);
+        let recorder = Arc::clone(&workload.context.recorder);
+        let mut exit = EXIT_SUCCESS;
+        let until_ms = self.clock.monotonic_ms() + self.duration_ms;
+        tokio::select! {
+            result = nemesis.run(until_ms) => result.unwrap_or_else(|reason| {
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
+            }),
+            result = signals.next() => exit = result,
+        }
+        self.timeline.event("repairing all faults");
+        let result = async {
+            let healed = async {
+                nemesis.heal().await?;
+                nemesis.wait_until_serving(STARTUP_TIMEOUT).await
+            };
+            if let Err(reason) = healed.await {
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
+            }
+            self.final_check(&mut workload).await
+        };
+        let replica_records = tokio::select! {
+            replica_records = result => replica_records,
+            // A signal at this point ends the run without the final checks of the records.
+            exit = signals.next() => return Ok((ExitCode::from(exit), true)),
+        };
+        for broker in &mut nemesis.brokers {
+            if let Err(reason) = broker.process.terminate().await {
+                recorder.record_error(reason);
+            }
+            broker.process.panics().into_iter().for_each(|line| recorder.record_error(line));
+        }
+        self.check_data_dirs(nemesis, &recorder);
+        let disk_bytes = nemesis.brokers.iter().map(TestBroker::disk_bytes).collect();
+        let report =
+            ChaosReport { fault_counts: Some(nemesis.fault_counts), replica_records, disk_bytes };
+        Ok(self.finish(workload, recorder, &report, exit))
+    }
+
+    /// Checks that the directories of the brokers are undamaged and hold the same records.
+    fn check_data_dirs(&self, nemesis: &Nemesis, recorder: &HistoryRecorder) {
+        let dirs: Vec<_> = nemesis.brokers.iter().map(|broker| broker.data.clone()).collect();
+        let mut findings = Findings::default();
+        match log_check::check(&dirs, &mut findings) {
+            Ok(CheckStats { batches, compared, .. }) => self.timeline.event(&format!(
+                "the data directories hold {batches} batches; {compared} entries compared between brokers"
+            )),
+            Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
+        }
+        findings.lines().for_each(|line| recorder.record_error(line));
+    }
+
+    /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
+    async fn run_external(&self, addresses: Vec<String>) -> anyhow::Result<ExitCode> {
+        let mut signals = ShutdownSignals::new()?;
+        if let Err(reason) =
+            self.wait_until_serving(&addresses, STARTUP_TIMEOUT.as_millis() as u64).await
+        {
+            bail!("{reason}: every broker must serve before the load begins");
+        }
+        self.timeline.event("the cluster is ready; starting the load");
+        let mut workload = self.start_workload(addresses.clone(), ChaosHttpClient::new()?);
+        let recorder = Arc::clone(&workload.context.recorder);
+        let mut exit = EXIT_SUCCESS;
+        tokio::select! {
+            () = sleep(Duration::from_millis(self.duration_ms)) => {}
+            result = signals.next() => exit = result,
+        }
+        self.timeline.event("waiting for every broker to serve");
+        let result = async {
+            if let Err(reason) =
+                self.wait_until_serving(&addresses, EXTERNAL_RECOVERY_TIMEOUT_MS).await
+            {
+                self.timeline.event(&reason);
+                recorder.record_error(reason);
+            }
+            self.final_check(&mut workload).await
+        };
+        let replica_records = tokio::select! {
+            replica_records = result => replica_records,
+            exit = signals.next() => return Ok(ExitCode::from(exit)),
+        };
+        let report = ChaosReport { fault_counts: None, replica_records, disk_bytes: Vec::new() };
+        Ok(self.finish(workload, recorder, &report, exit).0)
+    }
+
+    async fn wait_until_serving(&self, addresses: &[String], limit_ms: u64) -> Result<(), String> {
+        let until_ms = self.clock.monotonic_ms() + limit_ms;
+        for address in addresses {
+            while let Err(reason) = nemesis::check_serving(address, &self.clock).await {
+                if self.clock.monotonic_ms() >= until_ms {
+                    return Err(format!("{address} does not serve ({reason})"));
+                }
+                sleep(Duration::from_millis(200)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the producers, the consumers, and the tasks that observe the brokers.
+    fn start_workload(&self, addresses: Vec<String>, http: ChaosHttpClient) -> Workload {
+        let count = addresses.len();
+        let recorder = Arc::new(HistoryRecorder::new(&self.run_id, self.clock.clone()));
+        let (context, stage) =
+            ChaosContext::new(addresses, recorder, self.clock.clone(), &self.run_id, self.seed);
+        let (mut producers, mut background) = (JoinSet::new(), JoinSet::new());
+        let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
+        for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
+            let idempotent = number >= PLAIN_PRODUCERS;
+            producers.spawn(ProducerTask::new(context.clone(), number, idempotent, rate).run());
+        }
+        let number = PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS;
+        producers.spawn(client_workload::run(context.clone(), number, rate));
+        let mut consumers = Vec::new();
+        // One consumer acknowledges records soon after it receives them, and the other two wait longer.
+        let profiles = [
+            (TopicSet::All, 200..800),
+            (TopicSet::Even, 1_000..4_000),
+            (TopicSet::Odd, 500..6_000),
+        ];
+        for (number, (topics, acks_every_ms)) in (1..).zip(profiles) {
+            let (task, progress) =
+                ConsumerTask::new(context.clone(), number, topics, acks_every_ms);
+            background.spawn(task.run());
+            consumers.push((topics, progress));
+        }
+        for number in 0..count {
+            background.spawn(watch::poll_end_offsets(context.clone(), number));
+        }
+        background.spawn(watch::poll_leaders(context.clone(), self.timeline.clone(), http));
+        Workload { context, stage, producers, consumers, background }
+    }
+
+    /// Waits until the healed cluster has responded to all clients and its brokers agree. Then reads every replica, and
+    /// returns how many records each broker holds.
+    async fn final_check(&self, workload: &mut Workload) -> Vec<u64> {
+        let Workload { context, stage, producers, consumers, .. } = workload;
+        final_check::settle(context, stage, producers, consumers, &self.timeline).await;
+        self.timeline.event("reading every replica from start to end");
+        final_check::read_replicas(context).await
+    }
+
+    /// Prints the report. Returns the exit code, and true if the run found no error.
+    fn finish(
+        &self,
+        mut workload: Workload,
+        recorder: Arc<HistoryRecorder>,
+        report: &ChaosReport,
+        exit: u8,
+    ) -> (ExitCode, bool) {
+        workload.background.abort_all();
+        self.timeline.event("checking the history");
+        let is_clean = report.print(&self.timeline, &recorder, self.seed);
+        (if is_clean { ExitCode::from(exit) } else { ExitCode::FAILURE }, is_clean)
+    }
+}
+
+/// Receives the signals that end a run: Ctrl-C and SIGTERM.
+struct ShutdownSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl ShutdownSignals {
+    fn new() -> anyhow::Result<Self> {
+        let interrupt = signal(SignalKind::interrupt())?;
+        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
+    }
+
+    /// Waits for the next signal, and returns the exit code with which the program should then end.
+    async fn next(&mut self) -> u8 {
+        tokio::select! {
+            _ = self.interrupt.recv() => EXIT_INTERRUPTED,
+            _ = self.terminate.recv() => EXIT_SUCCESS,
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Collects the observations of all clients, and passes them to the oracle, which finds lost, changed and repeated
+//! records. Also provides the counts for the report at the end.
+//!
+//! All clients share one [`HistoryRecorder`]. It numbers records in the order in which they are first sent. All
+//! its methods take the same lock, so a cause at one client is always reported before its effect at
+//! another client.
+//!
+//! Each record identifies itself: its topic is `chaos/<run>/even|odd/<topic>`, its key is a number (or empty for 0),
+//! and its payload is the number of the record. Any other record does not belong to this run.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use aklight_common::clock::SharedClock;
+use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Term};
+use aklight_oracle::{
+    Event, Limits, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent,
+    QueueCounts, RecordCounts, RecordId, Violation,
+};
+use aklight_protocol::wire::Reply;
+
+/// The number of topics to which records are sent. Each consumer reads either all topics, or only the even-numbered
+/// ones, or only the odd-numbered ones.
+pub const TOPICS: u16 = 16;
+
+/// The maximum time, in seconds, that the cluster may take to recover after the last fault. By then, the cluster must
+/// serve all clients, and all brokers must hold the same records. The time allows for an election or two and a restart
+/// of every broker. It also allows for a client's timeout (10 s) and its wait between attempts (5 s).
+pub const SETTLE_MAX_S: u64 = 60;
+
+/// How long brokers keep records. They run with the default of `--retention-hours`, which is seven days.
+const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
+
+const LIMITS: Limits =
+    Limits { converge_us_max: SETTLE_MAX_S * 1_000_000, retention_us: RETENTION_US };
+
+/// Placeholders for the key number and the topic number. They are reported for a record that does not
+/// belong to this run.
+const FOREIGN_KEY: u32 = u32::MAX;
+const FOREIGN_TOPIC: u16 = u16::MAX;
+
+/// The topics that a consumer follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TopicSet {
+    All,
+    Even,
+    Odd,
+}
+
+impl TopicSet {
+    /// Returns the index of each topic in this set.
+    fn numbers(self) -> Vec<u16> {
+        (0..TOPICS).filter(|topic| self.contains(*topic)).collect()
+    }
+
+    pub fn contains(self, topic: u16) -> bool {
+        match self {
+            Self::All => true,
+            Self::Even => topic.is_multiple_of(2),
+            Self::Odd => !topic.is_multiple_of(2),
+        }
+    }
+}
+
+/// Describes one attempt to send a record, for the report to the oracle.
+#[derive(Debug, Clone, Copy)]
+pub struct SendAttempt {
+    /// The id of the connection.
+    pub connection: u32,
+    /// The id of the record's key, or 0 if the record has no key.
+    pub key: u32,
+    /// The id of the record's topic.
+    pub topic: u16,
+    /// The producer and the sequence number, if the record is sent with PRODUCE_ONCE.
+    pub sequence: Option<ProducerSequence>,
+}
+
+/// The longest time in which no producer received an ACK.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AckGap {
+    /// The length of the time without an ACK, in microseconds.
+    pub longest_us: u64,
+    /// The time of the ACK that ended the longest period without ACKs, in microseconds on the chaos run's clock.
+    pub ended_us: u64,
+}
+
+/// Collects the observations of all clients, and passes them to the oracle, which finds lost and changed records. Also
+/// provides the counts for the report.
+pub struct HistoryRecorder {
+    run_id: String,
+    clock: SharedClock,
+    state: Mutex<RecorderState>,
+}
+
+struct RecorderState {
+    oracle: Oracle,
+    next_record: u64,
+    next_connection: u32,
+    next_request_id: u64,
+    last_ack_us: Option<u64>,
+    ack_gap: AckGap,
+    /// The latest observed term of each partition and of the metadata. A term begins with the election of a leader.
+    terms: BTreeMap<u32, Term>,
+    elections: u64,
+    /// Errors that cannot be found by comparing records, such as a broker that ended by itself.
+    errors: Vec<String>,
+}
+
+impl HistoryRecorder {
+    /// Creates an empty collector of observations. The name `run_id` distinguishes this run's records from all others.
+    pub fn new(run_id: &str, clock: SharedClock) -> Self {
+        let state = RecorderState {
+            oracle: Oracle::new(LIMITS),
+            next_record: 0,
+            next_connection: 0,
+            next_request_id: 0,
+            last_ack_us: None,
+            ack_gap: AckGap::default(),
+            terms: BTreeMap::new(),
+            elections: 0,
+            errors: Vec::new(),
+        };
+        Self { run_id: run_id.to_owned(), clock, state: Mutex::new(state) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, RecorderState> {
+        // A poisoned lock is used anyway, because the history up to the panic is valid, and the panic ends the
+        // run.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn observe(&self, event: &Event) {
+        self.state().oracle.observe(event);
+    }
+
+    /// Returns the name of the topic with this number.
+    pub fn topic(&self, topic: u16) -> String {
+        let half = if topic.is_multiple_of(2) { "even" } else { "odd" };
+        format!("chaos/{}/{half}/{topic}", self.run_id)
+    }
+
+    /// Returns the pattern to which a consumer subscribes.
+    ///
+    /// # Errors
+    /// Never, as long as the run's name is one level of a topic.
+    pub fn pattern(&self, topics: TopicSet) -> anyhow::Result<Pattern> {
+        let run_id = &self.run_id;
+        Ok(Pattern::new(&match topics {
+            TopicSet::All => format!("chaos/{run_id}/#"),
+            TopicSet::Even => format!("chaos/{run_id}/even/+"),
+            TopicSet::Odd => format!("chaos/{run_id}/odd/+"),
+        })?)
+    }
+
+    /// Returns an id for a new connection.
+    pub fn next_connection_id(&self) -> u32 {
+        let mut state = self.state();
+        state.next_connection += 1;
+        state.next_connection
+    }
+
+    /// Reports that a new record is about to be sent. Returns the id that the record is given.
+    pub fn record_send(&self, attempt: SendAttempt) -> RecordId {
+        let mut state = self.state();
+        let record = RecordId(state.next_record);
+        state.next_record += 1;
+        state.oracle.observe(&sent(record, attempt));
+        record
+    }
+
+    /// Reports that a record is about to be sent again, with the same record id.
+    pub fn record_resend(&self, record: RecordId, attempt: SendAttempt) {
+        self.observe(&sent(record, attempt));
+    }
+
+    /// Reports the outcome of a record, which is unknown if no reply arrived.
+    pub fn record_outcome(&self, record: RecordId, outcome: ProduceOutcome) {
+        let at_us = self.clock.monotonic_us();
+        let mut state = self.state();
+        state.oracle.observe(&Event::ProduceCompleted { record, outcome, at_us });
+        if matches!(outcome, ProduceOutcome::Acked(..)) {
+            let since_us = state.last_ack_us.map_or(0, |last_us| at_us.saturating_sub(last_us));
+            if since_us > state.ack_gap.longest_us {
+                state.ack_gap = AckGap { longest_us: since_us, ended_us: at_us };
+            }
+            state.last_ack_us = Some(at_us);
+        }
+    }
+
+    /// Reports that a persistent consumer is registered.
+    pub fn registered(
+        &self,
+        consumer: u32,
+        topics: TopicSet,
+        positions: Vec<(PartitionId, Offset)>,
+    ) {
+        self.observe(&Event::Registered { consumer, topics: Some(topics.numbers()), positions });
+    }
+
+    /// Reports that a persistent consumer has received a record.
+    pub fn delivered(&self, consumer: u32, seen: ObservedRecord) {
+        self.observe(&Event::Delivered { consumer, seen });
+    }
+
+    /// Reports that a persistent consumer is about to acknowledge records.
+    pub fn acking(&self, consumer: u32, partition: PartitionId, upto: Offset) {
+        self.observe(&Event::Acking { consumer, partition, upto });
+    }
+
+    /// Reports that an acknowledgement of a persistent consumer is durable.
+    pub fn confirmed(&self, consumer: u32, partition: PartitionId, upto: Offset) {
+        self.observe(&Event::Confirmed { consumer, partition, upto });
+    }
+
+    /// Reports that a broker is about to be queried for the end offsets of the partitions. Returns an id for this
+    /// request.
+    pub fn record_end_offsets_request(&self) -> u64 {
+        let mut state = self.state();
+        let request_id = state.next_request_id;
+        state.next_request_id += 1;
+        state.oracle.observe(&Event::EndOffsetsRequested { request_id });
+        request_id
+    }
+
+    /// Reports the end offset that a broker returned for a partition. `incarnation` is a number that must change
+    /// whenever the broker restarts. The caller passes the id of its connection as `incarnation`, because no connection
+    /// survives a restart.
+    pub fn record_end_offset(
+        &self,
+        broker: BrokerId,
+        incarnation: u32,
+        end: (PartitionId, Offset),
+        request_id: u64,
+    ) {
+        let (partition, end) = end;
+        let request_id = Some(request_id);
+        self.observe(&Event::EndOffsetObserved { broker, incarnation, partition, end, request_id });
+    }
+
+    /// Reports that `broker` leads a Raft group (a partition or the metadata) in `term`. Returns true if the term is
+    /// new.
+    pub fn record_leader(&self, group: u32, term: Term, broker: BrokerId) -> bool {
+        let mut state = self.state();
+        state.oracle.observe(&Event::LeaderObserved { group, term, broker });
+        let before = state.terms.get(&group).copied();
+        let is_new = before < Some(term);
+        if is_new {
+            state.terms.insert(group, term);
+        }
+        // The first leader of a group is not counted, because it was elected before anything was broken.
+        state.elections += u64::from(is_new && before.is_some());
+        is_new
+    }
+
+    /// Returns the number of elections that were observed.
+    pub fn elections(&self) -> u64 {
+        self.state().elections
+    }
+
+    /// Reports an event of the queue's sender or of a worker.
+    pub fn record_queue_event(&self, event: QueueClientEvent) {
+        self.observe(&Event::Queue(event));
+    }
+
+    /// Returns how many messages of the queue were sent, received and finished so far.
+    pub fn queue_counts(&self) -> QueueCounts {
+        self.state().oracle.queue_counts()
+    }
+
+    /// Reports that all faults are repaired.
+    pub fn healed(&self) {
+        self.observe(&Event::Healed { at_us: self.clock.monotonic_us() });
+    }
+
+    /// Reports that the cluster works again and that all brokers hold the same records.
+    pub fn settled(&self) {
+        self.observe(&Event::Converged { at_us: self.clock.monotonic_us() });
+    }
+
+    /// Reports the first offset of a broker's replica of a partition.
+    pub fn replica_start(&self, broker: BrokerId, partition: PartitionId, start: Offset) {
+        self.observe(&Event::ReplicaStart { broker, partition, start });
+    }
+
+    /// Reports that a record was found in a broker's replica of a partition.
+    pub fn stored(&self, broker: BrokerId, seen: ObservedRecord) {
+        self.observe(&Event::Stored { broker, seen });
+    }
+
+    /// Reports the end offset of a broker's replica of a partition.
+    pub fn replica_end(&self, broker: BrokerId, partition: PartitionId, end: Offset) {
+        self.observe(&Event::ReplicaEnd { broker, partition, end });
+    }
+
+    /// Adds an error that cannot be found by comparing records, such as a broker that ended by itself.
+    pub fn record_error(&self, text: String) {
+        self.state().errors.push(text);
+    }
+
+    /// Returns the counts so far, and the longest time without an ACK.
+    pub fn counts(&self) -> (RecordCounts, AckGap) {
+        let state = self.state();
+        (state.oracle.counts(), state.ack_gap)
+    }
+
+    /// Ends the observation. Nothing may be reported afterwards. Returns three values: the errors that were reported
+    /// with [`HistoryRecorder::record_error`], a list of the violations that the oracle found, and the number of
+    /// violations that were omitted from this list.
+    pub fn finish(&self) -> (Vec<String>, Vec<Violation>, u64) {
+        let mut state = self.state();
+        let oracle = std::mem::replace(&mut state.oracle, Oracle::new(LIMITS));
+        let errors = std::mem::take(&mut state.errors);
+        drop(state);
+        let (violations, omitted) = oracle.finish();
+        (errors, violations, omitted)
+    }
+
+    /// Returns the record in a MESSAGE line, or `None` for any other line.
+    pub fn parse_record(&self, reply: &Reply<'_>) -> Option<ObservedRecord> {
+        let Reply::Message { topic, offset, partition, key, payload, .. } = reply else {
+            return None;
+        };
+        let (partition, offset) = (*partition, *offset);
+        let ours = self.topic_number(topic).zip(number(key)).zip(number(payload));
+        let seen = match ours {
+            Some(((topic, key), record)) => {
+                let record = RecordId(record);
+                let key = u32::try_from(key).unwrap_or(FOREIGN_KEY);
+                ObservedRecord { partition, offset, record, key, topic }
+            }
+            None => {
+                let record = RecordId::foreign(digest(&[topic.as_bytes(), key, payload]));
+                ObservedRecord { partition, offset, record, key: FOREIGN_KEY, topic: FOREIGN_TOPIC }
+            }
+        };
+        Some(seen)
+    }
+
+    fn topic_number(&self, topic: &str) -> Option<u16> {
+        let rest = topic.strip_prefix("chaos/")?.strip_prefix(&self.run_id)?.strip_prefix('/')?;
+        rest.split_once('/')?.1.parse().ok().filter(|topic| *topic < TOPICS)
+    }
+}
+
+fn sent(record: RecordId, attempt: SendAttempt) -> Event {
+    let SendAttempt { connection, key, topic, sequence } = attempt;
+    Event::Sent { record, connection, key, topic, sequence }
+}
+
+/// Parses a key or a payload of this run, which is a number. An empty field counts as 0.
+pub fn number(field: &[u8]) -> Option<u64> {
+    match field {
+        b"" => Some(0),
+        digits => std::str::from_utf8(digits).ok()?.parse().ok(),
+    }
+}
+
+/// Returns the FNV-1a hash of the fields, with a separator after each. The hash is enough to detect that a record has
+/// changed.
+fn digest(fields: &[&[u8]]) -> u64 {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01b3;
+    let bytes = fields.iter().flat_map(|field| field.iter().copied().chain([b'|']));
+    bytes.fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
+}
+
+#[cfg(test)]
+mod tests {
+    use aklight_common::clock::{ManualClock, SystemClock};
+
+    use super::*;
+
+    fn message<'a>(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Reply<'a> {
+        let (key, payload) = (key.into(), payload.into());
+        Reply::Message {
+            topic,
+            offset: Offset(4),
+            partition: PartitionId(1),
+            key,
+            payload,
+            attributes: Default::default(),
+        }
+    }
+
+    #[test]
+    fn a_record_is_identified_by_topic_key_and_payload() {
+        let recorder = HistoryRecorder::new("r1", SystemClock::shared());
+        let topic = recorder.topic(3);
+        let seen = recorder.parse_record(&message(&topic, b"12", b"99")).expect("a record");
+        assert_eq!((seen.record, seen.key, seen.topic), (RecordId(99), 12, 3));
+        assert_eq!((seen.partition, seen.offset), (PartitionId(1), Offset(4)));
+        assert_eq!(
+            recorder.parse_record(&message(&topic, b"", b"1")).map(|seen| seen.key),
+            Some(0)
+        );
+        assert!(recorder.pattern(TopicSet::Odd).expect("a pattern").matches(&topic));
+        assert!(!recorder.pattern(TopicSet::Even).expect("a pattern").matches(&topic));
+    }
+
+    #[test]
+    fn foreign_records_are_distinguished_by_content() {
+        let recorder = HistoryRecorder::new("r1", SystemClock::shared());
+        let parse_record = |topic, key, payload| {
+            recorder.parse_record(&message(topic, key, payload)).expect("a record").record
+        };
+        let other = parse_record("metrics/docker/p/cpu", b"1", b"2");
+        assert!(other.is_foreign());
+        assert_ne!(other, parse_record("metrics/docker/p/cpu", b"12", b""));
+        assert!(parse_record("chaos/r2/even/2", b"", b"7").is_foreign());
+        assert!(parse_record("chaos/r1/even/999", b"", b"7").is_foreign());
+        assert!(parse_record("chaos/r1/even/2", b"k", b"7").is_foreign());
+        assert!(recorder.parse_record(&Reply::Ok).is_none());
+    }
+
+    #[test]
+    fn the_longest_gap_is_measured_between_acks() {
+        let clock = ManualClock::at(1_000);
+        let recorder = HistoryRecorder::new("r1", clock.clone());
+        let attempt = SendAttempt { connection: 1, key: 0, topic: 0, sequence: None };
+        for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
+            let record = recorder.record_send(attempt);
+            clock.advance_us(later_us);
+            // `ProduceOutcome::Unknown` must not count as an ACK.
+            let unknown = recorder.record_send(attempt);
+            recorder.record_outcome(unknown, ProduceOutcome::Unknown);
+            recorder.record_outcome(record, ProduceOutcome::Acked(PartitionId(0), Offset(offset)));
+        }
+        let (counts, ack_gap) = recorder.counts();
+        assert_eq!((counts.sent, counts.acked, counts.unknown), (8, 4, 4));
+        assert_eq!((ack_gap.longest_us, ack_gap.ended_us), (9_000, 15_720));
+    }
+}

@@ -1,0 +1,124 @@
+//! Tests of `aklight-chaos` with real processes: it finds no error in a correct cluster, and finds
+//! the errors of a faulty one.
+
+#[path = "../../../crates/cli/tests/it/support/mod.rs"]
+#[allow(dead_code, reason = "these tests use a part of it")]
+mod support;
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+use support::{RunningProcess, aklight, children, free_port, is_alive, run, wait_until};
+
+fn command(args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aklight-chaos"));
+    command.args(args);
+    command
+}
+
+/// Starts `aklight-chaos` with one broker, whose data is in this directory.
+fn chaos(dir: &Path, minutes: &str, flags: &[&str]) -> RunningProcess {
+    let dir = format!("--dir={}", dir.display());
+    let mut args = vec!["--brokers=1", "--records-per-second=300", &dir];
+    args.extend(["--minutes", minutes]);
+    args.extend(flags);
+    RunningProcess::start(command(&args))
+}
+
+/// Returns the number before `word` in the line that begins with `head`.
+fn parse_count(seen: &[String], head: &str, word: &str) -> u64 {
+    let line = seen.iter().find(|line| line.starts_with(head));
+    let line = line.unwrap_or_else(|| panic!("no {head}: {}", seen.join("\n")));
+    let before = line.split(&format!(" {word}")).next().expect("the word");
+    before.rsplit(' ').next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{line}"))
+}
+
+#[test]
+fn a_run_with_faults_loses_no_data_and_cleans_up() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let dir = parent.path().join("chaos");
+    let mut chaos = chaos(&dir, "0.1", &["--seed=3"]);
+    chaos.wait_for(&["starting the load"]);
+    let processes = children(chaos.child.id());
+    assert_eq!(processes.len(), 1, "{processes:?}");
+    let status = chaos.wait();
+    let output = chaos.seen.join("\n");
+    assert_eq!(status.code(), Some(0), "{output}");
+    assert!(output.contains("seed 3") && output.contains("no violations found"), "{output}");
+    assert!(output.contains("lost         0\nduplicated   0"), "{output}");
+    let acked = parse_count(&chaos.seen, "records", "acknowledged");
+    assert!(acked > 100, "{output}");
+    let messages = parse_count(&chaos.seen, "queue", "messages");
+    assert_eq!(parse_count(&chaos.seen, "queue", "finished"), messages, "{output}");
+    assert!(parse_count(&chaos.seen, "replicas", "records,") >= acked, "{output}");
+    assert!(!is_alive(processes[0].0) && !dir.exists(), "{output}");
+}
+
+#[test]
+fn ctrl_c_heals_checks_and_leaves_nothing_behind() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let dir = parent.path().join("chaos");
+    let mut chaos = chaos(&dir, "60", &[]);
+    // `aklight-chaos` prints the broker's name when it injects a fault. The test waits for this name, so
+    // that SIGINT arrives during the first fault.
+    chaos.wait_for(&["starting the load"]);
+    chaos.wait_for(&["broker1"]);
+    chaos.signal(Signal::SIGINT);
+    let status = chaos.wait();
+    let output = chaos.seen.join("\n");
+    assert_eq!(status.code(), Some(130), "{output}");
+    assert!(output.contains("no violations found") && !dir.exists(), "{output}");
+    assert!(children(chaos.child.id()).is_empty());
+}
+
+#[test]
+fn no_broker_outlives_a_killed_chaos() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let mut chaos = chaos(&parent.path().join("chaos"), "60", &[]);
+    chaos.wait_for(&["starting the load"]);
+    let broker = children(chaos.child.id())[0].0;
+    chaos.signal(Signal::SIGKILL);
+    wait_until("the broker is gone", || !is_alive(broker));
+}
+
+#[test]
+fn data_loss_is_detected() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let port = free_port();
+    let broker = |dir_name: &str| {
+        let data = parent.path().join(dir_name);
+        fs::create_dir(&data).expect("a directory");
+        let data = format!("--data-dir={}", data.display());
+        RunningProcess::start(aklight(&["broker", &data, &format!("--listen=127.0.0.1:{port}")]))
+    };
+    let first = broker("first");
+    let address = format!("127.0.0.1:{port}");
+    let brokers = format!("--brokers={address}");
+    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+    let mut chaos = RunningProcess::start(command(&["--against", &address, "--minutes=0.1"]));
+    chaos.wait_for(&["starting the load"]);
+    wait_until("records are stored", || {
+        let stored = run(&["fetch", "chaos/#", "--max=200", "--output=json", &brokers]);
+        stored.stdout.split(|byte| *byte == b'\n').count() > 200
+    });
+    // Lose all stored records on purpose: replace the broker by one with an empty data directory at the same address.
+    // `aklight-chaos` must detect the loss.
+    drop(first);
+    let _second = broker("second");
+    let status = chaos.wait();
+    let output = chaos.seen.join("\n");
+    assert_eq!(status.code(), Some(1), "{output}");
+    assert!(output.contains("VIOLATION    committed records never change"), "{output}");
+    assert!(!output.contains("no violations found"), "{output}");
+}
+
+#[test]
+fn an_existing_directory_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let output =
+        command(&["--dir", &dir.path().display().to_string()]).output().expect("it starts");
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("directory of its own"));
+}
