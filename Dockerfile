@@ -18,10 +18,10 @@ RUN apt-get update \
 WORKDIR /src
 # The level of optimization, which cargo reads from its environment. The tests of the containers use level 0,
 # which is built sooner.
-ARG CARGO_PROFILE_DIST_OPT_LEVEL=3
-ARG CARGO_PROFILE_DIST_LTO=thin
+ARG CARGO_PROFILE_RELEASE_OPT_LEVEL=3
+ARG CARGO_PROFILE_RELEASE_LTO=thin
 # Without debug information, the program has a fifth of the size.
-ENV CARGO_PROFILE_DIST_DEBUG=0 CARGO_PROFILE_DIST_STRIP=true
+ENV CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=true
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo .cargo
 COPY common/Cargo.toml common/
@@ -46,7 +46,7 @@ RUN for crate in common auth log queue promql store broker producer consumer str
     done \
  && rm common/src/main.rs crates/auth/src/main.rs crates/log/src/main.rs crates/queue/src/main.rs crates/promql/src/main.rs \
        crates/store/src/main.rs tests/oracle/src/main.rs \
- && cargo build --profile dist --locked \
+ && cargo build --release --locked \
       -p aklight -p aklight-stress
 
 # ---- AKLight's own code -------------------------------------------------------------------
@@ -56,7 +56,7 @@ COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
 # than the build of the empty crates, so the files are touched.
 RUN find ./*/src -name '*.rs' -exec touch {} + \
- && cargo build --profile dist --locked \
+ && cargo build --release --locked \
       -p aklight -p aklight-stress
 
 # ---- the base of all images ---------------------------------------------------------------
@@ -75,7 +75,7 @@ RUN apt-get update \
       /app/keys/jobs-server /app/keys/jobs-worker \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
  && chmod g+w /app/spool /app/data /app/keys/jobs-server
-COPY --from=build /src/target/dist/aklight /usr/local/bin/
+COPY --from=build /src/target/release/aklight /usr/local/bin/
 COPY deploy/docker/health /usr/local/bin/aklight-health
 # The licence of Swagger UI, which the program contains, requires this notice.
 COPY LICENSE /usr/share/doc/aklight/
@@ -114,7 +114,7 @@ ENTRYPOINT ["aklight", "consumer"]
 # A producer that measures its own container, and a program that loads this container:
 #   docker-compose exec stress1 ./stress cpu 30
 FROM producer AS stress
-COPY --from=build /src/target/dist/stress /app/stress
+COPY --from=build /src/target/release/stress /app/stress
 # The container loads itself for twenty seconds at its start, so that `up stress1` alone triggers the alert. The
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]

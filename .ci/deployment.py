@@ -18,7 +18,7 @@ BASES = ["debian:bookworm-slim", "rust:1.95-slim-bookworm"]
 HOST = "producer1"
 BROKERS = ["broker1", "broker2", "broker3"]
 # No optimization, because the tests store few records, and optimizing takes most of the time of a build.
-QUICK_BUILD = ["CARGO_PROFILE_DIST_OPT_LEVEL=0", "CARGO_PROFILE_DIST_LTO=off"]
+QUICK_BUILD = ["CARGO_PROFILE_RELEASE_OPT_LEVEL=0", "CARGO_PROFILE_RELEASE_LTO=off"]
 
 
 class Unable(Exception):
@@ -228,7 +228,7 @@ def prebuilt_context(context, programs):
         shutil.copy(file, context)
     dockerfile = (ROOT / "Dockerfile").read_text()
     later_stages = dockerfile[dockerfile.index(f"FROM {BASES[0]} AS runtime") :]
-    (context / "Dockerfile").write_text(f"FROM scratch AS build\nCOPY aklight stress /src/target/dist/\n{later_stages}")
+    (context / "Dockerfile").write_text(f"FROM scratch AS build\nCOPY aklight stress /src/target/release/\n{later_stages}")
 
 
 def free_port(wanted):

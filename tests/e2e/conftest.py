@@ -50,7 +50,7 @@ def receiver(host_address):
 def programs_image(tmp_path_factory):
     """Replaces the optimized builds of the two Dockerfiles, which take 70 CPU minutes, by the debug programs."""
     context = tmp_path_factory.mktemp("programs")
-    for directory, programs in (("target/dist", PROGRAMS), ("bin", [JOBS_PROGRAM] if HAS_JOBS_PROGRAM else [])):
+    for directory, programs in (("target/release", PROGRAMS), ("bin", [JOBS_PROGRAM] if HAS_JOBS_PROGRAM else [])):
         (context / "src" / directory).mkdir(parents=True)
         for program in programs:
             run("strip", "-o", context / "src" / directory / program.name, program)

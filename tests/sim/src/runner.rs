@@ -186,7 +186,7 @@ fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool
             println!("  {line}");
         }
         println!(
-            "  to see it: cargo run --profile dist -p aklight-sim -- {} --trace",
+            "  to see it: cargo run --release -p aklight-sim -- {} --trace",
             args.join(" ")
         );
     }

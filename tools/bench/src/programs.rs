@@ -57,10 +57,10 @@ pub fn aklight(path: Option<&Path>) -> anyhow::Result<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = var_os("CARGO_TARGET_DIR")
         .map_or_else(|| workspace.join("target"), |target| workspace.join(target));
-    let program = target.join("dist/aklight");
+    let program = target.join("release/aklight");
     if !program.is_file() {
         let built = Command::new("cargo")
-            .args(["build", "--profile", "dist", "--package", "aklight"])
+            .args(["build", "--release", "--package", "aklight"])
             .current_dir(&workspace)
             .status()
             .context("starting cargo to build aklight (or give a program: --aklight PATH)")?;
