@@ -1,0 +1,125 @@
+"""Opens the web UI in a headless Chromium, and reads what it shows."""
+
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+from playwright.sync_api import Error, expect, sync_playwright
+
+TIMEOUT_SECONDS = 30
+DESKTOP = {"width": 1360, "height": 860}
+TALL = {"width": 1360, "height": 940}
+PHONE = {"width": 390, "height": 844}
+# Chromium logs these while a broker is down or starting, and when a container changes the host's networks.
+RECONNECT_ERRORS = (
+    "net::ERR_CONNECTION",
+    "net::ERR_INCOMPLETE",
+    "net::ERR_EMPTY",
+    "net::ERR_SOCKET",
+    "net::ERR_NETWORK_CHANGED",
+    "status of 503",
+)
+# JavaScript expressions for the visible rows of the container table, and for their names.
+ROWS = "[...document.querySelectorAll('.containers tbody tr')].filter(r => r.offsetParent)"
+NAMES = f"{ROWS}.map(r => r.querySelector('a').textContent)"
+
+expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
+
+
+@contextmanager
+def launch():
+    """Yields a browser context. Its pages share cookies, storage and workers, like the tabs of one browser.
+
+    All names below example.com resolve to loopback. Playwright allows one instance at a time in a thread.
+    """
+    arguments = ["--no-proxy-server", "--host-resolver-rules=MAP *.example.com 127.0.0.1"]
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=arguments)
+        yield browser.new_context(viewport=DESKTOP)
+        browser.close()
+
+
+def open_page(context, url):
+    """Opens a URL in a new tab. The list `page.errors` collects exceptions, failed requests and policy violations."""
+    page = context.new_page()
+    page.errors = []
+    page.on("pageerror", lambda error: page.errors.append(error.stack or error.message))
+    page.on("console", lambda log: log.type == "error" and page.errors.append(f"{log.text} {log.location['url']}"))
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while True:
+        try:
+            page.goto(url)
+            return page
+        except Error as error:
+            # Chromium aborts its requests whenever a container changes the host's networks.
+            if "ERR_NETWORK_CHANGED" not in error.message or time.monotonic() > deadline:
+                raise
+
+
+def unexpected_errors(page, expected=()):
+    """Returns the errors of a page so far, except those that contain one of the `expected` texts."""
+    # Playwright delivers events only during a call.
+    page.evaluate("0")
+    return [error for error in page.errors if not any(text in error for text in expected)]
+
+
+def wait_for_js(page, expression, seconds=TIMEOUT_SECONDS):
+    """Waits until a JavaScript expression is truthy, and returns its value. An exception counts as false.
+
+    `Page.wait_for_function` needs `eval`, which the content security policy of the web UI forbids.
+    """
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            if result := page.evaluate(expression):
+                return result
+        except Error as error:
+            result = error.message
+        assert time.monotonic() < deadline, f"not within {seconds} s: {expression}; last result: {result}"
+        page.wait_for_timeout(50)
+
+
+def expect_connection(page, state, seconds=TIMEOUT_SECONDS):
+    """Waits until the navigation bar shows the state `live` or `reconnecting`."""
+    expect(page.locator("#link")).to_have_text(state, timeout=seconds * 1000)
+
+
+def container_table(page):
+    """Returns the text of the container table as {container: {column: text}}."""
+    cells = "Object.fromEntries([...r.cells].map(c => [[...c.classList].at(-1), c.innerText]))"
+    return page.evaluate(f"Object.fromEntries({ROWS}.map(r => [r.querySelector('a').textContent, {cells}]))")
+
+
+def screenshot_views(context, url, directory, container_view, has_history=False):
+    """Saves each view in light, dark and narrow. `container_view` has the form `#/c/PRODUCER/CONTAINER`.
+
+    The views of 30 days and of custom metrics are empty on a new broker, so they need `has_history`.
+    """
+    host_view = f"#/h/{container_view.split('/')[2]}"
+    views = {
+        "page": "",
+        "container": container_view,
+        "machine": host_view,
+        "alerts": "#/alerts",
+        "cluster": "#/cluster",
+    }
+    if has_history:
+        views |= {"month": f"{host_view}?last=43200", "metrics": "#/metrics"}
+    for name, view in views.items():
+        has_charts = view.startswith(("#/c/", "#/h/"))
+        desktop = {"viewport": TALL if has_charts else DESKTOP}
+        phone = {"viewport": PHONE, "device_scale_factor": 2, "is_mobile": True}
+        for variant, theme, device in (
+            ("light", "light", desktop),
+            ("dark", "dark", desktop),
+            ("narrow", "light", phone),
+        ):
+            with context.browser.new_context(
+                storage_state=context.storage_state(), color_scheme=theme, **device
+            ) as own:
+                page = open_page(own, url + view)
+                expect_connection(page, "live")
+                expect(page.locator(".plot path.line" if has_charts else "main .card:visible").first).to_be_attached()
+                # Rates need two samples.
+                page.wait_for_timeout(3000)
+                page.screenshot(path=Path(directory) / f"{name}-{variant}.png")
