@@ -1,19 +1,45 @@
-"""Fixtures of the end-to-end tests. They need Docker and the debug programs: `.ci/run readme` prepares both."""
+"""Options and fixtures of the end-to-end tests, which run the built programs as real processes."""
 
-import ipaddress
-import json
+import contextlib
 import os
-import re
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from support import HAS_JOBS_PROGRAM, JOBS_PROGRAM, PROGRAMS, ROOT, Receiver, Shell, run
 
-# Holds the programs at the paths where the first stages of the Dockerfiles leave them.
-PROGRAMS_IMAGE = "aklight-e2e-programs"
+from support import ROOT, Cluster, Processes
+
+pytest_plugins = ["support.docker"]
+
+# The process groups of all fixtures that are in use. The report of a failure shows their logs.
+_active_processes = []
+
+
+def pytest_addoption(parser):
+    target = os.environ.get("CARGO_TARGET_DIR")
+    option = parser.getgroup("aklight").addoption
+    option(
+        "--programs",
+        type=Path,
+        default=ROOT / (target or "target") / "debug",
+        metavar="DIR",
+        help="the directory of aklight and the other programs (default: target/debug)",
+    )
+    option(
+        "--jobs-program",
+        type=Path,
+        default=ROOT / (target or "crates/jobs/target") / "debug/aklight-jobs",
+        metavar="FILE",
+        help="aklight-jobs (default: crates/jobs/target/debug/aklight-jobs)",
+    )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        report.sections += [(f"logs in {group.directory}", group.log_tails()) for group in _active_processes]
+    return report
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -25,76 +51,59 @@ def environment():
 
 
 @pytest.fixture(scope="session")
-def compose():
-    """The Compose command of this machine."""
-    has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True).returncode == 0
-    return "docker compose" if has_plugin else "docker-compose"
+def programs(pytestconfig):
+    """The directory of the programs under test."""
+    directory = pytestconfig.getoption("programs").resolve()
+    assert (directory / "aklight").exists(), f"{directory} has no aklight: build it, or pass --programs"
+    return directory
 
 
 @pytest.fixture(scope="session")
-def host_address():
-    """An address of this machine that containers can reach, and other machines cannot."""
-    config = json.loads(run("docker", "network", "inspect", "bridge"))[0]["IPAM"]["Config"][0]
-    # After its first start, Docker 20.10 does not report the gateway, which is then the first address.
-    return config.get("Gateway") or str(ipaddress.ip_network(config["Subnet"])[1])
+def aklight(programs):
+    """The path of `aklight`."""
+    return programs / "aklight"
 
 
 @pytest.fixture(scope="session")
-def receiver(host_address):
-    with Receiver(host_address) as server:
-        yield server
-        server.shutdown()
+def jobs_program(pytestconfig):
+    """The path of `aklight-jobs`."""
+    program = pytestconfig.getoption("jobs_program").resolve()
+    assert program.exists(), f"{program} does not exist: build it, or pass --jobs-program"
+    return program
 
 
-@pytest.fixture(scope="session")
-def programs_image(tmp_path_factory):
-    """Replaces the optimized builds of the two Dockerfiles, which take 70 CPU minutes, by the debug programs."""
-    context = tmp_path_factory.mktemp("programs")
-    for directory, programs in (("target/release", PROGRAMS), ("bin", [JOBS_PROGRAM] if HAS_JOBS_PROGRAM else [])):
-        (context / "src" / directory).mkdir(parents=True)
-        for program in programs:
-            run("strip", "-o", context / "src" / directory / program.name, program)
-    (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
-    run("docker", "build", "-t", PROGRAMS_IMAGE, context)
-    shutil.rmtree(context)
-    yield PROGRAMS_IMAGE
-    # The images are removed only now, because each installation reuses the layers of the one before.
-    images = run("docker", "images", "--format={{.Repository}}", "aklight-e2e*").split()
-    run("docker", "rmi", "aklight", "aklight-jobs", "deploy-jobs-keys", "deploy_jobs-keys", *images, check=False)
+@contextlib.contextmanager
+def _process_group(directory):
+    with Processes(directory) as group:
+        _active_processes.append(group)
+        yield group
+        _active_processes.remove(group)
 
 
-@pytest.fixture(scope="session")
-def new_checkout(tmp_path_factory, programs_image):
-    """Returns a function that copies the deployment files into a new directory, and opens a shell there."""
-    shells = []
-
-    def create():
-        directory = tmp_path_factory.mktemp("checkout") / "aklight-e2e"
-        for name in ("config", "deploy", "docker", "examples"):
-            shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns(".env"))
-        for name in (".dockerignore", "LICENSE", "README.md", "docker-compose.yml"):
-            shutil.copy(ROOT / name, directory)
-        (directory / "jobs").mkdir()
-        for name in ("Dockerfile", "crates/jobs/Dockerfile"):
-            first_stage = r"(?ms)^FROM \S+ AS build$.*?(?=^FROM )"
-            text = re.sub(first_stage, f"FROM {programs_image} AS build\n", (ROOT / name).read_text())
-            (directory / name).write_text(text)
-        shells.append(Shell(directory, tmp_path_factory.mktemp("shell")))
-        return shells[-1]
-
-    yield create
-    for shell in shells:
-        shell.close()
+@pytest.fixture
+def processes(tmp_path):
+    """Starts background processes that log to `tmp_path`, and kills them after the test."""
+    with _process_group(tmp_path) as group:
+        yield group
 
 
-@pytest.fixture(scope="class")
-def server(new_checkout, compose):
-    """A shell in a checkout for deploy/single.yml. Removes the installation and its data at the end."""
-    existing = {"aklight-data", "aklight-spool"} & set(run("docker", "volume", "ls", "-q").split())
-    assert not existing, f"this test would delete the volumes {existing} of the AKLight that is installed here"
-    shell = new_checkout()
-    yield shell
-    (shell.directory / "deploy/.env").touch()
-    print(run("docker", "logs", "--tail=60", "aklight", check=False))
-    down = ["-f", "deploy/single.yml", "--profile", "jobs", "down", "--volumes"]
-    run(*compose.split(), *down, cwd=shell.directory, check=False)
+@pytest.fixture(scope="module")
+def module_processes(tmp_path_factory, request):
+    """Like `processes`, for those that the tests of a module share."""
+    with _process_group(tmp_path_factory.mktemp(request.path.stem)) as group:
+        yield group
+
+
+@pytest.fixture
+def start_cluster(processes, aklight):
+    """Starts the test's `Cluster`, as in `start_cluster(3, "--partitions=4", auth=True)`, and waits until it is ready.
+
+    A cluster for a whole module is `Cluster(module_processes, aklight, ...).start()`.
+    """
+    return lambda *arguments, **options: Cluster(processes, aklight, *arguments, **options).start()
+
+
+@pytest.fixture
+def broker(start_cluster):
+    """A single `Broker` without authentication."""
+    return start_cluster()[1]

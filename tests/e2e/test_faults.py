@@ -12,6 +12,7 @@ import subprocess
 import time
 
 import pytest
+
 from support import run, wait_for
 
 # The longest time from a fault to its notification, as docs/alerts.md promises.

@@ -16,7 +16,8 @@ import urllib.request
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from support import HAS_JOBS_PROGRAM, ROOT, run, wait_for
+
+from support import ROOT, run, wait_for
 
 METRICS = ("cpu", "memory", "disk", "network")
 HOST_TOPICS = {f"metrics/docker/producer{n}/{metric}" for n in (1, 2) for metric in METRICS}
@@ -314,9 +315,9 @@ class TestDailyUse:
         assert temperature == "21.5"
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
 
-    def test_sql_and_jobs_work_with_the_profile(self, readme, server):
+    def test_sql_and_jobs_work_with_the_profile(self, readme, server, pytestconfig):
         start, sql, job = (readme.next(marker) for marker in ("COMPOSE_PROFILES=jobs", "aklight sql", "job run"))
-        if not HAS_JOBS_PROGRAM:
+        if not pytestconfig.getoption("jobs_program").exists():
             pytest.skip("aklight-jobs is not built: run `.ci/run jobs readme`")
         server.run(start, timeout=900)
         wait_for(lambda: "\naklight," in server.run(sql))

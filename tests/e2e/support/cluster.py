@@ -1,0 +1,132 @@
+"""Brokers as real processes on loopback."""
+
+import base64
+import hmac
+import os
+import re
+
+from support.network import Connection, free_port, http
+from support.processes import run
+from support.wait import wait_for
+
+
+def new_secret(path):
+    """Writes a cluster secret, and returns the key `root` as crates/auth/src/secret.rs derives it."""
+    secret = os.urandom(32)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        file.write(base64.b64encode(secret) + b"\n")
+    key = b"aklight cluster secret 1"
+    # The two steps of HKDF, and then the key's generation and id.
+    for message in (secret, b"keys\x01", bytes(8) + b"root"):
+        key = hmac.digest(key, message, "sha256")
+    return "root." + base64.urlsafe_b64encode(key[:30]).decode()
+
+
+class Broker:
+    """A member of a `Cluster`. Its ports and its data directory stay the same across restarts."""
+
+    def __init__(self, cluster, node_id):
+        self.cluster, self.id, self.process = cluster, node_id, None
+        self.port, self.http_port, self.peer_port, self.kafka_port, self.mqtt_port = (free_port() for _ in range(5))
+        self.address, self.url = f"127.0.0.1:{self.port}", f"http://127.0.0.1:{self.http_port}"
+        self.data_dir = cluster.directory / f"broker{node_id}"
+
+    def start(self, *flags, command=None, **options):
+        """Starts the process without waiting. `command` replaces `aklight broker`; `options` are those of `Process`."""
+        cluster = self.cluster
+        flags = [f"--node-id={self.id}", f"--data-dir={self.data_dir}", *cluster.flags, *flags]
+        flags += [f"--listen={self.address}", f"--listen-http=127.0.0.1:{self.http_port}"]
+        if len(cluster.brokers) > 1:
+            peers = ",".join(f"{broker.id}@127.0.0.1:{broker.peer_port}" for broker in cluster)
+            flags += [f"--listen-peer=127.0.0.1:{self.peer_port}", f"--peers={peers}"]
+        # These are the spellings that the previous release, which the upgrade test starts, also accepts.
+        if cluster.key:
+            flags += ["--closed", f"--cluster-secret-file={cluster.secret_file}"]
+        if cluster.has_kafka:
+            flags.append(f"--kafka-listen=127.0.0.1:{self.kafka_port}")
+        if cluster.has_mqtt:
+            flags.append(f"--mqtt-listen=127.0.0.1:{self.mqtt_port}")
+        command = command or [cluster.program, "broker"]
+        self.process = cluster.processes.start(f"broker{self.id}", *command, *flags, **options)
+
+    def stop(self):
+        """Sends SIGTERM, and returns the exit status."""
+        return self.process.stop()
+
+    def kill(self):
+        self.process.kill()
+
+    def connect(self):
+        """Opens a line-protocol connection, as `root` if the cluster requires authentication."""
+        return Connection(self.port, self.cluster.key)
+
+    def request(self, line):
+        """Sends one line on a new connection, and returns the first line of the response."""
+        with self.connect() as connection:
+            return connection.request(line)
+
+    def listing(self, line):
+        """Sends one line on a new connection, and returns all lines of the response."""
+        with self.connect() as connection:
+            return connection.listing(line)
+
+    def http(self, path, body=None, **options):
+        """Sends an HTTP request, as `root` if the cluster requires authentication."""
+        return http(self.url + path, body, **{"key": self.cluster.key} | options)
+
+    def leader(self, partition=0):
+        """Returns the id of the partition's leader as this broker knows it, or None."""
+        match = re.search(rf"^PARTITION\|{partition}\|(\d+)", "\n".join(self.listing("CLUSTER")), re.M)
+        return match and int(match[1])
+
+
+class Cluster:
+    """`size` brokers of `program` (an `aklight`) with `flags`. `cluster[1]` is the first; iteration yields all.
+
+    `processes` owns them, and its directory holds their data. With `auth`, clients need a key, and `key` is `root`'s.
+    """
+
+    def __init__(self, processes, program, size=1, *flags, auth=False, kafka=False, mqtt=False):
+        self.processes, self.directory, self.program, self.flags = processes, processes.directory, program, flags
+        self.has_kafka, self.has_mqtt = kafka, mqtt
+        self.secret_file = self.directory / "cluster.secret"
+        self.key = new_secret(self.secret_file) if auth else None
+        self.brokers = {node_id: Broker(self, node_id) for node_id in range(1, size + 1)}
+        self.addresses = ",".join(broker.address for broker in self)
+        self.kafka_addresses = ",".join(f"127.0.0.1:{broker.kafka_port}" for broker in self)
+
+    def __getitem__(self, node_id):
+        return self.brokers[node_id]
+
+    def __iter__(self):
+        return iter(self.brokers.values())
+
+    def start(self, *flags, **options):
+        """Starts all brokers as `Broker.start` does, waits until they are ready, and returns the cluster."""
+        for broker in self:
+            broker.start(*flags, **options)
+        self.wait_until_ready()
+        return self
+
+    def wait_until_ready(self):
+        """Waits until each broker sees all brokers alive, and all name the same leader of partition 0."""
+
+        def is_ready():
+            for broker in self:
+                if broker.process.poll() is not None:
+                    raise RuntimeError(f"broker {broker.id} has exited: {broker.process.output()[-2000:]}")
+                lines = broker.listing("CLUSTER")
+                assert sum("|alive" in line for line in lines) == len(self.brokers), lines
+            leaders = {broker.leader() for broker in self}
+            return len(leaders) == 1 and None not in leaders
+
+        wait_for(is_ready, what="the brokers agree on a leader")
+
+    def admin(self, *arguments, **options):
+        """Runs an `aklight` command that logs in with the cluster secret, such as `keys` or `users`."""
+        login = [f"--cluster-secret-file={self.secret_file}", f"--http=127.0.0.1:{self[1].http_port}"]
+        return run(self.program, *arguments, *login, **options)
+
+    def add_key(self, name, *flags):
+        """Creates a key with the flags of `aklight keys add`, and returns it."""
+        return re.search(rf"{name}\.[\w-]{{20,}}", self.admin("keys", "add", name, *flags))[0]
