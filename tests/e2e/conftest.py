@@ -1,13 +1,16 @@
 """Options and fixtures of the end-to-end tests, which run the built programs as real processes."""
 
 import contextlib
+import math
 import os
+import resource
 import sys
 from pathlib import Path
 
 import pytest
 
 from support import ROOT, Cluster, Processes
+from support.mqtt_client import MqttClient
 
 pytest_plugins = ["support.docker"]
 
@@ -32,6 +35,28 @@ def pytest_addoption(parser):
         metavar="FILE",
         help="aklight-jobs (default: crates/jobs/target/debug/aklight-jobs)",
     )
+    option("--scale", type=float, default=1, help="multiplies the sizes and durations of the tests marked `full`")
+    option("--seed", type=int, help="the seed of generated requests (default: 1 for OpenAPI, random for attacks)")
+    option("--attack-port", choices=["line", "http", "peer", "kafka", "mqtt"], help="attack only this port")
+    option("--record-promql", action="store_true", help="write Prometheus's results to crates/promql/tests/answers.txt")
+    option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
+    for name, metavar, text in [
+        ("--previous-program", "FILE", "aklight of the previous release (default: built from the history)"),
+        ("--oldest-program", "FILE", "aklight-broker of the oldest release (default: built from the history)"),
+        ("--librdkafka", "DIR", "run the tests of confluentinc/librdkafka, after `make libs && make -C tests build`"),
+        ("--paho", "DIR", "run the tests of a checkout of eclipse/paho.mqtt.testing"),
+        ("--mqtt-conformance", "FILE", "run the program mqtt5-conformance of LabOverWire/mqtt-lib"),
+    ]:
+        option(name, type=Path, metavar=metavar, help=text)
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselects the tests whose input is supplied by an option that was not given."""
+    deselected = [
+        item for item in items if not all(config.getoption(mark.args[0]) for mark in item.iter_markers("needs_option"))
+    ]
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = [item for item in items if item not in deselected]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -72,6 +97,21 @@ def jobs_program(pytestconfig):
     return program
 
 
+@pytest.fixture
+def scaled(request):
+    """Returns a function that applies `--scale` to a count or a duration, if the test is marked `full`."""
+    scale = request.config.getoption("scale") if request.node.get_closest_marker("full") else 1
+    return lambda size: math.ceil(size * scale)
+
+
+@pytest.fixture(scope="session")
+def open_files_limit():
+    """Raises the limit on open files to its maximum, for this process and those that it starts, and returns it."""
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    return limit
+
+
 @contextlib.contextmanager
 def _process_group(directory):
     with Processes(directory) as group:
@@ -107,3 +147,10 @@ def start_cluster(processes, aklight):
 def broker(start_cluster):
     """A single `Broker` without authentication."""
     return start_cluster()[1]
+
+
+@pytest.fixture
+def mqtt_client(processes):
+    """Returns a function that creates an `MqttClient`. The clients are closed before the brokers are killed."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *arguments, **options: stack.enter_context(contextlib.closing(MqttClient(*arguments, **options)))

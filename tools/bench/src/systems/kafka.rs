@@ -1,7 +1,7 @@
 //! A client for Kafka's protocol (<https://kafka.apache.org/protocol>), for partition 0 of each topic.
 //!
 //! Records go to a thousand topics round-robin, and a Kafka batch holds records of only one topic. So each record is
-//! sent in a request of its own, which is the worst case for this protocol. `.ci/doors --full` measures a real client
+//! sent in a request of its own, which is the worst case for this protocol. `test_kafka.py` measures a real client
 //! with large batches.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-// Writes with sarama and each compression, and reads the records back, alone and in a group. See doors_kafka.py.
+// Writes with sarama and each compression, and reads the records back, with and without a group. See test_kafka.py.
 package main
 
 import (
@@ -49,11 +49,11 @@ func main() {
 		}
 		must(0, must(sarama.NewSyncProducer(brokers, config)).SendMessages(records))
 
-		alone := must(must(sarama.NewConsumer(brokers, config)).ConsumePartition(topic, 0, sarama.OffsetOldest))
+		standalone := must(must(sarama.NewConsumer(brokers, config)).ConsumePartition(topic, 0, sarama.OffsetOldest))
 		group, received := must(sarama.NewConsumerGroup(brokers, topic, config)), make(member, count)
 		go group.Consume(context.Background(), []string{topic}, received)
 		for n := 0; n < count; n++ {
-			if string((<-alone.Messages()).Value) != value(n) || <-received != value(n) {
+			if string((<-standalone.Messages()).Value) != value(n) || <-received != value(n) {
 				panic(fmt.Sprint("another value for ", topic, " at ", n))
 			}
 		}

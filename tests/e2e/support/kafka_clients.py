@@ -1,0 +1,47 @@
+"""Kafka clients of a `Cluster`: confluent-kafka and kcat."""
+
+import confluent_kafka
+
+from support import TIMEOUT, run, wait_for
+
+
+def producer(cluster, settings=None):
+    return confluent_kafka.Producer({"bootstrap.servers": cluster.kafka_addresses, "log_level": 0} | (settings or {}))
+
+
+def consumer(cluster, group, settings=None):
+    """Returns a consumer that starts at the earliest offset, and notices a rebalance quickly."""
+    defaults = {
+        "bootstrap.servers": cluster.kafka_addresses,
+        "group.id": group,
+        "auto.offset.reset": "earliest",
+        "heartbeat.interval.ms": 300,
+        "fetch.wait.max.ms": 100,
+        "log_level": 0,
+    }
+    return confluent_kafka.Consumer(defaults | (settings or {}))
+
+
+def produce(cluster, topic, values, settings=None):
+    """Writes the values to the partitions 0 and 1 alternately, and waits for the acknowledgements."""
+    writer, errors = producer(cluster, settings), []
+    for n, value in enumerate(values):
+        writer.produce(topic, value, partition=n % 2, on_delivery=lambda error, _: errors.append(error))
+    assert writer.flush(TIMEOUT) == 0 and not any(errors), set(map(str, errors))
+
+
+def consume(reader, count):
+    """Waits for the next `count` records, and returns them."""
+    records = []
+
+    def has_all():
+        records.extend(reader.consume(min(count - len(records), 10000), 0.1))
+        return len(records) >= count
+
+    wait_for(has_all, what=lambda: f"{count} records, of which {len(records)} arrived", interval=0.01)
+    assert not [record.error() for record in records if record.error()]
+    return records
+
+
+def kcat(cluster, *flags, input="", **options):
+    return run("kcat", "-b", cluster.kafka_addresses, *flags, input=input, timeout=TIMEOUT, **options)

@@ -1,0 +1,415 @@
+"""Tests the Kafka protocol with other projects' clients, against real brokers, some of which are killed.
+
+The tests marked `full` use the sizes that docs/performance.md reports. `pytest -s` shows their measurements.
+"""
+
+import asyncio
+import os
+import re
+import socket
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import aiokafka
+import confluent_kafka as confluent
+import kafka
+import pytest
+from confluent_kafka import admin
+
+from support import ROOT, TIMEOUT, free_port, run, wait_for
+from support.kafka_clients import consume, consumer, kcat, produce, producer
+
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+# Clients send a batch uncompressed if compression does not make it smaller.
+VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
+
+
+@pytest.fixture
+def single(start_cluster):
+    """A cluster of one broker."""
+    return start_cluster(kafka=True, mqtt=True)
+
+
+@pytest.fixture
+def cluster(start_cluster):
+    """A cluster of three brokers."""
+    return start_cluster(3, kafka=True, mqtt=True)
+
+
+def test_kcat_writes_and_reads_with_each_compression(single):
+    for codec in CODECS:
+        flags = [
+            "-b",
+            single.kafka_addresses,
+            "-P",
+            "-t",
+            f"k.{codec}",
+            "-X",
+            f"compression.codec={codec}",
+            "-d",
+            "msg",
+        ]
+        debug = subprocess.run(["kcat", *flags], input="\n".join(VALUES), capture_output=True, text=True, check=True)
+        assert codec == "none" or f"{codec})" in debug.stderr
+        assert sorted(kcat(single, "-C", "-t", f"k.{codec}", "-e", "-X", "fetch.wait.max.ms=50").splitlines()) == VALUES
+    in_group = ["-G", "g", "-X", "auto.offset.reset=earliest", "-e", "k._any_"]
+    assert len(kcat(single, *in_group).splitlines()) == len(CODECS) * len(VALUES)
+    assert kcat(single, *in_group) == ""
+    assert 'topic "k.zstd" with 2 partitions' in kcat(single, "-L")
+
+
+def test_the_protocols_share_their_records(single):
+    assert single[1].request("PRODUCE|metrics/docker/my.app/cpu||1").startswith("ACK")
+    run("mosquitto_pub", "-p", single[1].mqtt_port, "-q", 1, "-t", "metrics/docker/web/cpu", "-m", "2")
+    kcat(single, "-P", "-t", "metrics.docker.db.cpu", "-K:", input="key:3")
+    for name in ("metrics.docker._any_.cpu", "metrics/docker/+/cpu", "metrics._all_"):
+        assert sorted(kcat(single, "-C", "-t", name, "-e", "-f", "%s %k %h\n").splitlines()) == [
+            "1  aklight.topic=metrics/docker/my.app/cpu",
+            "2  aklight.topic=metrics/docker/web/cpu",
+            "3 key aklight.topic=metrics/docker/db/cpu",
+        ]
+    assert kcat(single, "-C", "-t", "metrics.docker.my_x2e_app.cpu", "-e") == "1\n"
+    assert single[1].listing("LAST|metrics/docker/db/cpu")[0].endswith("|key|3")
+
+
+def test_confluent_kafka_writes_and_reads_with_each_compression(cluster):
+    for codec in CODECS:
+        produce(cluster, f"c.{codec}", VALUES, {"compression.type": codec, "enable.idempotence": True})
+        reader = consumer(cluster, codec)
+        reader.assign([confluent.TopicPartition(f"c.{codec}", 1, confluent.OFFSET_BEGINNING)])
+        assert [record.value().decode() for record in consume(reader, 250)] == VALUES[1::2]
+        reader.close()
+    sent = [
+        (None, None, None),
+        (b"", b"", [("a", b"1"), ("a", b""), ("b", None)]),
+        (b"\0\xff", b"\n|" * 400_000, None),
+    ]
+    writer, reader = producer(cluster), consumer(cluster, "odd")
+    for key, value, headers in sent:
+        writer.produce("odd", value, key, partition=0, headers=headers)
+    writer.flush(TIMEOUT)
+    reader.subscribe(["^od+"])
+    records = consume(reader, 3)
+    assert [(record.key(), record.value(), record.headers()) for record in records] == sent
+    kind, time_ms = records[0].timestamp()
+    assert kind == confluent.TIMESTAMP_LOG_APPEND_TIME and abs(time_ms / 1000 - time.time()) < 60
+    assert reader.offsets_for_times([confluent.TopicPartition("odd", 0, time_ms)])[0].offset == records[0].offset()
+    reader.close()
+
+
+def test_a_group_shares_partitions_and_its_offsets_can_be_reset(cluster):
+    for strategy in ("range", "cooperative-sticky"):
+        members = [consumer(cluster, strategy, {"partition.assignment.strategy": strategy}) for _ in range(2)]
+        for member in members:
+            member.subscribe([strategy])
+        wait_for(
+            lambda: all([not member.poll(0.05) and len(member.assignment()) == 1 for member in members]),
+            what="each member has a partition",
+            interval=0.01,
+        )
+        produce(cluster, strategy, VALUES)
+        assert sorted(record.value().decode() for member in members for record in consume(member, 250)) == VALUES
+        members.pop().close()
+        produce(cluster, strategy, ["x", "y"])
+        assert sorted(record.value() for record in consume(members[0], 2)) == [b"x", b"y"]
+        members[0].close()
+    client = admin.AdminClient({"bootstrap.servers": cluster.kafka_addresses})
+    groups = client.list_consumer_groups().result().valid
+    assert sorted(group.group_id for group in groups) == ["cooperative-sticky", "range"]
+    assert client.describe_consumer_groups(["range"])["range"].result().state == confluent.ConsumerGroupState.EMPTY
+    reset = confluent.ConsumerGroupTopicPartitions("range", [confluent.TopicPartition("range", 0, 0)])
+    client.alter_consumer_group_offsets([reset])["range"].result()
+    reader = consumer(cluster, "range")
+    reader.subscribe(["range"])
+    assert [record.value().decode() for record in consume(reader, 251)] == [*VALUES[::2], "x"]
+    description = client.describe_consumer_groups(["range"])["range"].result()
+    assert len(description.members[0].assignment.topic_partitions) == 2
+    assert client.delete_consumer_groups(["range"])["range"].exception().args[0].name() == "NON_EMPTY_GROUP"
+    reader.close()
+    client.delete_consumer_groups(["range"])["range"].result()
+    offsets = client.list_consumer_group_offsets([confluent.ConsumerGroupTopicPartitions("range")])
+    assert offsets["range"].result().topic_partitions == []
+
+
+def test_an_admin_client_manages_topics(single):
+    client = admin.AdminClient({"bootstrap.servers": single.kafka_addresses})
+    client.create_topics([admin.NewTopic("new.one", 7, 1)])["new.one"].result()
+    error = client.create_topics([admin.NewTopic("new.one", 1)])["new.one"].exception()
+    assert error.args[0].name() == "TOPIC_ALREADY_EXISTS"
+    assert len(client.list_topics().topics["new.one"].partitions) == 2
+    (settings,) = client.describe_configs([admin.ConfigResource("topic", "new.one")]).values()
+    assert settings.result()["message.timestamp.type"].value == "LogAppendTime"
+    produce(single, "new.one", ["old"])
+    client.delete_topics(["new.one"])["new.one"].result()
+    assert "new.one" not in client.list_topics().topics
+    assert kcat(single, "-C", "-t", "new.one", "-e") == ""
+
+
+def test_transactions_are_refused_at_once(single):
+    with pytest.raises(confluent.KafkaException, match="no transactions") as raised:
+        producer(single, {"transactional.id": "t"}).init_transactions(30)
+    assert raised.value.args[0].fatal()
+
+
+def test_kafka_python_writes_and_reads_with_each_compression(cluster):
+    servers = {"bootstrap_servers": cluster.kafka_addresses}
+    for codec in CODECS:
+        writer = kafka.KafkaProducer(**servers, compression_type=None if codec == "none" else codec)
+        for future in [writer.send(f"p.{codec}", value.encode()) for value in VALUES]:
+            future.get(30)
+        writer.close()
+    for group in (None, "g"):
+        settings = {"group_id": group, "auto_offset_reset": "earliest", "consumer_timeout_ms": 30000}
+        reader = kafka.KafkaConsumer(*(f"p.{codec}" for codec in CODECS), **servers, **settings)
+        assert sorted(next(reader).value.decode() for _ in range(len(VALUES) * 5)) == sorted(VALUES * 5)
+        ends = reader.end_offsets(list(reader.assignment()))
+        assert all(reader.position(partition) == end for partition, end in ends.items())
+        reader.close()
+    client = kafka.KafkaAdminClient(**servers)
+    assert "p.lz4" in client.list_topics()
+    client.close()
+
+
+def test_aiokafka_writes_and_reads_with_each_compression(cluster):
+    servers = {"bootstrap_servers": cluster.kafka_addresses}
+
+    async def session():
+        for codec in CODECS:
+            settings = {"compression_type": None if codec == "none" else codec, "enable_idempotence": True}
+            async with aiokafka.AIOKafkaProducer(**servers, **settings) as writer:
+                await asyncio.gather(*[await writer.send(f"a.{codec}", value.encode()) for value in VALUES])
+        for group in (None, "g"):
+            settings = {"group_id": group, "auto_offset_reset": "earliest"}
+            async with aiokafka.AIOKafkaConsumer("a._all_", **servers, **settings) as reader:
+                values = [(await reader.getone()).value.decode() for _ in range(len(VALUES) * 5)]
+                assert sorted(values) == sorted(VALUES * 5)
+
+    asyncio.run(asyncio.wait_for(session(), TIMEOUT))
+
+
+@pytest.mark.full
+def test_sarama_writes_and_reads_with_each_compression(cluster):
+    """Needs Debian's golang-go and golang-github-shopify-sarama-dev."""
+    environment = os.environ | {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
+    output = run("go", "run", ROOT / "tests/e2e/support/sarama_client.go", cluster.kafka_addresses, env=environment)
+    assert output.split() == list(CODECS)
+
+
+def test_an_idle_topic_ends_after_its_own_last_record(single):
+    produce(single, "busy", ["x"] * 3000)
+    produce(single, "idle", ["1", "2"])
+    produce(single, "busy", ["x"] * 3000)
+    started = time.monotonic()
+    assert sorted(kcat(single, "-C", "-t", "idle", "-e").split()) == ["1", "2"]
+    print(f"kcat -e ended after {time.monotonic() - started:.2f} s")
+    reader = consumer(single, "g")
+    reader.subscribe(["idle"])
+    consume(reader, 2)
+    positions = reader.position(reader.assignment())
+    assert [reader.get_watermark_offsets(position)[1] - position.offset for position in positions] == [0, 0]
+    reader.close()
+
+
+def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
+    single, ca_file = start_cluster(auth=True, kafka=True, mqtt=True), tmp_path / "ca.pem"
+    ca_file.write_text(run(aklight, "secret", "ca", "--cluster-secret-file", single.secret_file))
+    permissions = ("write shop/#", "read shop/public/#", "consumer shop-readers")
+    key = single.add_key("shop", *(f"--right={permission}" for permission in permissions))
+
+    def kcat_as(user, password, *flags, **options):
+        settings = ["security.protocol=SASL_SSL", f"ssl.ca.location={ca_file}", "sasl.mechanism=PLAIN"]
+        settings += [f"sasl.username={user}", f"sasl.password={password}"]
+        return kcat(single, *(f"-X{setting}" for setting in settings), *flags, **options)
+
+    for topic in ("shop.public.a", "shop.private"):
+        kcat_as("anybody", key, "-P", "-t", topic, input=topic)
+    in_group = ["-X", "auto.offset.reset=earliest", "-e", "-G"]
+    assert kcat_as("shop", key.split(".")[1], *in_group, "shop-readers", "_all_") == "shop.public.a\n"
+    assert "shop.private" not in kcat_as("shop", key, "-L")
+    assert "Topic authorization failed" in kcat_as("shop", key, "-P", "-t", "other", input="x", fails=True)
+    assert "Topic authorization failed" in kcat_as("shop", key, "-C", "-t", "shop.private", "-e", fails=True)
+    assert "Group authorization failed" in kcat_as("shop", key, *in_group, "others", "shop.public.a", fails=True)
+    assert "the key is wrong" in kcat_as("shop", "shop.wrong", "-L", "-m", 1, fails=True)
+    kcat(single, "-L", "-m", 1, fails=True)
+    mqtt = [
+        "-h",
+        "localhost",
+        "-p",
+        single[1].mqtt_port,
+        "--cafile",
+        ca_file,
+        "-u",
+        "shop",
+        "-P",
+        key,
+        "-V",
+        5,
+        "-q",
+        1,
+    ]
+    run("mosquitto_pub", *mqtt, "-t", "shop/public/b", "-m", "retained", "-r")
+    assert run("mosquitto_sub", *mqtt, "-t", "#", "-C", 1, timeout=TIMEOUT) == "retained\n"
+
+
+@pytest.mark.parametrize("kills", [3, pytest.param(30, marks=pytest.mark.full)])
+def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills):
+    writer = producer(cluster, {"enable.idempotence": True, "linger.ms": 1, "reconnect.backoff.max.ms": 200})
+    sent, errors, stop = 0, [], threading.Event()
+
+    def write():
+        nonlocal sent
+        while not stop.wait(0.004):
+            # The limit keeps brokers on a busy host from falling further and further behind.
+            if len(writer) < 2000:
+                for n in range(sent, sent + 20):
+                    writer.produce("kills", str(n), partition=n % 2, on_delivery=lambda e, _: e and errors.append(e))
+                sent += 20
+            writer.poll(0)
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        for n in range(scaled(kills)):
+            backlog_end = sent
+            wait_for(lambda: sent - len(writer) > backlog_end, what="the producer has caught up")
+            leader = cluster[cluster[1].leader(n % 2) or 1]
+            leader.kill()
+            before = sent
+            wait_for(lambda: sent - len(writer) > before + 1000, what="records are stored again")
+            leader.start()
+            cluster.wait_until_ready()
+    finally:
+        stop.set()
+        thread.join()
+    assert writer.flush(TIMEOUT) == 0 and not errors, errors[:3]
+    for partition in (0, 1):
+        stored = kcat(cluster, "-C", "-t", "kills", "-p", partition, "-e").split()
+        assert stored == [str(n) for n in range(partition, sent, 2)]
+    print(f"{scaled(kills)} kills, {sent} records, each once and in order")
+
+
+@pytest.mark.parametrize("kills", [1, pytest.param(5, marks=pytest.mark.full)])
+def test_a_group_continues_without_a_rebalance_when_its_coordinator_is_killed(cluster, scaled, kills):
+    assignments = []
+    # The timeouts are librdkafka's defaults.
+    settings = {"enable.auto.commit": False, "heartbeat.interval.ms": 3000, "fetch.wait.max.ms": 500}
+    reader = consumer(cluster, "g", settings)
+    reader.subscribe(["t"], on_assign=lambda _, partitions: assignments.append(partitions))
+    for _ in range(scaled(kills)):
+        produce(cluster, "t", ["1", "2"])
+        consume(reader, 2)
+        reader.commit(asynchronous=False)
+        coordinator = cluster[cluster[1].http("/cluster").json()["groups"][0]["leader"]]
+        coordinator.kill()
+        killed, survivor = time.monotonic(), cluster[coordinator.id % 3 + 1]
+        for key in ("a", "b"):
+            wait_for(lambda: survivor.request(f"PRODUCE|t|{key}|x").startswith("ACK"), interval=0.01)
+        consume(reader, 2)
+        read_seconds = time.monotonic() - killed
+        reader.commit(asynchronous=False)
+        print(f"read again after {read_seconds:.1f} s, committed after {time.monotonic() - killed:.1f} s")
+        coordinator.start()
+        cluster.wait_until_ready()
+    assert len(assignments) == 1
+    reader.close()
+
+
+@pytest.mark.full
+@pytest.mark.exclusive
+def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scaled):
+    count, value = scaled(2_000_000), b"x" * 100
+    for is_idempotent in (False, True):
+        settings = {"acks": "all", "queue.buffering.max.messages": count, "enable.idempotence": is_idempotent}
+        writer, topic, started = producer(cluster, settings), f"fast{is_idempotent:d}", time.monotonic()
+        for _ in range(count):
+            writer.produce(topic, value)
+        assert writer.flush(120) == 0
+        print(f"{count / (time.monotonic() - started):,.0f} records/s written, idempotence {is_idempotent}")
+    reads = []
+    for _ in range(5):
+        # By default, librdkafka pauses for a second whenever 100,000 records wait in its queue.
+        reader, read = consumer(cluster, "g", {"fetch.queue.backoff.ms": 10, "enable.auto.commit": False}), 0
+        reader.assign([confluent.TopicPartition("fast0", partition, 0) for partition in (0, 1)])
+        started, cpu_before = time.monotonic(), time.process_time()
+        while read < count:
+            assert time.monotonic() < started + 600, f"{read} of {count} records arrived"
+            # With 10,000 records a call, Python's garbage collector halves the rate.
+            read += len(reader.consume(min(500, count - read), 1))
+        reads.append((count / (time.monotonic() - started), (time.process_time() - cpu_before) / count * 1e6))
+        reader.close()
+    rate, client_us = sorted(reads)[2]
+    rates = " ".join(f"{rate:,.0f}" for rate, _ in reads)
+    print(f"{rate:,.0f} records/s read (median of {rates}); the client takes {client_us:.2f} µs a record")
+
+
+@pytest.mark.full
+def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tmp_path, scaled):
+    """Needs Debian's collectd-core and rsyslog-kafka."""
+    port, servers = free_port(), cluster.kafka_addresses
+    (tmp_path / "collectd.conf").write_text(f"""
+        BaseDir "{tmp_path}"\nPIDFile "{tmp_path}/collectd.pid"\nHostname "here"\nInterval 1
+        LoadPlugin uptime\nLoadPlugin write_kafka
+        <Plugin write_kafka>\nProperty "metadata.broker.list" "{servers}"
+        <Topic "collectd.here">\nFormat Graphite\n</Topic>\n</Plugin>\n""")
+    (tmp_path / "rsyslog.conf").write_text(f"""
+        module(load="imtcp") module(load="omkafka") input(type="imtcp" address="127.0.0.1" port="{port}")
+        template(name="text" type="string" string="%msg%")
+        action(type="omkafka" broker="{servers}" topic="syslog.here" template="text" partitions.auto="on")""")
+    writers = [
+        processes.start("collectd", "collectd", "-f", "-C", tmp_path / "collectd.conf"),
+        processes.start("rsyslog", "rsyslogd", "-n", "-f", tmp_path / "rsyslog.conf", "-i", tmp_path / "rsyslog.pid"),
+    ]
+    syslog = wait_for(lambda: socket.create_connection(("127.0.0.1", port)), what="rsyslog listens")
+    # One broker is down for 3 s of each 20 s, in which 200 lines are sent.
+    restarts = scaled(30)
+    lines = restarts * 200
+    for n in range(lines):
+        syslog.sendall(f"<14>Jan  1 00:00:00 here test: {n}\n".encode())
+        time.sleep(0.1)
+        if n % 200 == 100:
+            cluster[n // 200 % 3 + 1].stop()
+        elif n % 200 == 130:
+            cluster[n // 200 % 3 + 1].start()
+    for writer in writers:
+        writer.stop()
+    logged = [int(n) for n in kcat(cluster, "-C", "-t", "syslog.here", "-e").split()]
+    assert set(logged) == set(range(lines))
+    samples = kcat(cluster, "-C", "-t", "collectd.here", "-e").splitlines()
+    seconds = {int(line.split()[2]) for line in samples if line.strip()}
+    assert len(seconds) >= lines / 10 - 10
+    assert seconds == set(range(min(seconds), max(seconds) + 1))
+    print(f"{restarts} restarts; rsyslog: {lines} lines, {len(logged) - lines} twice; collectd: {len(seconds)} seconds")
+
+
+@pytest.mark.needs_option("librdkafka")
+def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
+    """Runs each test that needs a broker, or those in the variable TESTS. docs/kafka.md explains the failures.
+
+    The output of each test is kept in librdkafka's directory.
+    """
+    cluster, root = start_cluster(3, "--partitions=4", kafka=True), pytestconfig.getoption("librdkafka").resolve()
+    (root / "tests/test.conf").write_text(f"bootstrap.servers={cluster.kafka_addresses}\n")
+    listed = re.findall(r"^\s+_TEST\((0\d{3})_\w+,([^)]*)", (root / "tests/test.c").read_text(), re.M)
+    numbers = os.environ.get("TESTS", "").split() or sorted({n for n, flags in listed if "LOCAL" not in flags})
+
+    def outcome(number):
+        environment = dict(os.environ, TESTS=number, LD_LIBRARY_PATH=f"{root}/src:{root}/src-cpp")
+        log = root / f"tests/{number}.log"
+        with log.open("w") as file:
+            # The broker supports the requests of Kafka 2.3.
+            command = ["timeout", "300", "./test-runner", "-V", "2.3.0", "-L", "-Q"]
+            subprocess.run(command, cwd=root / "tests", env=environment, stdout=file, stderr=file)
+        # The exit status is useless, because the runner of 2.15 crashes after its last line.
+        output = log.read_text(errors="replace")
+        if "ALL TESTS PASSED" not in output:
+            return "failed"
+        return "passed" if re.search(rf"Test {number}_\w+ PASSED", output) else "skipped"
+
+    with ThreadPoolExecutor(8) as pool:
+        outcomes = dict(zip(numbers, pool.map(outcome, numbers)))
+    for kind in ("passed", "skipped", "failed"):
+        matching = [number for number in numbers if outcomes[number] == kind]
+        print(f"{len(matching)} {kind}:", *matching)
+    assert "passed" in outcomes.values()
