@@ -1,7 +1,7 @@
 //! Describes for OpenAPI the JSON that has no type of its own in this interface.
 //!
 //! Such JSON is written by hand for speed, or comes from a crate that does not know OpenAPI. All other schemas are
-//! derived from the types that handlers read and write. The comments in this file are shown to users. `.ci/openapi`
+//! derived from the types that handlers read and write. The comments in this file are shown to users. `test_openapi.py`
 //! compares these schemas with the responses of a broker.
 
 #![expect(dead_code, reason = "these types describe JSON, and no value of them is made")]

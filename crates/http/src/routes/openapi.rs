@@ -5,7 +5,7 @@
 //! credentials, the permission, and the common errors.
 //!
 //! The document is built for the first request, so a broker that never serves it spends no time or memory on it.
-//! `.ci/openapi` checks that a broker responds as documented.
+//! `tests/e2e/test_openapi.py` checks that a broker responds as documented.
 
 use std::sync::LazyLock;
 
