@@ -1,4 +1,4 @@
-//! Tests metrics with labels: OTLP in, and PromQL out. `.ci/metrics` adds real senders, and compares with Prometheus.
+//! Tests metrics with labels: OTLP in, and PromQL out. tests/e2e/test_metrics.py adds real senders.
 
 mod limits;
 mod repeats;

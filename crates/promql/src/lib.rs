@@ -11,7 +11,7 @@
 //! The evaluator computes each node of a query for all steps at once. So a selector is read once, and labels are
 //! matched once for a series and not once for each step.
 //!
-//! The reference is Prometheus 2.42, and `.ci/metrics` compares the results with it. The `@` modifier, native
+//! The reference is Prometheus 2.42, and `test_metrics.py` compares the results with it. The `@` modifier, native
 //! histograms, `holt_winters` and the trigonometric functions are not supported.
 //!
 //! Invariant: the memory and the stack that a query takes are limited, whatever its text is. The [`Querier`] limits the

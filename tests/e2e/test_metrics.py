@@ -1,0 +1,280 @@
+"""Tests the ingestion of metrics with real senders, and compares the results of PromQL with those of Prometheus.
+
+It needs Debian's packages prometheus and prometheus-node-exporter. `pytest -s` shows the measurements.
+"""
+
+import json
+import re
+import socket
+import statistics
+import sys
+import time
+from collections import Counter
+
+import pytest
+from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as otlp
+
+from support import ROOT, free_port, run, wait_for
+from support.prometheus import (
+    PROTOBUF,
+    Exporter,
+    api,
+    compare,
+    remote_write,
+    results,
+    scrape_config,
+    start_prometheus,
+    values,
+)
+
+RECORDED_RESULTS = ROOT / "crates/promql/tests/answers.txt"
+FIRST_SAMPLE_SECONDS = 1_700_000_000
+# It reports the number of each export, so that a lost or repeated one is visible.
+APPLICATION = """
+import itertools, time
+from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
+from opentelemetry.metrics import Observation
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation, View
+views = [View(instrument_name="size", aggregation=ExponentialBucketHistogramAggregation())]
+reader = PeriodicExportingMetricReader(OTLPMetricExporter(timeout=60), 500, 60_000)
+meter, exports = MeterProvider([reader], views=views).get_meter("shop"), itertools.count(1)
+meter.create_observable_counter("exports", [lambda _: [Observation(next(exports))]])
+wait, size = meter.create_histogram("order.wait", unit="ms"), meter.create_histogram("size", unit="By")
+for value in (20, 20, 20, 400):
+    wait.record(value, {"http.route": "/pay"})
+    size.record(value)
+time.sleep(3600)
+"""
+
+
+@pytest.fixture
+def application(broker, processes):
+    """An application that exports metrics to the broker with OpenTelemetry's SDK."""
+    settings = {"EXPORTER_OTLP_ENDPOINT": broker.url, "EXPORTER_OTLP_COMPRESSION": "gzip", "SERVICE_NAME": "shop"}
+    environment = {f"OTEL_{name}": value for name, value in settings.items()}
+    return processes.start("application", sys.executable, "-c", APPLICATION, env=environment)
+
+
+def start_node_exporter(processes):
+    """Returns the process and its port."""
+    port = free_port()
+    return processes.start("node", "prometheus-node-exporter", f"--web.listen-address=127.0.0.1:{port}"), port
+
+
+def format_result(prometheus, query):
+    """Returns a query and its result in the format of `RECORDED_RESULTS`."""
+    response = api(prometheus, "query", query=query, time=FIRST_SAMPLE_SECONDS + 300)
+    rows = [(sorted(series["metric"].items()), series["value"][1]) for series in results(response)]
+    if not query.startswith("sort"):
+        rows.sort(key=lambda row: row[0])
+    lines = [f"{','.join(map('='.join, labels))} {value}" for labels, value in rows]
+    if "errorType" in response:
+        lines = [response["errorType"]]
+    return f"query {query}\n" + "".join(f"  {line}\n" for line in lines)
+
+
+def test_queries_return_what_prometheus_returns(broker, processes, pytestconfig):
+    text, prometheus, series = RECORDED_RESULTS.read_text(), start_prometheus(processes), []
+    for labels, row in re.findall(r"^series (\S+) (.*)", text, re.M):
+        samples = [
+            ((FIRST_SAMPLE_SECONDS + 15 * n) * 1000, value) for n, value in enumerate(row.split()) if value != "_"
+        ]
+        series.append((dict(pair.split("=") for pair in labels.split(",")), samples))
+    for url in (prometheus, broker.url):
+        assert remote_write(url, series).status == 204
+    queries = re.findall(r"^query (.*)", text, re.M)
+    recording = text[: text.index("\nquery ") + 1] + "".join(format_result(prometheus, query) for query in queries)
+    if pytestconfig.getoption("record_promql"):
+        RECORDED_RESULTS.write_text(recording)
+    assert recording == RECORDED_RESULTS.read_text()
+    differences = {
+        query: compare(
+            prometheus, broker.url, query, FIRST_SAMPLE_SECONDS - 21, FIRST_SAMPLE_SECONDS + 650, 7
+        ).difference
+        for query in [*queries, "temperature[1m]", "odd[1m:20s]", "'text'"]
+    }
+    assert {query: difference for query, difference in differences.items() if difference} == {}
+    for path in ("series", "labels", "label/job/values"):
+        selector = {"match[]": '{__name__=~"build|odd"}'}
+        expected, actual = (api(url, path, "GET", **selector)["data"] for url in (prometheus, broker.url))
+        assert sorted(actual, key=str) == sorted(expected, key=str), path
+
+
+def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(broker, application, processes, aklight):
+    url, exporter, statsd_port = broker.url, Exporter(lambda n: f"scrapes_total {n}\n"), free_port()
+    node_exporter, node_port = start_node_exporter(processes)
+    flags = [f"--brokers={broker.address}", "--id=here", "--docker=off", f"--spool-dir={processes.directory}/spool"]
+    flags += [f"--scrape=scraped=http://127.0.0.1:{node_port}/metrics", f"--statsd=127.0.0.1:{statsd_port}"]
+    flags += [f"--scrape=counting=http://127.0.0.1:{exporter.server_port}", "--scrape-interval=2s"]
+    processes.start("producer", aklight, "producer", *flags)
+    prometheus = start_prometheus(processes, [scrape_config("node", node_port)], url)
+
+    def wait_for_new_samples():
+        minimums = {counter: sum(values(url, counter)) + 1 for counter in ("exports_total", "scrapes_total")}
+        minimums |= {f'timestamp(node_load1{{job="{job}"}})': time.time() for job in ("node", "scraped")}
+        for query, minimum in minimums.items():
+            wait_for(lambda: sum(values(url, query)) > minimum, what=f"{query} > {minimum}")
+
+    wait_for_new_samples()
+    for _ in range(3):
+        broker.kill()
+        scrapes = exporter.scrapes
+        wait_for(lambda: exporter.scrapes > scrapes, what="a scrape without a broker")
+        broker.cluster.start()
+        wait_for(lambda: values(url, "1"), what="the broker serves queries")
+        wait_for_new_samples()
+    with broker.connect() as connection:
+        samples = [(record.topic, json.loads(record.payload)) for record in connection.records("metrics/series/#")]
+    copies = Counter((topic, sample["ts"]) for topic, sample in samples)
+    assert max(copies.values()) == 1, copies.most_common(3)
+    for metric in ("exports_total", "scrapes_total"):
+        numbers = [sample["value"] for _, sample in samples if sample["metric"] == metric]
+        assert numbers == list(range(1, len(numbers) + 1)), metric
+    written_until = values(url, 'timestamp(up{job="node"})')[0] - 1
+    comparison = compare(prometheus, url, '{job="node"}[10m]', written_until, written_until)
+    assert comparison.difference is None and comparison.count > 100
+    print(f"{len(samples)} samples, each once; {comparison.count} are those of Prometheus")
+
+    assert values(url, 'histogram_quantile(0.5, order_wait_milliseconds_bucket{job="shop", http_route="/pay"})') == [20]
+    assert 16 < values(url, "histogram_quantile(0.5, size_bytes_bucket)")[0] <= 32
+    assert values(url, "size_bytes_sum") == [460]
+    assert values(url, 'target_info{telemetry_sdk_language="python"}') == [1]
+    assert api(url, "metadata", "GET", metric="exports_total")["data"]["exports_total"][0]["type"] == "counter"
+    with socket.socket(type=socket.SOCK_DGRAM) as statsd:
+        statsd.sendto(b"paid:2|c|#town:Ipoh\npaid:3|c|#town:Ipoh", ("127.0.0.1", statsd_port))
+    wait_for(lambda: values(url, 'paid_total{town="Ipoh", instance="here"}') == [5], what="StatsD is stored")
+    node_exporter.kill()
+    query = 'up{job="scraped"} or node_load1{job="scraped"}'
+    wait_for(lambda: values(url, query) == [0], what="a target that is down has no other values")
+
+
+def test_a_rule_fires_on_a_metric_of_opentelemetry(broker, application, processes, aklight, tmp_path):
+    processes.start("consumer", aklight, "consumer", f"--brokers={broker.address}", f"--offsets-dir={tmp_path}/offsets")
+
+    def rules():
+        return {rule["name"]: rule for rule in api(broker.url, "rules", "GET")["data"]["groups"][0]["rules"]}
+
+    wait_for(rules, what="the consumer reports its rules")
+    wait_for(lambda: values(broker.url, "exports_total > 2"), what="the application exports")
+    rule = {"action": "add_rule", "rule": "busy", "match": "metrics/series/shop/+/exports_total/+", "fire": "> 2"}
+    started = time.monotonic()
+    assert broker.http("/api/alerts/actions", json=rule).status == 200
+    wait_for(lambda: rules().get("busy", {}).get("state") == "firing", what="the rule fires")
+    summary = rules()["busy"]["alerts"][0]["annotations"]["summary"]
+    print(f"{time.monotonic() - started:.1f} s after it was added: {summary}")
+    assert values(broker.url, 'ALERTS{alertname="busy", alertstate="firing"}') == [1]
+
+
+def test_prometheus_authenticates_with_each_of_its_methods(start_cluster, processes, aklight, tmp_path):
+    cluster, ca_file = start_cluster(auth=True), tmp_path / "ca.pem"
+    key, port = cluster.add_key("watch", "--role=viewer"), cluster[1].http_port
+    secret = key.removeprefix("watch.")
+    ca_file.write_text(run(aklight, "secret", "ca", f"--cluster-secret-file={cluster.secret_file}"))
+    tls = {"tls_config": {"ca_file": str(ca_file), "server_name": "broker.aklight.invalid"}}
+    methods = {
+        "authorization": {"credentials": key},
+        "basic_auth": {"username": "watch", "password": secret},
+        "oauth2": {"client_id": "watch", "client_secret": secret, "token_url": f"https://127.0.0.1:{port}/oauth/token"}
+        | tls,
+    }
+    jobs = [scrape_config(name, port, scheme="https", **tls, **{name: settings}) for name, settings in methods.items()]
+    prometheus = start_prometheus(processes, [*jobs, scrape_config("anonymous", port, scheme="https", **tls)])
+
+    def only_the_anonymous_scrape_fails():
+        up = {series["metric"]["job"]: series["value"][1] for series in results(api(prometheus, "query", query="up"))}
+        assert up == dict.fromkeys(methods, "1") | {"anonymous": "0"}
+        return True
+
+    wait_for(only_the_anonymous_scrape_fails)
+
+
+def dashboard_queries(value):
+    """Yields the queries in a part of a Grafana dashboard."""
+    if isinstance(value, dict):
+        if "expr" in value:
+            yield value["expr"]
+        value = list(value.values())
+    if isinstance(value, list):
+        for part in value:
+            yield from dashboard_queries(part)
+
+
+def missing_series(prometheus, queries):
+    """Returns a series, in the exposition format, for each selector of the queries that matches nothing."""
+    selector = r'(?<![\w"])([a-zA-Z]+_\w+|ALERTS)\b(?!\s*[(=!])\s*(\{[^}]*\})?'
+    missing = set()
+    for name, matchers in {match for query in queries for match in re.findall(selector, query)}:
+        response = api(prometheus, "query", query=name + matchers)
+        if response["status"] == "success" and not results(response):
+            labels = {*re.findall(r'\w+="[^"]+"', matchers), 'name="a"', 'image="b"'}
+            missing.add(name + "{" + ",".join(sorted(labels)) + "}")
+    return sorted(missing)
+
+
+@pytest.mark.needs_option("dashboard")
+def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, processes, pytestconfig):
+    """Metrics that no exporter here has are synthesized."""
+    (_, node_port), exporter, own_port = start_node_exporter(processes), Exporter(lambda _: ""), free_port()
+    variables = {"$node": f"127.0.0.1:{node_port}", "$job": "board", "$__rate_interval": "20s"}
+    dashboards = {
+        file.name: [
+            re.sub(r"\$\w+", lambda name: variables[name[0]], query)
+            for query in dashboard_queries(json.loads(file.read_text()))
+        ]
+        for file in pytestconfig.getoption("dashboard")
+    }
+    ports = {"board": node_port, "prometheus": own_port, "synthetic": exporter.server_port}
+    jobs = [scrape_config(job, port) for job, port in ports.items()]
+    prometheus = start_prometheus(processes, jobs, broker.url, own_port)
+    wait_for(lambda: len(values(prometheus, "up == 1")) == 3, what="all targets are scraped")
+    missing = missing_series(prometheus, [query for queries in dashboards.values() for query in queries])
+    exporter.text = lambda n: "".join(f"{series} {n * i * 1.37 + n % 3}\n" for i, series in enumerate(missing, 1))
+    start, last_scrapes = int(time.time()), 'timestamp(up{job=~"board|synthetic|prometheus"})'
+    wait_for(lambda: min(values(broker.url, last_scrapes), default=0) > start + 62, 180, what="a minute is stored")
+    print(f"{len(missing)} series are synthetic")
+    print("dashboard, queries, equal, with values, values, largest relative difference")
+    unequal = {}
+    for name, queries in dashboards.items():
+        comparisons = [compare(prometheus, broker.url, query, start, start + 60, 3) for query in queries]
+        differences, counts, deviations = zip(*comparisons)
+        unequal |= {query: difference for query, difference in zip(queries, differences) if difference}
+        row = name, len(queries), differences.count(None), sum(map(bool, counts)), sum(counts), f"{max(deviations):.1e}"
+        print(*row, sep=", ")
+    assert unequal == {}
+
+
+@pytest.mark.full
+@pytest.mark.exclusive
+def test_a_large_batch_is_accepted_and_a_million_series_are_refused(broker, scaled):
+    def export(service, first):
+        """Sends 10,000 points, and returns the milliseconds taken and the response's `partial_success`."""
+        request = otlp.ExportMetricsServiceRequest()
+        resource = request.resource_metrics.add()
+        resource.resource.attributes.add(key="service.name").value.string_value = service
+        metrics, now_ns = resource.scope_metrics.add().metrics, time.time_ns()
+        for metric in range(100):
+            points = metrics.add(name=f"synthetic.{metric}").gauge.data_points
+            for n in range(100):
+                point = points.add(time_unix_nano=now_ns, as_double=n / 3)
+                for key, value in (("n", str(first + n)), ("route", "/pay")):
+                    point.attributes.add(key=key).value.string_value = value
+        body, started = request.SerializeToString(), time.monotonic()
+        response = broker.http("/v1/metrics", body, headers=PROTOBUF)
+        milliseconds = (time.monotonic() - started) * 1000
+        assert response.status == 200
+        return milliseconds, otlp.ExportMetricsServiceResponse.FromString(response.body).partial_success
+
+    def peak():
+        return f"{broker.process.memory('VmHWM') >> 20} MiB at most"
+
+    first_ms, *later_ms = (export("large", 0)[0] for _ in range(1 + scaled(20)))
+    print(f"10,000 points: {first_ms:.0f} ms for new series, then {statistics.median(later_ms):.0f} ms; {peak()}")
+    # Fewer requests would not exceed the default limit of 100,000 series.
+    requests = max(11, scaled(100))
+    for sources in (1, requests):
+        responses = [export(f"flood{sources}-{n % sources}", 100 * n)[1] for n in range(requests)]
+        refused = sum(response.rejected_data_points for response in responses)
+        print(f"{sources} sources: {refused} refused, {peak()}; {responses[-1].error_message[:160]}")
+        assert requests * 10_000 - refused < 100_000
