@@ -40,7 +40,7 @@ class Broker:
             peers = ",".join(f"{broker.id}@127.0.0.1:{broker.peer_port}" for broker in cluster)
             flags += [f"--listen-peer=127.0.0.1:{self.peer_port}", f"--peers={peers}"]
         # These are the spellings that the previous release, which the upgrade test starts, also accepts.
-        if cluster.key:
+        if cluster.has_auth:
             flags += ["--closed", f"--cluster-secret-file={cluster.secret_file}"]
         if cluster.has_kafka:
             flags.append(f"--kafka-listen=127.0.0.1:{self.kafka_port}")
@@ -88,7 +88,7 @@ class Cluster:
 
     def __init__(self, processes, program, size=1, *flags, auth=False, kafka=False, mqtt=False):
         self.processes, self.directory, self.program, self.flags = processes, processes.directory, program, flags
-        self.has_kafka, self.has_mqtt = kafka, mqtt
+        self.has_auth, self.has_kafka, self.has_mqtt = auth, kafka, mqtt
         self.secret_file = self.directory / "cluster.secret"
         self.key = new_secret(self.secret_file) if auth else None
         self.brokers = {node_id: Broker(self, node_id) for node_id in range(1, size + 1)}

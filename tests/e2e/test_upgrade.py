@@ -1,0 +1,320 @@
+"""Upgrades three brokers of an older release one at a time under load, and rolls one of them back on the way.
+
+The older programs are built from the repository's history, unless --previous-program and --oldest-program name them.
+"""
+
+import itertools
+import os
+import shutil
+import socket
+import threading
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+
+import confluent_kafka
+import pytest
+
+from support import ROOT, TIMEOUT, Cluster, Connection, kafka_clients, new_secret, run, wait_for
+
+pytestmark = [pytest.mark.full, pytest.mark.exclusive]
+
+# Once there are tagged releases, use the last tag.
+PREVIOUS_RELEASE = "9779373f"
+# It predates format versions, authentication, queues, Kafka and MQTT.
+OLDEST_RELEASE = "67732c3"
+# The longest time between two ACKs. A broker that stops transfers its leaderships, and an election takes a second.
+ACK_GAP_SECONDS_MAX = 10
+
+
+def build(commit, package, directory):
+    """Builds a package of an older commit, and returns the path of its program."""
+    run("git", "archive", f"--output={directory}/sources.tar", commit, cwd=ROOT)
+    # The files get the current time, so that cargo does not reuse the crates of another commit.
+    run("tar", "--extract", "--touch", "--file=sources.tar", "--one-top-level", cwd=directory)
+    target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "older"
+    run("cargo", "build", "--locked", "-p", package, "--target-dir", target, cwd=directory / "sources", timeout=3600)
+    return shutil.copy(target / "debug" / package, directory)
+
+
+@pytest.fixture
+def previous_program(pytestconfig, tmp_path):
+    return pytestconfig.getoption("previous_program") or build(PREVIOUS_RELEASE, "aklight", tmp_path)
+
+
+@pytest.fixture
+def oldest_program(pytestconfig, tmp_path):
+    return pytestconfig.getoption("oldest_program") or build(OLDEST_RELEASE, "aklight-broker", tmp_path)
+
+
+class FailoverConnection:
+    """A line-protocol connection that moves to the next broker when its own fails. It sends `greeting` first."""
+
+    def __init__(self, cluster, key, greeting="PING|x"):
+        self._brokers, self._key, self._greeting, self._connection = itertools.cycle(cluster), key, greeting, None
+
+    def call(self, method, line):
+        """Returns the result of `Connection.request` or `Connection.listing`, or None if the connection has failed."""
+        try:
+            if not self._connection:
+                self._connection = Connection(next(self._brokers).port, self._key)
+                if (response := self._connection.request(self._greeting)).startswith("ERR"):
+                    raise ConnectionError(response)
+            return method(self._connection, line)
+        except OSError:
+            self._connection = None
+            return None
+
+    def request(self, line):
+        """Returns the fields of the response. After a failure, the only field is empty."""
+        return (self.call(Connection.request, line) or "").split("|")
+
+
+class RecordLoad:
+    """Sends numbered records one at a time. A record that is not acknowledged is not sent again."""
+
+    def __init__(self, cluster, key):
+        self.cluster, self.key, self.connection = cluster, key, FailoverConnection(cluster, key)
+        self.sent, self.positions, self.ack_times = 0, {}, [time.monotonic()]
+
+    def step(self):
+        self.sent += 1
+        response = self.connection.request(f"PRODUCE|upgrade/load|{self.sent % 50}|{self.sent}")
+        if response[0] == "ACK":
+            self.positions[self.sent] = (int(response[3]), int(response[2]))
+            self.ack_times.append(time.monotonic())
+
+    def progress(self):
+        return len(self.positions)
+
+    def verify(self):
+        """Each acknowledged record is stored once, where its ACK says, and records were accepted all the time."""
+        gap = max(later - earlier for earlier, later in itertools.pairwise([*self.ack_times, time.monotonic()]))
+        print(f"records: {len(self.positions)} of {self.sent} acknowledged, at most {gap:.1f} s apart")
+        assert self.positions
+        for broker in self.cluster:
+            stored = defaultdict(list)
+            with Connection(broker.port, self.key) as connection:
+                for record in connection.records("upgrade/load"):
+                    stored[int(record.payload)].append((record.partition, record.offset))
+            assert [number for number, position in self.positions.items() if stored[number] != [position]] == []
+        assert gap < ACK_GAP_SECONDS_MAX
+
+
+class QueueLoad:
+    """Sends numbered messages to a queue, and finishes them. A backlog stays in the queue across every restart."""
+
+    BACKLOG = 10
+
+    def __init__(self, cluster, key):
+        self.connection = FailoverConnection(cluster, key, "REGISTER_PRODUCER|upgrade")
+        self.sent, self.ids, self.finished, self.received_after_done = 0, defaultdict(set), set(), []
+
+    def step(self):
+        if self.connection.request(f"PRODUCE_ONCE|{self.sent + 1}|$queue/upgrade||{self.sent}")[0] == "ACK":
+            self.sent += 1
+        if self.sent - len(self.ids) > self.BACKLOG:
+            self.finish_some()
+
+    def finish_some(self):
+        lines = self.connection.call(Connection.listing, "RECEIVE|upgrade|5|0|5000") or []
+        for _, _, receipt, _, _, number in (line.split("|") for line in lines[:-1]):
+            self.ids[int(number)].add(receipt.split(".")[0])
+            if int(number) in self.finished:
+                self.received_after_done.append(number)
+            if wait_for(lambda: self.done(receipt), what="DONE is accepted or refused") == "OK":
+                self.finished.add(int(number))
+
+    def done(self, receipt):
+        """Returns OK, or `stale_receipt` if the message will be received again, or None if DONE must be repeated."""
+        return next(
+            (field for field in self.connection.request(f"DONE|upgrade|{receipt}") if field in ("OK", "stale_receipt")),
+            None,
+        )
+
+    def progress(self):
+        return len(self.finished)
+
+    def verify(self):
+        """Each acknowledged message was stored once and is finished, and none was received after its DONE."""
+        numbers = set(range(self.sent))
+        wait_for(lambda: self.finish_some() or self.finished >= numbers, what="the queue is drained", interval=0.01)
+        print(f"queue: {self.sent} messages")
+        assert {number: ids for number, ids in self.ids.items() if len(ids) > 1} == {}
+        assert self.received_after_done == []
+
+
+class KafkaLoad:
+    """An idempotent producer, a group that reads and commits all the time, and one that pauses after ten records."""
+
+    def __init__(self, cluster, key):
+        self.cluster, self.sent, self.errors, self.received = cluster, 0, [], []
+        self.settings = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "sasl.username": "load"}
+        self.settings |= {"sasl.password": key, "reconnect.backoff.max.ms": 200}
+        self.producer = kafka_clients.producer(cluster, self.settings | {"enable.idempotence": True})
+        for _ in range(10):
+            self.produce()
+        paused = self.join("paused")
+        kafka_clients.consume(paused, 10)
+        paused.close()
+        self.consumer = self.join("active")
+
+    def join(self, group):
+        consumer = kafka_clients.consumer(self.cluster, group, self.settings | {"auto.commit.interval.ms": 500})
+        consumer.subscribe(["upgrade.kafka"])
+        return consumer
+
+    def produce(self):
+        def on_delivery(error, _):
+            self.errors += [error] if error else []
+
+        self.producer.produce("upgrade.kafka", str(self.sent), partition=self.sent % 2, on_delivery=on_delivery)
+        self.sent += 1
+        self.producer.poll(0)
+
+    def step(self):
+        self.produce()
+        self.received += [int(record.value()) for record in self.consumer.consume(100, 0) if not record.error()]
+
+    def progress(self):
+        return len(self.received)
+
+    def verify(self):
+        """Both groups get each record once, in the order of its partition, and the committed offsets have survived."""
+        assert self.producer.flush(TIMEOUT) == 0 and self.errors == []
+        rest = kafka_clients.consume(self.consumer, self.sent - len(self.received))
+        self.received += [int(record.value()) for record in rest]
+        self.consumer.close()
+        paused = self.join("paused")
+        resumed = [int(record.value()) for record in kafka_clients.consume(paused, self.sent - 10)]
+        print(f"Kafka: {self.sent} records")
+        for partition in (0, 1):
+            assert [n for n in self.received if n % 2 == partition] == list(range(partition, self.sent, 2))
+            assert [n for n in resumed if n % 2 == partition] == list(range(10 + partition, self.sent, 2))
+        active = kafka_clients.consumer(self.cluster, "active", self.settings)
+        partitions = [confluent_kafka.TopicPartition("upgrade.kafka", partition) for partition in (0, 1)]
+        for committed in active.committed(partitions, TIMEOUT):
+            assert committed.offset == paused.get_watermark_offsets(committed, TIMEOUT)[1]
+        active.close()
+        paused.close()
+
+
+class MqttLoad:
+    """A publisher and two subscribers with persistent sessions and QoS 2. One subscriber is offline until the end."""
+
+    def __init__(self, cluster, key, mqtt_client):
+        self.connect, self.sent = lambda name: mqtt_client(cluster[1], name, key=key), 0
+        self.connect("offline").subscribe("upgrade/mqtt", 2).close()
+        self.subscriber, self.publisher = self.connect("online").subscribe("upgrade/mqtt", 2), self.connect("publisher")
+
+    def step(self):
+        if self.sent - len(self.publisher.acks) < 5:
+            self.publisher.publish("upgrade/mqtt", self.sent, 2)
+            self.sent += 1
+
+    def progress(self):
+        return len(self.subscriber.messages)
+
+    def verify(self):
+        """Both subscribers get each message once, and every reconnection has resumed its session."""
+        offline = self.connect("offline")
+        for subscriber in (self.subscriber, offline):
+            wait_for(lambda: len(set(subscriber.numbers())) >= self.sent, what="all MQTT messages have arrived")
+            assert sorted(subscriber.numbers()) == list(range(self.sent))
+        print(f"MQTT: {self.sent} messages, {len(self.subscriber.connacks) - 1} reconnections")
+        assert len(self.subscriber.connacks) > 1
+        resumed = self.subscriber.connacks[1:] + self.publisher.connacks[1:] + offline.connacks
+        assert all(connack.session_present for connack in resumed)
+
+
+class Workload:
+    """Calls `step` of each load repeatedly, in a thread of its own, until the `with` block ends."""
+
+    def __init__(self, *loads):
+        self.loads, self._stop, self._pool = loads, threading.Event(), ThreadPoolExecutor(len(loads))
+        self._futures = [self._pool.submit(self._repeat, load) for load in loads]
+
+    def _repeat(self, load):
+        while not self._stop.wait(0.05):
+            load.step()
+
+    def wait_for_progress(self):
+        for load, before in [(load, load.progress()) for load in self.loads]:
+            wait_for(lambda: load.progress() > before + 20, what=f"{type(load).__name__} makes progress")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._stop.set()
+        for future in self._futures:
+            future.result(TIMEOUT)
+
+
+def restart(broker, command, workload):
+    """Restarts a broker with another command, and waits until it serves and every load has made progress."""
+    assert broker.stop() == 0
+    assert "panicked" not in broker.process.output()
+    broker.start(command=command)
+    broker.cluster.wait_until_ready()
+    workload.wait_for_progress()
+
+
+def test_the_previous_release_is_upgraded_under_load_and_loses_nothing(
+    previous_program, aklight, processes, mqtt_client
+):
+    previous, current = [previous_program, "broker"], [aklight, "broker"]
+    cluster = Cluster(processes, previous_program, 3, auth=True, kafka=True, mqtt=True).start()
+    # Accounts can be created only after every broker has reported its format version.
+    key = wait_for(lambda: cluster.add_key("load", "--role=admin"))
+    loads = [QueueLoad(cluster, key), KafkaLoad(cluster, key), MqttLoad(cluster, key, mqtt_client)]
+    with Workload(RecordLoad(cluster, key), *loads) as workload:
+        workload.wait_for_progress()
+        for node_id, command in [(1, current), (2, current), (2, previous), (2, current), (3, current)]:
+            restart(cluster[node_id], command, workload)
+            with Connection(cluster[node_id].port) as anonymous:
+                assert anonymous.request("CLUSTER").startswith("ERR|unauthorized")
+    for load in workload.loads:
+        load.verify()
+    assert not any("panicked" in broker.process.output() for broker in cluster)
+
+
+def test_the_oldest_release_is_upgraded_and_then_requires_authentication(oldest_program, aklight, processes):
+    cluster = Cluster(processes, aklight, 3)
+    key, oldest = new_secret(cluster.secret_file), [oldest_program]
+    with_secret = [aklight, "broker", f"--cluster-secret-file={cluster.secret_file}"]
+    # On loopback, --closed makes a broker behave as a reachable one does without --insecure.
+    insecure, secure = [*with_secret, "--insecure"], [*with_secret, "--closed"]
+
+    def produce_with_header(node_id):
+        return cluster[node_id].request("PRODUCE_WITH|trace=1|upgrade/header|k|x")
+
+    cluster.start(command=oldest)
+    # From here on clients present the key. Brokers without authentication accept any.
+    cluster.key = key
+    with Workload(RecordLoad(cluster, key)) as workload:
+        restart(cluster[1], insecure, workload)
+        restart(cluster[2], insecure, workload)
+        # Broker 3 could not read this record.
+        assert produce_with_header(1).startswith("ERR|forbidden")
+        restart(cluster[2], oldest, workload)
+        restart(cluster[2], insecure, workload)
+        restart(cluster[3], insecure, workload)
+        # Each broker reports its format version twice a second.
+        wait_for(lambda: produce_with_header(1).startswith("ACK"), what="a header is accepted")
+        assert produce_with_header(2).startswith("ACK")
+
+        cluster[3].stop()
+        cluster[3].start(command=oldest)
+        assert cluster[3].process.wait(TIMEOUT) != 0, "the oldest release must refuse the new format"
+        cluster[3].start(command=insecure)
+        cluster.wait_until_ready()
+
+        for broker in cluster:
+            restart(broker, secure, workload)
+            with Connection(broker.port) as anonymous:
+                assert anonymous.request("CLUSTER").startswith("ERR|unauthorized")
+            with socket.create_connection(("127.0.0.1", broker.peer_port), timeout=10) as plaintext:
+                plaintext.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+                assert b"needs the cluster's secret" in plaintext.makefile("rb").read()
+    workload.loads[0].verify()
