@@ -3,59 +3,59 @@
 // The error of a refused request has its `status`. It has `isForbidden` if the account lacks a right.
 
 // The address of the broker's root. A proxy may serve it below a path of its own.
-const HOME = new URL('..', import.meta.url);
+const BASE_URL = new URL('..', import.meta.url);
 
 // The key under which the session's secret is stored. docs/main.js reads it too. The cookie alone is no credential,
 // because a browser sends it to every port of the host, whereas this storage belongs to one origin.
-const SESSION_SECRET = `aklight session ${HOME.pathname}`;
+const SESSION_SECRET_KEY = `aklight session ${BASE_URL.pathname}`;
 
-const PATIENCE = 20000;
+const REQUEST_TIMEOUT_MS = 20000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
-const TRIES = 4;
-const PAUSE = 500;
+const MAX_ATTEMPTS = 4;
+const RETRY_DELAY_MS = 500;
 // How long in milliseconds a request is not repeated if the account lacks the right. Each refusal is an entry in the
 // audit log.
-export const FORBIDDEN = 60000;
+export const FORBIDDEN_CACHE_MS = 60000;
 // The requests that present a password or a link. Their status 401 says nothing about the session.
-const LOGINS = ['auth/login', 'auth/link', 'auth/password'];
+const LOGIN_PATHS = ['auth/login', 'auth/link', 'auth/password'];
 
 /** The answer of `auth/me`, or null if the broker has not answered yet. */
-export let me = null;
+export let currentUser = null;
 // The errors of the requests that were forbidden lately.
-const forbidden = new Map();
-let loggedOut = () => {};
+const forbiddenCache = new Map();
+let loggedOutListener = () => {};
 
 /** Whether the broker is known to need a login. */
-export const isClosed = () => me?.open === false;
+export const isAuthRequired = () => currentUser?.open === false;
 
 /** Sets the function that is called with the reason if the broker answers that this browser is not logged in. */
-export function whenLoggedOut(listener) { loggedOut = listener; }
+export function onLoggedOut(listener) { loggedOutListener = listener; }
 
 /** Asks the broker who is logged in. The page is reloaded if that has changed, because its data was for other
  * rights. */
-export async function identify() {
-  const known = await get('auth/me');
-  const said = ({ name, session, rights }) => JSON.stringify([name, session, rights]);
-  if (me && said(me) !== said(known)) location.reload();
-  me = known;
+export async function loadCurrentUser() {
+  const user = await get('auth/me');
+  const identity = ({ name, session, rights }) => JSON.stringify([name, session, rights]);
+  if (currentUser && identity(currentUser) !== identity(user)) location.reload();
+  currentUser = user;
 }
 
 /** Forgets who was logged in. */
-export function forgetMe() {
-  me = null;
-  forbidden.clear();
+export function clearCurrentUser() {
+  currentUser = null;
+  forbiddenCache.clear();
 }
 
 /** Waits for some milliseconds. */
-export const pause = (ms) => new Promise((done) => setTimeout(done, ms));
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** Returns the full address of a path that the broker serves. */
-export const address = (path) => new URL(path, HOME).href;
+export const urlOf = (path) => new URL(path, BASE_URL).href;
 
 /** Returns the headers that must accompany the session's cookie. */
 export function sessionHeaders() {
   try {
-    const secret = localStorage.getItem(SESSION_SECRET);
+    const secret = localStorage.getItem(SESSION_SECRET_KEY);
     return secret ? { 'X-AKLight-Session': secret } : {};
   } catch {
     // A browser may block the storage. An open broker works without it.
@@ -63,62 +63,62 @@ export function sessionHeaders() {
   }
 }
 
-async function ask(path, options) {
+async function request(path, options) {
   const headers = { ...options?.headers, ...sessionHeaders() };
-  const answer = await fetch(address(path), { ...options, headers, signal: AbortSignal.timeout(PATIENCE) });
-  const text = await answer.text();
+  const response = await fetch(urlOf(path), { ...options, headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+  const text = await response.text();
   const body = text.startsWith('{') || text.startsWith('[') ? JSON.parse(text) : null;
-  if (body?.session_secret) localStorage.setItem(SESSION_SECRET, body.session_secret);
-  if (answer.ok && body) return body;
-  const { status } = answer;
+  if (body?.session_secret) localStorage.setItem(SESSION_SECRET_KEY, body.session_secret);
+  if (response.ok && body) return body;
+  const { status } = response;
   // An answer that is not JSON does not come from a broker.
   const error = new Error(body?.error ?? `a proxy answered instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
-  if (status === 401 && body?.error && !LOGINS.includes(path)) loggedOut(body.error);
-  throw Object.assign(error, { status, isForbidden: status === 403 && me?.unlimited === false });
+  if (status === 401 && body?.error && !LOGIN_PATHS.includes(path)) loggedOutListener(body.error);
+  throw Object.assign(error, { status, isForbidden: status === 403 && currentUser?.unlimited === false });
 }
 
 /** Returns an error that a user understands, for a request that got no answer. */
-function explained(error) {
+function toUserError(error) {
   if (error.name === 'TimeoutError') return new Error('the broker has not answered in time');
   return error instanceof TypeError ? new Error('no connection to the broker') : error;
 }
 
 /** Sends a GET request. Parameters without a value are left out. */
 export async function get(path, parameters = {}) {
-  const subject = `${path} ${parameters.match}`;
-  if (forbidden.has(subject)) throw forbidden.get(subject);
-  const given = Object.entries(parameters).filter(([, value]) => value !== undefined);
-  const query = new URLSearchParams(given.map(([name, value]) => [name, String(value)]));
+  const cacheKey = `${path} ${parameters.match}`;
+  if (forbiddenCache.has(cacheKey)) throw forbiddenCache.get(cacheKey);
+  const defined = Object.entries(parameters).filter(([, value]) => value !== undefined);
+  const query = new URLSearchParams(defined.map(([name, value]) => [name, String(value)]));
   try {
-    return await again(given.length ? `${path}?${query}` : path);
+    return await getWithRetry(defined.length ? `${path}?${query}` : path);
   } catch (error) {
     if (error.isForbidden) {
-      forbidden.set(subject, error);
-      setTimeout(() => forbidden.delete(subject), FORBIDDEN);
+      forbiddenCache.set(cacheKey, error);
+      setTimeout(() => forbiddenCache.delete(cacheKey), FORBIDDEN_CACHE_MS);
     }
     throw error;
   }
 }
 
-async function again(path) {
-  for (let tried = 1; ; tried += 1) {
+async function getWithRetry(path) {
+  for (let attempt = 1; ; attempt += 1) {
     try {
-      return await ask(path);
+      return await request(path);
     } catch (error) {
-      if (!(error instanceof TypeError) || tried === TRIES) throw explained(error);
+      if (!(error instanceof TypeError) || attempt === MAX_ATTEMPTS) throw toUserError(error);
     }
-    await pause(PAUSE);
+    await sleep(RETRY_DELAY_MS);
   }
 }
 
 /** Sends a request that changes something. It is not repeated. */
 export function send(method, path, body) {
   const content = body && { headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
-  return ask(path, { method, ...content }).catch((error) => { throw explained(error); });
+  return request(path, { method, ...content }).catch((error) => { throw toUserError(error); });
 }
 
 /** Sends an action, for example to acknowledge or mute an alert. */
-export function act(action) { return send('POST', 'api/alerts/actions', action); }
+export function sendAlertAction(action) { return send('POST', 'api/alerts/actions', action); }
 
 /** Hides a machine (`producer`) or a `consumer` until it sends again. */
-export function forget(which) { return send('POST', 'api/forget', which); }
+export function forget(target) { return send('POST', 'api/forget', target); }

@@ -4,38 +4,38 @@
 // Points are [time, mean, least, greatest]. If no points arrived for several steps, the line has a gap.
 
 import { el, setText, svg } from './dom.js';
-import { moment } from './format.js';
-import { heights, hole, moments } from './scale.js';
+import { formatTime } from './format.js';
+import { valueTicks, gapThreshold, timeTicks } from './scale.js';
 
 const HEIGHT = 170;
 // The minimum distance in pixels that the pressed pointer must move to select a span of time. A shorter movement is a
 // click.
-const DRAGGED = 8;
-const SIDE = { left: 64, right: 10, top: 8, bottom: 22 };
+const MIN_DRAG_PX = 8;
+const MARGIN = { left: 64, right: 10, top: 8, bottom: 22 };
 
 // A limit, such as the memory limit of a container, is drawn if it is at most this many times the highest value, or if
 // it fits on the smallest scale.
-const LIMIT_IN_SIGHT = 2.5;
+const MAX_LIMIT_RATIO = 2.5;
 
 export class Chart {
   /** `lines` are the names of the lines. `show` formats a value. `least` is the minimum for the top of the scale. With
    * `latest`, the newest value is shown regardless of its age. `aim` is called with the time at the pointer, or with
    * null. `pick` is called with both ends of a span of time that was selected with the pointer. */
-  constructor({ title, lines, show, least = 1, binary = false, latest = false, detail, aim, pick }) {
-    Object.assign(this, { title, names: lines, show, least, binary, latest, detail, aim, pick, width: 0, data: null, at: null, grabbed: null });
-    this.reading = el('output', { class: 'reading' });
+  constructor({ title, lines, format, minScale = 1, binary = false, latest = false, detail, onHover, onSelect }) {
+    Object.assign(this, { title, names: lines, format, minScale, binary, latest, detail, onHover, onSelect, width: 0, data: null, cursorTime: null, dragStart: null });
+    this.legend = el('output', { class: 'reading' });
     this.plot = svg('svg', { class: 'plot', height: HEIGHT, tabindex: '0', role: 'img' });
-    this.root = el('figure', { class: 'card chart' }, el('figcaption', {}, el('h3', {}, title), this.reading), this.plot);
+    this.root = el('figure', { class: 'card chart' }, el('figcaption', {}, el('h3', {}, title), this.legend), this.plot);
     // Browsers also report a pointer movement when the chart below the pointer is redrawn. Such an event must not undo
     // a selection by the arrow keys.
     this.plot.addEventListener('pointermove', (event) => {
-      if (event.movementX || event.movementY || this.at === null) this.aim(this.timeAt(event.offsetX));
+      if (event.movementX || event.movementY || this.cursorTime === null) this.onHover(this.timeAt(event.offsetX));
     });
-    this.plot.addEventListener('pointerleave', () => { this.grabbed = null; this.aim(null); });
-    this.plot.addEventListener('pointerdown', (event) => { this.grabbed = pick ? event.offsetX : null; });
-    this.plot.addEventListener('pointerup', (event) => this.drop(event.offsetX));
-    this.plot.addEventListener('blur', () => this.aim(null));
-    this.plot.addEventListener('keydown', (event) => this.key(event));
+    this.plot.addEventListener('pointerleave', () => { this.dragStart = null; this.onHover(null); });
+    this.plot.addEventListener('pointerdown', (event) => { this.dragStart = onSelect ? event.offsetX : null; });
+    this.plot.addEventListener('pointerup', (event) => this.endDrag(event.offsetX));
+    this.plot.addEventListener('blur', () => this.onHover(null));
+    this.plot.addEventListener('keydown', (event) => this.onKeyDown(event));
     new ResizeObserver(() => {
       const width = Math.floor(this.root.clientWidth - 2);
       if (width > 0 && width !== this.width) {
@@ -54,124 +54,124 @@ export class Chart {
   timeAt(x) {
     if (!this.data) return null;
     const { from, to } = this.data;
-    const inner = this.width - SIDE.left - SIDE.right;
-    return from + Math.min(1, Math.max(0, (x - SIDE.left) / inner)) * (to - from);
+    const plotWidth = this.width - MARGIN.left - MARGIN.right;
+    return from + Math.min(1, Math.max(0, (x - MARGIN.left) / plotWidth)) * (to - from);
   }
 
-  drop(x) {
-    const grabbed = this.grabbed;
-    this.grabbed = null;
-    if (grabbed === null || Math.abs(x - grabbed) < DRAGGED) return this.drawPointer();
-    this.pick(...[grabbed, x].map((end) => this.timeAt(end)).sort((a, b) => a - b));
+  endDrag(x) {
+    const dragStart = this.dragStart;
+    this.dragStart = null;
+    if (dragStart === null || Math.abs(x - dragStart) < MIN_DRAG_PX) return this.drawCursor();
+    this.onSelect(...[dragStart, x].map((end) => this.timeAt(end)).sort((a, b) => a - b));
   }
 
-  key(event) {
+  onKeyDown(event) {
     if (!this.data || !['ArrowLeft', 'ArrowRight', 'Escape'].includes(event.key)) return;
     event.preventDefault();
     const { from, to, step } = this.data;
-    if (event.key === 'Escape') return this.aim(null);
-    const move = (event.key === 'ArrowLeft' ? -1 : 1) * Math.max(step, (to - from) / 100);
-    this.aim(Math.min(to, Math.max(from, (this.at ?? to) + move)));
+    if (event.key === 'Escape') return this.onHover(null);
+    const delta = (event.key === 'ArrowLeft' ? -1 : 1) * Math.max(step, (to - from) / 100);
+    this.onHover(Math.min(to, Math.max(from, (this.cursorTime ?? to) + delta)));
   }
 
   /** Marks a time, or removes the mark if `at` is null. */
-  point(at) {
-    this.at = at;
-    this.drawPointer();
+  setCursor(time) {
+    this.cursorTime = time;
+    this.drawCursor();
   }
 
   draw() {
     if (!this.data || !this.width) return;
     const { from, to, lines, limits } = this.data;
-    const highest = lines.flat().reduce((most, point) => Math.max(most, point[3]), 0);
-    const inSight = limits.filter(([value]) => value > 0 && value <= Math.max(highest * LIMIT_IN_SIGHT, this.least));
-    const lowest = lines.flat().reduce((least, point) => Math.min(least, point[2]), 0);
-    const ticks = heights(lowest, Math.max(this.least, highest, ...inSight.map(([value]) => value)), 4, this.binary);
+    const highest = lines.flat().reduce((max, point) => Math.max(max, point[3]), 0);
+    const visibleLimits = limits.filter(([value]) => value > 0 && value <= Math.max(highest * MAX_LIMIT_RATIO, this.minScale));
+    const lowest = lines.flat().reduce((min, point) => Math.min(min, point[2]), 0);
+    const ticks = valueTicks(lowest, Math.max(this.minScale, highest, ...visibleLimits.map(([value]) => value)), 4, this.binary);
     const [bottom, top] = [ticks[0], ticks.at(-1)];
-    this.x = (at) => SIDE.left + (this.width - SIDE.left - SIDE.right) * (at - from) / (to - from);
-    this.y = (value) => HEIGHT - SIDE.bottom - (HEIGHT - SIDE.top - SIDE.bottom) * (value - bottom) / (top - bottom);
-    const right = this.width - SIDE.right;
-    const foot = HEIGHT - SIDE.bottom;
+    this.x = (time) => MARGIN.left + (this.width - MARGIN.left - MARGIN.right) * (time - from) / (to - from);
+    this.y = (value) => HEIGHT - MARGIN.bottom - (HEIGHT - MARGIN.top - MARGIN.bottom) * (value - bottom) / (top - bottom);
+    const right = this.width - MARGIN.right;
+    const baseline = HEIGHT - MARGIN.bottom;
     const grid = ticks.flatMap((value) => [
-      svg('line', { class: 'grid', x1: SIDE.left, x2: right, y1: this.y(value), y2: this.y(value) }),
-      svg('text', { class: 'tick', x: SIDE.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, this.show(value).replace(/(\.\d*?)0+(?= )/, '$1').replace(/\.(?= )/, '')),
+      svg('line', { class: 'grid', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
+      svg('text', { class: 'tick', x: MARGIN.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, this.format(value).replace(/(\.\d*?)0+(?= )/, '$1').replace(/\.(?= )/, '')),
     ]);
-    const times = moments(from, to, Math.max(2, Math.floor((right - SIDE.left) / 90)));
-    const along = times.filter(([at]) => this.x(at) < right - 14)
-      .map(([at, text]) => svg('text', { class: 'tick', x: this.x(at), y: HEIGHT - 5, 'text-anchor': 'middle' }, text));
-    const limited = inSight.flatMap(([value, name]) => [
-      svg('line', { class: 'limit', x1: SIDE.left, x2: right, y1: this.y(value), y2: this.y(value) }),
+    const times = timeTicks(from, to, Math.max(2, Math.floor((right - MARGIN.left) / 90)));
+    const timeLabels = times.filter(([time]) => this.x(time) < right - 14)
+      .map(([time, text]) => svg('text', { class: 'tick', x: this.x(time), y: HEIGHT - 5, 'text-anchor': 'middle' }, text));
+    const limitLines = visibleLimits.flatMap(([value, name]) => [
+      svg('line', { class: 'limit', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
       // The name of a limit is below its line if there is no room above it.
       svg('text', { class: 'limit-name', x: right - 4, y: this.y(value) + (this.y(value) < 24 ? 13 : -5), 'text-anchor': 'end' }, name),
     ]);
     const isEmpty = lines.every((points) => points.length === 0);
-    const nothing = { class: 'nothing', x: (SIDE.left + right) / 2, y: (SIDE.top + foot) / 2, 'text-anchor': 'middle' };
-    const drawn = isEmpty ? [svg('text', nothing, 'no samples in this time')] : lines.flatMap((points, n) => this.line(points, n));
-    this.pointer = svg('g', { class: 'pointer' });
+    const noDataAttributes = { class: 'nothing', x: (MARGIN.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
+    const paths = isEmpty ? [svg('text', noDataAttributes, 'no samples in this time')] : lines.flatMap((points, n) => this.drawLine(points, n));
+    this.cursorLayer = svg('g', { class: 'pointer' });
     this.plot.setAttribute('width', this.width);
-    const ground = svg('line', { class: 'foot', x1: SIDE.left, x2: right, y1: foot, y2: foot });
-    this.plot.replaceChildren(...grid, ...along, ground, ...drawn, ...limited, this.pointer);
-    this.drawPointer();
+    const axis = svg('line', { class: 'foot', x1: MARGIN.left, x2: right, y1: baseline, y2: baseline });
+    this.plot.replaceChildren(...grid, ...timeLabels, axis, ...paths, ...limitLines, this.cursorLayer);
+    this.drawCursor();
   }
 
-  line(points, n) {
-    const runs = [];
-    const longest = hole(points, Math.max(3 * this.data.step, 5000));
-    points.forEach((point, at) => {
-      if (at === 0 || point[0] - points[at - 1][0] > longest) runs.push([]);
-      runs.at(-1).push(point);
+  drawLine(points, n) {
+    const segments = [];
+    const maxGap = gapThreshold(points, Math.max(3 * this.data.step, 5000));
+    points.forEach((point, time) => {
+      if (time === 0 || point[0] - points[time - 1][0] > maxGap) segments.push([]);
+      segments.at(-1).push(point);
     });
-    const place = (at, value) => `${this.x(at).toFixed(1)} ${this.y(value).toFixed(1)}`;
-    return runs.flatMap((run) => {
-      const mean = run.map(([at, value]) => place(at, value)).join('L');
-      const least = [...run].reverse().map(([at, , value]) => place(at, value)).join('L');
-      const greatest = run.map(([at, , , value]) => place(at, value)).join('L');
-      const foot = HEIGHT - SIDE.bottom;
-      if (run.length === 1) return [svg('circle', { class: `dot line-${n}`, cx: this.x(run[0][0]), cy: this.y(run[0][1]), r: 2.5 })];
+    const coordinates = (time, value) => `${this.x(time).toFixed(1)} ${this.y(value).toFixed(1)}`;
+    return segments.flatMap((segment) => {
+      const mean = segment.map(([time, value]) => coordinates(time, value)).join('L');
+      const min = [...segment].reverse().map(([time, , value]) => coordinates(time, value)).join('L');
+      const max = segment.map(([time, , , value]) => coordinates(time, value)).join('L');
+      const baseline = HEIGHT - MARGIN.bottom;
+      if (segment.length === 1) return [svg('circle', { class: `dot line-${n}`, cx: this.x(segment[0][0]), cy: this.y(segment[0][1]), r: 2.5 })];
       return [
-        n === 0 && svg('path', { class: `area line-${n}`, d: `M${this.x(run[0][0]).toFixed(1)} ${foot}L${mean}L${this.x(run.at(-1)[0]).toFixed(1)} ${foot}Z` }),
-        svg('path', { class: `band line-${n}`, d: `M${greatest}L${least}Z` }),
+        n === 0 && svg('path', { class: `area line-${n}`, d: `M${this.x(segment[0][0]).toFixed(1)} ${baseline}L${mean}L${this.x(segment.at(-1)[0]).toFixed(1)} ${baseline}Z` }),
+        svg('path', { class: `band line-${n}`, d: `M${max}L${min}Z` }),
         svg('path', { class: `line line-${n}`, d: `M${mean}` }),
       ].filter(Boolean);
     });
   }
 
-  drawPointer() {
-    if (!this.data || !this.pointer) return;
+  drawCursor() {
+    if (!this.data || !this.cursorLayer) return;
     const { lines, to } = this.data;
-    const at = this.at ?? to;
-    const reach = (points) => (this.latest && this.at === null ? Infinity : hole(points, Math.max(3 * this.data.step, 5000)));
-    const near = lines.map((points) => nearest(points, at, reach(points)));
-    const parts = this.said(near);
-    const when = this.at === null ? '' : `${moment(near.find(Boolean)?.[0] ?? at)}  `;
-    setText(this.reading, parts.length ? when + parts.join('  ') : '–');
-    this.plot.setAttribute('aria-label', `${this.title}: ${this.reading.textContent}`);
-    if (this.at === null) return this.pointer.replaceChildren();
-    const dots = near.map((point, n) => point && svg('circle', { class: `dot line-${n}`, cx: this.x(point[0]), cy: this.y(point[1]), r: 3.5 }));
-    const bar = svg('line', { class: 'cursor', x1: this.x(at), x2: this.x(at), y1: SIDE.top, y2: HEIGHT - SIDE.bottom });
-    const [start, end] = [this.grabbed ?? this.x(at), this.x(at)].sort((a, b) => a - b);
-    const stretch = svg('rect', { class: 'picked', x: start, width: end - start, y: SIDE.top, height: HEIGHT - SIDE.bottom - SIDE.top });
-    this.pointer.replaceChildren(stretch, bar, ...dots.filter(Boolean));
+    const time = this.cursorTime ?? to;
+    const maxDistance = (points) => (this.latest && this.cursorTime === null ? Infinity : gapThreshold(points, Math.max(3 * this.data.step, 5000)));
+    const nearestPoints = lines.map((points) => nearest(points, time, maxDistance(points)));
+    const parts = this.legendParts(nearestPoints);
+    const timePrefix = this.cursorTime === null ? '' : `${formatTime(nearestPoints.find(Boolean)?.[0] ?? time)}  `;
+    setText(this.legend, parts.length ? timePrefix + parts.join('  ') : '–');
+    this.plot.setAttribute('aria-label', `${this.title}: ${this.legend.textContent}`);
+    if (this.cursorTime === null) return this.cursorLayer.replaceChildren();
+    const dots = nearestPoints.map((point, n) => point && svg('circle', { class: `dot line-${n}`, cx: this.x(point[0]), cy: this.y(point[1]), r: 3.5 }));
+    const cursor = svg('line', { class: 'cursor', x1: this.x(time), x2: this.x(time), y1: MARGIN.top, y2: HEIGHT - MARGIN.bottom });
+    const [start, end] = [this.dragStart ?? this.x(time), this.x(time)].sort((a, b) => a - b);
+    const selection = svg('rect', { class: 'picked', x: start, width: end - start, y: MARGIN.top, height: HEIGHT - MARGIN.bottom - MARGIN.top });
+    this.cursorLayer.replaceChildren(selection, cursor, ...dots.filter(Boolean));
   }
 
   /** Returns the text that is shown for the nearest point of each line. */
-  said(near) { return near.map((point, n) => point && this.read(point, n)).filter(Boolean); }
+  legendParts(nearestPoints) { return nearestPoints.map((point, n) => point && this.legendEntry(point, n)).filter(Boolean); }
 
-  read([, mean, least, greatest], n) {
+  legendEntry([, mean, min, max], n) {
     const name = this.names.length > 1 ? `${this.names[n]} ` : '';
-    const spread = greatest - least > Math.abs(mean) * 0.02 && this.at !== null ? ` (${this.show(least)} to ${this.show(greatest)})` : '';
-    return `${name}${this.show(mean)}${spread}${this.detail && n === 0 ? this.detail(mean) : ''}`;
+    const range = max - min > Math.abs(mean) * 0.02 && this.cursorTime !== null ? ` (${this.format(min)} to ${this.format(max)})` : '';
+    return `${name}${this.format(mean)}${range}${this.detail && n === 0 ? this.detail(mean) : ''}`;
   }
 }
 
-function nearest(points, at, reach) {
+function nearest(points, time, maxDistance) {
   let low = 0;
   let high = points.length;
   while (low < high) {
     const middle = (low + high) >> 1;
-    if (points[middle][0] < at) low = middle + 1;
+    if (points[middle][0] < time) low = middle + 1;
     else high = middle;
   }
-  const found = [points[low - 1], points[low]].filter(Boolean).sort((a, b) => Math.abs(a[0] - at) - Math.abs(b[0] - at))[0];
-  return found && Math.abs(found[0] - at) <= reach ? found : undefined;
+  const found = [points[low - 1], points[low]].filter(Boolean).sort((a, b) => Math.abs(a[0] - time) - Math.abs(b[0] - time))[0];
+  return found && Math.abs(found[0] - time) <= maxDistance ? found : undefined;
 }

@@ -2,42 +2,42 @@
 
 import { get } from './api.js';
 import { badge, el, setText, table } from './dom.js';
-import { bytes, count, moment, short } from './format.js';
-import { spark } from './spark.js';
+import { formatBytes, formatCount, formatTime, formatCompact } from './format.js';
+import { sparkline } from './spark.js';
 
-const EVERY = 2000;
-const EVENTS = 12;
+const POLL_INTERVAL_MS = 2000;
+const MAX_EVENTS = 12;
 // The maximum number of log entries that a replica may lag without being marked. Some entries are always on their way.
-const LAG = 100;
-const KINDS = { alive: 'good', dead: 'bad', expected: 'busy' };
-const LEVELS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
+const MAX_HEALTHY_LAG = 100;
+const BROKER_KINDS = { alive: 'good', dead: 'bad', expected: 'busy' };
+const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
 
-export class Cluster {
+export class ClusterView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Cluster', ends: new Map(), rates: new Map() });
-    this.head = el('p', { class: 'tally' });
-    this.trouble = el('p', { class: 'none', role: 'status', hidden: true });
+    Object.assign(this, { store, title: 'Cluster', endOffsets: new Map(), rates: new Map() });
+    this.totals = el('p', { class: 'tally' });
+    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
     this.brokers = table(['Broker', 'State', 'Leads', 'Clients at', 'HTTP at', 'Disk']);
-    this.groups = table(['Group', 'Leader', 'Records a second', 'Offsets', 'Lag of copies']);
+    this.partitions = table(['Group', 'Leader', 'Records a second', 'Offsets', 'Lag of copies']);
     this.events = el('ol', { class: 'events' });
     this.noEvents = el('p', { class: 'quiet' });
-    this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'hidden' }, 'Cluster'), this.head, this.trouble,
+    this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'hidden' }, 'Cluster'), this.totals, this.statusLine,
       el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Groups'), this.groups.root),
+      el('section', { class: 'card padded' }, el('h2', {}, 'Groups'), this.partitions.root),
       el('section', { class: 'card padded' }, el('h2', {}, 'Recent events of this broker'), this.noEvents, this.events));
     this.load();
-    this.timer = setInterval(() => this.load(), EVERY);
+    this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
   }
 
   async load() {
     try {
-      const [view, events] = await Promise.all([get('cluster'), this.loadEvents()]);
-      this.trouble.hidden = true;
-      this.show(view, performance.now());
+      const [cluster, events] = await Promise.all([get('cluster'), this.loadEvents()]);
+      this.statusLine.hidden = true;
+      this.render(cluster, performance.now());
       this.showEvents(events);
     } catch (error) {
-      setText(this.trouble, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
-      this.trouble.hidden = false;
+      setText(this.statusLine, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      this.statusLine.hidden = false;
     }
   }
 
@@ -54,47 +54,47 @@ export class Cluster {
     }
   }
 
-  show(view, now) {
-    const leads = (id) => view.groups.filter((group) => group.leader === id).map(({ group }) => group.replace('partition ', ''));
-    this.brokers.body.replaceChildren(...view.brokers.map((broker) => el('tr', {},
-      el('th', { scope: 'row' }, String(broker.id), broker.id === view.answered_by ? el('small', {}, 'this one') : null),
-      el('td', {}, badge(broker.fault ? 'warn' : KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
-      el('td', {}, leads(broker.id).join(', ') || '–'),
+  render(cluster, now) {
+    const ledBy = (id) => cluster.groups.filter((group) => group.leader === id).map(({ group }) => group.replace('partition ', ''));
+    this.brokers.body.replaceChildren(...cluster.brokers.map((broker) => el('tr', {},
+      el('th', { scope: 'row' }, String(broker.id), broker.id === cluster.answered_by ? el('small', {}, 'this one') : null),
+      el('td', {}, badge(broker.fault ? 'warn' : BROKER_KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
+      el('td', {}, ledBy(broker.id).join(', ') || '–'),
       el('td', {}, broker.address || '–'), el('td', {}, broker.http || '–'),
-      el('td', { class: 'num' }, bytes(broker.disk_bytes ?? undefined)))));
-    this.groups.body.replaceChildren(...view.groups.map((group) => this.group(group, now)));
-    const all = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, one) => sum + one, 0);
-    const parts = [`Cluster ${view.cluster}`, `version ${view.version}`, `answered by broker ${view.answered_by}`, `${short(Math.round(all))} records a second`];
-    setText(this.head, parts.join(' · '));
+      el('td', { class: 'num' }, formatBytes(broker.disk_bytes ?? undefined)))));
+    this.partitions.body.replaceChildren(...cluster.groups.map((group) => this.partitionRow(group, now)));
+    const totalRate = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, rate) => sum + rate, 0);
+    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `answered by broker ${cluster.answered_by}`, `${formatCompact(Math.round(totalRate))} records a second`];
+    setText(this.totals, parts.join(' · '));
   }
 
-  group({ group, leader, start, end, replicas }, now) {
+  partitionRow({ group, leader, start, end, replicas }, now) {
     const isMetadata = group === 'metadata';
-    const before = this.ends.get(group);
+    const previous = this.endOffsets.get(group);
     const points = this.rates.get(group) ?? [];
-    if (!isMetadata && before && now > before.now) points.push([now, Math.max(0, end - before.end) * 1000 / (now - before.now)]);
-    this.ends.set(group, { end, now });
+    if (!isMetadata && previous && now > previous.now) points.push([now, Math.max(0, end - previous.end) * 1000 / (now - previous.now)]);
+    this.endOffsets.set(group, { end, now });
     this.rates.set(group, points.slice(-60));
-    const line = spark('cpu');
-    line.draw(points, now, 10);
-    const lag = replicas.map(({ broker, behind }) => badge(behind > LAG ? 'warn' : 'good', `${broker}: ${count(behind)}`));
+    const trend = sparkline('cpu');
+    trend.draw(points, now, 10);
+    const lagBadges = replicas.map(({ broker, behind: lag }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
     return el('tr', {}, el('th', { scope: 'row' }, group),
       el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
-      el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, line, el('b', {}, points.length ? count(points.at(-1)[1]) : '–'))),
-      el('td', { class: 'num' }, isMetadata ? '–' : `${count(start)} to ${count(end)}`),
-      el('td', {}, lag.length ? el('span', { class: 'badges' }, lag) : '–'));
+      el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, trend, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),
+      el('td', { class: 'num' }, isMetadata ? '–' : `${formatCount(start)} to ${formatCount(end)}`),
+      el('td', {}, lagBadges.length ? el('span', { class: 'badges' }, lagBadges) : '–'));
   }
 
   showEvents(events) {
-    const newest = events.slice(-EVENTS).reverse();
-    const said = JSON.stringify(newest);
-    if (said === this.said) return;
-    this.said = said;
+    const newest = events.slice(-MAX_EVENTS).reverse();
+    const json = JSON.stringify(newest);
+    if (json === this.renderedJson) return;
+    this.renderedJson = json;
     this.events.replaceChildren(...newest.map(({ at, level, text }) => el('li', {},
-      el('time', { datetime: at }, moment(Date.parse(at))), badge(LEVELS[String(level).toUpperCase()] ?? 'off', text))));
+      el('time', { datetime: at }, formatTime(Date.parse(at))), badge(LEVEL_KINDS[String(level).toUpperCase()] ?? 'off', text))));
   }
 
   update() {}
 
-  end() { clearInterval(this.timer); }
+  dispose() { clearInterval(this.timer); }
 }

@@ -1,9 +1,9 @@
 // Creates and changes elements. Text is always inserted as text, never as markup, because a container may have any
 // name.
 
-const SVG = 'http://www.w3.org/2000/svg';
+const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
-function fill(element, properties, children) {
+function populate(element, properties, children) {
   for (const [name, value] of Object.entries(properties ?? {})) {
     if (value === undefined || value === null || value === false) continue;
     if (name.startsWith('on')) element.addEventListener(name.slice(2), value);
@@ -15,23 +15,23 @@ function fill(element, properties, children) {
 
 /** Creates an element with attributes, listeners (`onclick`) and children. */
 export function el(tag, properties, ...children) {
-  return fill(document.createElement(tag), properties, children);
+  return populate(document.createElement(tag), properties, children);
 }
 
 /** Creates an SVG element in the same way. */
 export function svg(tag, properties, ...children) {
-  return fill(document.createElementNS(SVG, tag), properties, children);
+  return populate(document.createElementNS(SVG_NAMESPACE, tag), properties, children);
 }
 
 /** Creates a text with a dot before it. The dot shows the kind (see `state.js`). */
-export function badge(kind, ...words) {
-  return el('span', { class: 'badge' }, el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), words);
+export function badge(kind, ...children) {
+  return el('span', { class: 'badge' }, el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), children);
 }
 
 /** Creates a table with these titles of columns. Rows are added to its `body`. */
-export function table(titles) {
+export function table(headers) {
   const body = el('tbody');
-  const head = el('thead', {}, el('tr', {}, titles.map((title) => el('th', { scope: 'col' }, title))));
+  const head = el('thead', {}, el('tr', {}, headers.map((header) => el('th', { scope: 'col' }, header))));
   return { body, root: el('div', { class: 'scroll' }, el('table', {}, head, body)) };
 }
 
@@ -48,10 +48,10 @@ export function setAttribute(element, name, value) {
 
 /** Arranges the children of `parent` in this order, and removes all others. Children that are in place are not
  * moved. */
-export function arrange(parent, children) {
-  const wanted = new Set(children);
-  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
-  children.forEach((child, place) => {
-    if (parent.children[place] !== child) parent.insertBefore(child, parent.children[place] ?? null);
+export function syncChildren(parent, children) {
+  const retained = new Set(children);
+  for (const child of [...parent.children]) if (!retained.has(child)) child.remove();
+  children.forEach((child, index) => {
+    if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
   });
 }

@@ -6,35 +6,35 @@
 //
 // It runs in `worker.js` for all tabs together, or in the page if the browser has no shared workers.
 
-import { address } from './api.js';
-import { FOLLOWED } from './topics.js';
+import { urlOf } from './api.js';
+import { SUBSCRIBED_TOPICS } from './topics.js';
 
-const EVENT_STREAM = 'text/event-stream';
-const SILENCE = 12000;
-const PAUSES = [500, 1000, 2000, 4000];
+const CONTENT_TYPE = 'text/event-stream';
+const IDLE_TIMEOUT_MS = 12000;
+const BACKOFF_MS = [500, 1000, 2000, 4000];
 
-export class Feed {
+export class EventStream {
   /** `hear` is called with the name and the data of each event. When the stream has ended, it is called with 'down' and
    * the reason. `headers` are those of the session. */
-  constructor(hear, headers) {
-    Object.assign(this, { hear, headers, failures: 0, request: null, timer: 0 });
+  constructor(onEvent, headers) {
+    Object.assign(this, { onEvent, headers, failures: 0, controller: null, timer: 0 });
   }
 
   async open() {
     this.close();
-    this.request = new AbortController();
-    const { signal } = this.request;
-    this.watch();
+    this.controller = new AbortController();
+    const { signal } = this.controller;
+    this.resetIdleTimer();
     await this.read(signal);
-    if (!signal.aborted) this.again('no connection to the broker');
+    if (!signal.aborted) this.reconnect('no connection to the broker');
   }
 
   /** Dispatches events until the stream ends or `signal` aborts it. */
   async read(signal) {
-    const url = address(`api/live?match=${encodeURIComponent(FOLLOWED.join('|'))}`);
-    const headers = { ...this.headers, Accept: EVENT_STREAM };
+    const url = urlOf(`api/live?match=${encodeURIComponent(SUBSCRIBED_TOPICS.join('|'))}`);
+    const headers = { ...this.headers, Accept: CONTENT_TYPE };
     const response = await fetch(url, { headers, signal, cache: 'no-store' }).catch(() => null);
-    if (!response?.ok || !response.headers.get('Content-Type')?.startsWith(EVENT_STREAM)) return;
+    if (!response?.ok || !response.headers.get('Content-Type')?.startsWith(CONTENT_TYPE)) return;
     const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
     let incomplete = '';
     for (;;) {
@@ -53,30 +53,30 @@ export class Feed {
     if (!name) return;
     const data = JSON.parse(field('data:'));
     if (name === 'cut') {
-      this.again(data.error);
+      this.reconnect(data.error);
       return;
     }
     this.failures = 0;
-    this.watch();
-    this.hear(name, data);
+    this.resetIdleTimer();
+    this.onEvent(name, data);
   }
 
   close() {
     clearTimeout(this.timer);
-    this.request?.abort();
-    this.request = null;
+    this.controller?.abort();
+    this.controller = null;
   }
 
-  watch() {
+  resetIdleTimer() {
     clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.again('the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live'), SILENCE);
+    this.timer = setTimeout(() => this.reconnect('the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live'), IDLE_TIMEOUT_MS);
   }
 
-  again(why) {
+  reconnect(reason) {
     this.close();
-    const pause = PAUSES[Math.min(this.failures, PAUSES.length - 1)];
+    const delay = BACKOFF_MS[Math.min(this.failures, BACKOFF_MS.length - 1)];
     this.failures += 1;
-    this.timer = setTimeout(() => this.open(), pause);
-    this.hear('down', why);
+    this.timer = setTimeout(() => this.open(), delay);
+    this.onEvent('down', reason);
   }
 }

@@ -1,61 +1,61 @@
 // Formats numbers and times for people. An unknown value is shown as a dash.
 
-export const NONE = '–';
+export const NO_VALUE = '–';
 
-const is = (value) => typeof value === 'number' && Number.isFinite(value);
+const isKnown = (value) => typeof value === 'number' && Number.isFinite(value);
 
 /** Formats a percentage, with one decimal place if it is below 100. */
-export function percent(value) {
-  if (!is(value)) return NONE;
+export function formatPercent(value) {
+  if (!isKnown(value)) return NO_VALUE;
   return `${value >= 100 ? Math.round(value) : value.toFixed(1)} %`;
 }
 
-function scaled(value, step, units) {
-  let at = 0;
-  while (Math.abs(value) >= step * 0.9995 && at < units.length - 1) {
+function formatScaled(value, step, units) {
+  let index = 0;
+  while (Math.abs(value) >= step * 0.9995 && index < units.length - 1) {
     value /= step;
-    at += 1;
+    index += 1;
   }
-  const digits = at === 0 || value >= 100 ? 0 : value >= 10 ? 1 : 2;
-  return `${value.toFixed(digits)} ${units[at]}`;
+  const digits = index === 0 || value >= 100 ? 0 : value >= 10 ? 1 : 2;
+  return `${value.toFixed(digits)} ${units[index]}`;
 }
 
 /** Formats a size in memory or on disk: 128 MiB. */
-export function bytes(value) {
-  return is(value) ? scaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB']) : NONE;
+export function formatBytes(value) {
+  return isKnown(value) ? formatScaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB']) : NO_VALUE;
 }
 
 /** Formats bytes per second in decimal units, as `docker stats` does. */
-export function rate(value) {
-  return is(value) ? scaled(value, 1000, ['B/s', 'kB/s', 'MB/s', 'GB/s']) : NONE;
+export function formatRate(value) {
+  return isKnown(value) ? formatScaled(value, 1000, ['B/s', 'kB/s', 'MB/s', 'GB/s']) : NO_VALUE;
 }
 
 /** Formats a number without decimal places. */
-export function count(value) {
-  return is(value) ? Math.round(value).toLocaleString('en') : NONE;
+export function formatCount(value) {
+  return isKnown(value) ? Math.round(value).toLocaleString('en') : NO_VALUE;
 }
 
 /** Formats a number briefly: large numbers with k, M or G, others with two decimal places or two digits. */
-export function short(value) {
-  if (!is(value)) return NONE;
+export function formatCompact(value) {
+  if (!isKnown(value)) return NO_VALUE;
   if (Math.abs(value) < 0.1) return String(Number(value.toPrecision(2)));
-  return Math.abs(value) >= 10000 ? scaled(value, 1000, ['', 'k', 'M', 'G']).trim() : String(Math.round(value * 100) / 100);
+  return Math.abs(value) >= 10000 ? formatScaled(value, 1000, ['', 'k', 'M', 'G']).trim() : String(Math.round(value * 100) / 100);
 }
 
 // The units in AKLight's own samples that are not shown, because they stand for plain numbers.
-const COUNTS = new Set(['count', 'state', 'present', 'consumer']);
+const DIMENSIONLESS_UNITS = new Set(['count', 'state', 'present', 'consumer']);
 
 /** Formats a value in its own unit. */
-export function inUnit(value, unit) {
-  if (unit === 'percent') return percent(value);
-  if (unit === 'bytes/s') return rate(value);
-  if (unit === 'bytes') return bytes(value);
-  return unit && !COUNTS.has(unit) ? `${short(value)} ${unit}` : short(value);
+export function formatValue(value, unit) {
+  if (unit === 'percent') return formatPercent(value);
+  if (unit === 'bytes/s') return formatRate(value);
+  if (unit === 'bytes') return formatBytes(value);
+  return unit && !DIMENSIONLESS_UNITS.has(unit) ? `${formatCompact(value)} ${unit}` : formatCompact(value);
 }
 
 /** Formats a duration in its two largest units. */
-export function duration(ms) {
-  if (!is(ms)) return NONE;
+export function formatDuration(ms) {
+  if (!isKnown(ms)) return NO_VALUE;
   const seconds = Math.max(0, Math.round(ms / 1000));
   const parts = [[Math.floor(seconds / 86400), 'd'], [Math.floor(seconds / 3600) % 24, 'h'], [Math.floor(seconds / 60) % 60, 'min'], [seconds % 60, 's']];
   const first = parts.findIndex(([n]) => n > 0);
@@ -64,8 +64,8 @@ export function duration(ms) {
 }
 
 /** Formats a time. The date is added if it is not today. */
-export function moment(ms) {
-  if (!is(ms)) return NONE;
+export function formatTime(ms) {
+  if (!isKnown(ms)) return NO_VALUE;
   const date = new Date(ms);
   const time = date.toLocaleTimeString('en-GB');
   if (date.toDateString() === new Date().toDateString()) return time;

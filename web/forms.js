@@ -10,37 +10,37 @@ export function field(label, properties) {
 
 /** Creates a form. `submit` is called with the values by name, and its error is shown. `trouble` is shown until
  * then. */
-export function form({ id, fields, button, submit, trouble = '' }) {
-  const said = el('p', { class: 'wrong', role: 'alert' }, trouble);
-  const go = el('button', { type: 'submit', class: 'primary' }, button);
+export function form({ id, fields, button, submit, initialError = '' }) {
+  const errorLine = el('p', { class: 'wrong', role: 'alert' }, initialError);
+  const submitButton = el('button', { type: 'submit', class: 'primary' }, button);
   const onsubmit = async (event) => {
     event.preventDefault();
-    go.disabled = true;
-    setText(said, '');
+    submitButton.disabled = true;
+    setText(errorLine, '');
     try {
       await submit(Object.fromEntries(new FormData(root)));
     } catch (error) {
-      setText(said, `This failed: ${error.message}`);
+      setText(errorLine, `This failed: ${error.message}`);
     }
-    go.disabled = false;
+    submitButton.disabled = false;
   };
-  const root = el('form', { id, class: 'fields', method: 'post', onsubmit }, fields, go, said);
+  const root = el('form', { id, class: 'fields', method: 'post', onsubmit }, fields, submitButton, errorLine);
   return root;
 }
 
 /** Creates a box that shows a key or a link, with a button that copies it. */
-export function secret(title, text) {
-  const box = el('input', { readonly: true, value: text, 'aria-label': title, onfocus: () => box.select() });
-  const copy = el('button', { type: 'button', onclick: async () => setText(copy, await copied(box) ? 'Copied' : 'Copy it by hand') }, 'Copy');
+export function secretBox(title, text) {
+  const input = el('input', { readonly: true, value: text, 'aria-label': title, onfocus: () => input.select() });
+  const copy = el('button', { type: 'button', onclick: async () => setText(copy, await copyToClipboard(input) ? 'Copied' : 'Copy it by hand') }, 'Copy');
   const hide = el('button', { type: 'button', onclick: () => root.remove() }, 'Hide');
-  const root = el('div', { class: 'secret', role: 'status' }, el('p', {}, title), box, copy, hide);
+  const root = el('div', { class: 'secret', role: 'status' }, el('p', {}, title), input, copy, hide);
   return root;
 }
 
-async function copied(box) {
-  box.select();
+async function copyToClipboard(input) {
+  input.select();
   try {
-    await navigator.clipboard.writeText(box.value);
+    await navigator.clipboard.writeText(input.value);
     return true;
   } catch {
     // Browsers offer `navigator.clipboard` only with TLS or on localhost.

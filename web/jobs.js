@@ -5,30 +5,30 @@
 
 import { get } from './api.js';
 import { badge, el, setText, table } from './dom.js';
-import { NONE, count, duration } from './format.js';
-import { fill, number } from './queues.js';
+import { NO_VALUE, formatCount, formatDuration } from './format.js';
+import { fillTable, countCell } from './queues.js';
 import { isNumber } from './records.js';
 import { CLI } from './settings.js';
 
-const EVERY = 2000;
+const POLL_INTERVAL_MS = 2000;
 // How long in milliseconds a server counts as present after its lease has passed. See `Lease::GRACE_MS`.
-const GRACE = 5000;
+const LEASE_GRACE_MS = 5000;
 // The maximum number of stages that a row lists, and the maximum length of a text. More would hide the other jobs.
-const STAGES = 12;
-const LETTERS = 600;
-const STATES = new Map([['running', 'busy'], ['done', 'good'], ['failed', 'bad'], ['stopped', 'off']]);
+const MAX_STAGES = 12;
+const MAX_TEXT_LENGTH = 600;
+const STATE_KINDS = new Map([['running', 'busy'], ['done', 'good'], ['failed', 'bad'], ['stopped', 'off']]);
 // A command is offered only for a name that is safe in a shell. See `check_name` in `crates/protocol/src/jobs/job.rs`.
-const NAME = /^[\w-]+$/;
+const SAFE_NAME = /^[\w-]+$/;
 
-const text = (value) => (typeof value === 'string' ? value.slice(0, LETTERS) : '');
-const list = (value) => (Array.isArray(value) ? value.filter((one) => one !== null && typeof one === 'object') : []);
+const asText = (value) => (typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : '');
+const asObjects = (value) => (Array.isArray(value) ? value.filter((item) => item !== null && typeof item === 'object') : []);
 const isLive = (lease, now) => [lease?.ts, lease?.valid_ms].every(isNumber)
-  && lease.valid_ms > 0 && now < lease.ts + lease.valid_ms + GRACE;
+  && lease.valid_ms > 0 && now < lease.ts + lease.valid_ms + LEASE_GRACE_MS;
 
-export class Jobs {
+export class JobsView {
   constructor(store) {
     Object.assign(this, { store, title: 'Jobs', isLoading: false });
-    this.trouble = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No jobs yet'),
       el('p', { class: 'quiet' },
@@ -44,21 +44,21 @@ export class Jobs {
       el('section', { class: 'card padded jobs' }, el('h2', {}, 'Jobs'), this.jobs.root, this.jobsNote),
       el('section', { class: 'card padded workers' }, el('h2', {}, 'Server and workers'),
         this.server, this.workers.root, this.workersNote));
-    this.root = el('div', {}, el('h1', { class: 'hidden' }, 'Jobs'), this.trouble, this.empty, this.body);
+    this.root = el('div', {}, el('h1', { class: 'hidden' }, 'Jobs'), this.statusLine, this.empty, this.body);
     this.load();
-    this.timer = setInterval(() => this.isLoading || this.load(), EVERY);
+    this.timer = setInterval(() => this.isLoading || this.load(), POLL_INTERVAL_MS);
   }
 
   async load() {
     this.isLoading = true;
     try {
-      await this.store.clocked;
+      await this.store.clockReady;
       const [{ records }, server] = await Promise.all([get('api/last', { match: 'jobs/status/+' }), this.loadServer()]);
-      this.trouble.hidden = true;
-      this.show(records.filter(({ payload }) => STATES.has(payload?.state)), server);
+      this.statusLine.hidden = true;
+      this.render(records.filter(({ payload }) => STATE_KINDS.has(payload?.state)), server);
     } catch (error) {
-      setText(this.trouble, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
-      this.trouble.hidden = false;
+      setText(this.statusLine, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      this.statusLine.hidden = false;
     }
     this.isLoading = false;
   }
@@ -70,62 +70,62 @@ export class Jobs {
       return isLive(lease, this.store.now()) ? { lease } : { isAbsent: true };
     } catch (error) {
       if (!error.isForbidden) throw error;
-      return { refusal: `Not shown: ${error.message}` };
+      return { denial: `Not shown: ${error.message}` };
     }
   }
 
-  show(jobs, { lease, isAbsent, refusal }) {
+  render(jobs, { lease, isAbsent, denial }) {
     this.body.hidden = jobs.length === 0 && !lease;
     this.empty.hidden = !this.body.hidden;
-    fill(this.jobs, this.jobsNote, jobs, (one) => job(one, isAbsent, this.store.now()),
+    fillTable(this.jobs, this.jobsNote, jobs, (job) => jobRow(job, isAbsent, this.store.now()),
       `There is none yet. Start one with: ${CLI} job run FILE.toml`);
     this.server.hidden = !lease;
-    this.server.replaceChildren(badge('good', text(lease?.server)),
-      el('span', { class: 'quiet' }, ` · running queries: ${count(lease?.queries)}`));
-    const none = lease ? 'The server has no workers.'
-      : refusal ?? 'No jobs server runs. Start one with: aklight-jobs server';
-    fill(this.workers, this.workersNote, list(lease?.workers), worker, none);
+    this.server.replaceChildren(badge('good', asText(lease?.server)),
+      el('span', { class: 'quiet' }, ` · running queries: ${formatCount(lease?.queries)}`));
+    const emptyText = lease ? 'The server has no workers.'
+      : denial ?? 'No jobs server runs. Start one with: aklight-jobs server';
+    fillTable(this.workers, this.workersNote, asObjects(lease?.workers), workerRow, emptyText);
   }
 
   update() {}
 
-  end() { clearInterval(this.timer); }
+  dispose() { clearInterval(this.timer); }
 }
 
 /** Returns a bar that is filled to a share from 0 to 1. */
-function meter(share) {
+function meter(fraction) {
   const inner = el('i');
   // The page's policy forbids the attribute `style`, but not the property.
-  inner.style.width = `${Math.min(100, Math.max(0, share * 100))}%`;
+  inner.style.width = `${Math.min(100, Math.max(0, fraction * 100))}%`;
   return el('span', { class: 'meter', 'aria-hidden': 'true' }, inner);
 }
 
 function progress(all) {
-  const stages = list(all).filter(({ tasks, done }) => isNumber(tasks) && isNumber(done));
+  const stages = asObjects(all).filter(({ tasks, done }) => isNumber(tasks) && isNumber(done));
   const [done, tasks] = ['done', 'tasks'].map((field) => stages.reduce((sum, stage) => sum + stage[field], 0));
-  if (tasks <= 0) return NONE;
-  const each = stages.slice(0, STAGES).map((stage) => `${count(stage.done)}/${count(stage.tasks)}`);
-  if (stages.length > STAGES) each.push('…');
-  return [`${count(done)} of ${count(tasks)} tasks`, meter(done / tasks),
-    stages.length > 1 ? el('small', {}, `stages: ${each.join(' · ')}`) : null];
+  if (tasks <= 0) return NO_VALUE;
+  const stageTexts = stages.slice(0, MAX_STAGES).map((stage) => `${formatCount(stage.done)}/${formatCount(stage.tasks)}`);
+  if (stages.length > MAX_STAGES) stageTexts.push('…');
+  return [`${formatCount(done)} of ${formatCount(tasks)} tasks`, meter(done / tasks),
+    stages.length > 1 ? el('small', {}, `stages: ${stageTexts.join(' · ')}`) : null];
 }
 
-function job({ topic, payload }, hasNoServer, now) {
-  const { state, stages, runs, rows, retries, dead, answer_ts: answered, error } = payload;
+function jobRow({ topic, payload }, hasNoServer, now) {
+  const { state, stages, runs, rows, retries, dead, answer_ts: resultTime, error } = payload;
   const name = topic.split('/')[2];
   const isOrphan = state === 'running' && hasNoServer;
-  const hint = el('small', {}, el('code', {}, NAME.test(name) ? `${CLI} job dead ${name}` : `${CLI} job dead`));
+  const hint = el('small', {}, el('code', {}, SAFE_NAME.test(name) ? `${CLI} job dead ${name}` : `${CLI} job dead`));
   return el('tr', {}, el('th', { scope: 'row' }, name),
-    el('td', {}, badge(isOrphan ? 'warn' : STATES.get(state), state),
+    el('td', {}, badge(isOrphan ? 'warn' : STATE_KINDS.get(state), state),
       isOrphan ? el('small', {}, 'no server runs') : null),
-    el('td', { class: 'progress' }, progress(stages)), number(runs), number(rows), number(retries),
-    isNumber(dead) && dead > 0 ? el('td', {}, badge('warn', count(dead)), hint) : number(dead),
-    el('td', { class: 'num' }, isNumber(answered) ? `${duration(now - answered)} ago` : NONE),
-    el('td', { class: 'reason' }, text(error) || NONE));
+    el('td', { class: 'progress' }, progress(stages)), countCell(runs), countCell(rows), countCell(retries),
+    isNumber(dead) && dead > 0 ? el('td', {}, badge('warn', formatCount(dead)), hint) : countCell(dead),
+    el('td', { class: 'num' }, isNumber(resultTime) ? `${formatDuration(now - resultTime)} ago` : NO_VALUE),
+    el('td', { class: 'reason' }, asText(error) || NO_VALUE));
 }
 
-function worker({ name, score, busy, slots, done, failed }) {
-  return el('tr', {}, el('th', { scope: 'row' }, text(name)),
-    el('td', { class: 'progress' }, count(score), isNumber(score) ? meter(score / 100) : null),
-    el('td', { class: 'num' }, `${count(busy)} of ${count(slots)}`), number(done), number(failed));
+function workerRow({ name, score, busy, slots, done, failed }) {
+  return el('tr', {}, el('th', { scope: 'row' }, asText(name)),
+    el('td', { class: 'progress' }, formatCount(score), isNumber(score) ? meter(score / 100) : null),
+    el('td', { class: 'num' }, `${formatCount(busy)} of ${formatCount(slots)}`), countCell(done), countCell(failed));
 }

@@ -3,15 +3,15 @@
 // The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
 // them, so they are all reloaded when one of them logs in or out.
 
-import { pause, send } from './api.js';
+import { sleep, send } from './api.js';
 import { el } from './dom.js';
 import { field, form } from './forms.js';
 import { CLI } from './settings.js';
 
-const LINK = '#login=';
+const LINK_PREFIX = '#login=';
 // A link is tried once a second for five minutes, because it may be printed before the cluster has a leader.
-const LINK_TRIES = 300;
-const LINK_PAUSE = 1000;
+const MAX_LINK_ATTEMPTS = 300;
+const LINK_RETRY_DELAY_MS = 1000;
 
 const tabs = new BroadcastChannel(`session ${location.pathname}`);
 tabs.onmessage = () => location.reload();
@@ -33,32 +33,32 @@ export async function logOut() {
 
 /** Returns the token of a login link, or null if the address is not such a link. The token is removed from the address
  * and from the tab's history, and the view `hash` takes its place. */
-export function takeToken(hash = '') {
-  if (!location.hash.startsWith(LINK)) return null;
-  const token = location.hash.slice(LINK.length);
+export function extractLinkToken(hash = '') {
+  if (!location.hash.startsWith(LINK_PREFIX)) return null;
+  const token = location.hash.slice(LINK_PREFIX.length);
   history.replaceState(null, '', `${location.pathname}${location.search}${hash}`);
   return token;
 }
 
 /** Opens a session with the token of a link. Returns why that failed, or an empty text. `waits` is called with the
  * reason each time that the broker cannot answer yet. */
-export async function follow(token, waits) {
-  for (let tried = 1; ; tried += 1) {
+export async function logInWithLink(token, onRetry) {
+  for (let attempt = 1; ; attempt += 1) {
     try {
       await send('POST', 'auth/link', { token });
       tabs.postMessage(true);
       return '';
     } catch (error) {
-      const mayPass = error.status === undefined || error.status === 429 || error.status >= 500;
-      if (!mayPass || tried === LINK_TRIES) return `The link did not log you in: ${error.message}`;
-      waits(error.message);
+      const isTransient = error.status === undefined || error.status === 429 || error.status >= 500;
+      if (!isTransient || attempt === MAX_LINK_ATTEMPTS) return `The link did not log you in: ${error.message}`;
+      onRetry(error.message);
     }
-    await pause(LINK_PAUSE);
+    await sleep(LINK_RETRY_DELAY_MS);
   }
 }
 
 /** Creates the login form. `why` says why it is shown. */
-export function loginForm(why) {
+export function loginForm(reason) {
   const fields = [
     field('Name', { name: 'username', autocomplete: 'username', required: true }),
     field('Password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
@@ -69,7 +69,7 @@ export function loginForm(why) {
   };
   return el('section', { class: 'card empty login' },
     el('h1', {}, 'Log in'),
-    form({ id: 'login', fields, button: 'Log in', submit, trouble: why }),
+    form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
     el('p', { class: 'quiet' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
     el('pre', {}, el('code', {}, `${CLI} login-link`)));

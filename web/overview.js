@@ -1,104 +1,104 @@
 // The first view: hosts, and every container in one table.
 
 import { el, setText } from './dom.js';
-import { get, isClosed } from './api.js';
+import { get, isAuthRequired } from './api.js';
 import { METRICS } from './metrics.js';
-import { KINDS, stateOf } from './state.js';
-import { Hosts } from './hosts.js';
-import { Table } from './table.js';
-import { PASSING, filter } from './topics.js';
-import { happened } from './watching.js';
+import { STATE_KINDS, containerState } from './state.js';
+import { HostCards } from './hosts.js';
+import { ContainerTable } from './table.js';
+import { DOCKER_TOPICS, compileFilter } from './topics.js';
+import { summarizeAlerts } from './watching.js';
 
 // The text of the filter. It is kept while other views are shown.
-let typed = '';
+let filterText = '';
 
-export class Overview {
+export class OverviewView {
   constructor(store) {
     this.store = store;
     this.title = 'Overview';
-    this.hosts = new Hosts(store);
-    this.table = new Table(store);
-    this.box = el('input', {
+    this.hosts = new HostCards(store);
+    this.table = new ContainerTable(store);
+    this.filterInput = el('input', {
       type: 'search', id: 'filter', autocomplete: 'off', spellcheck: 'false',
       placeholder: 'Filter by a word, or by a topic: metrics/docker/+/web-#',
       'aria-label': 'Filter containers', 'aria-keyshortcuts': '/',
-      oninput: () => { typed = this.box.value; this.update(); },
+      oninput: () => { filterText = this.filterInput.value; this.update(); },
       onkeydown: (event) => { if (event.key === 'Escape') this.clear(); },
     });
-    this.box.value = typed;
-    this.tally = el('p', { class: 'tally', role: 'status', 'aria-live': 'polite' });
+    this.filterInput.value = filterText;
+    this.totals = el('p', { class: 'tally', role: 'status', 'aria-live': 'polite' });
     this.summary = el('a', { class: 'summary', href: '#/alerts' });
-    this.none = el('p', { class: 'none', hidden: true }, 'No container matches. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
+    this.noMatches = el('p', { class: 'none', hidden: true }, 'No container matches. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
     this.empty = el('section', { class: 'empty card', hidden: true });
-    const label = el('label', { class: 'filter' }, this.box, el('kbd', { 'aria-hidden': 'true' }, '/'));
-    this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'tools' }, label, this.tally), this.table.root, this.none);
+    const label = el('label', { class: 'filter' }, this.filterInput, el('kbd', { 'aria-hidden': 'true' }, '/'));
+    this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'tools' }, label, this.totals), this.table.root, this.noMatches);
     this.forbidden = el('p', { class: 'none', role: 'status', hidden: true });
     this.root = el('div', {}, this.forbidden, this.empty, this.body);
-    this.greet();
+    this.renderEmptyState();
   }
 
-  async greet() {
+  async renderEmptyState() {
     const cluster = await get('cluster').catch(() => null);
     const address = cluster?.brokers[0]?.address || `${location.hostname}:7000`;
     this.empty.replaceChildren(
       el('h1', {}, 'No producer yet'),
       el('p', {}, 'This broker has no samples. Start a producer on the machine that you want to see:'),
       el('pre', {}, el('code', {}, `aklight producer --brokers ${address}`)),
-      ...(isClosed() ? [el('p', {}, 'This broker is closed, so the producer also needs a key (--key) and the cluster’s certificate (--ca).')] : []),
+      ...(isAuthRequired() ? [el('p', {}, 'This broker is closed, so the producer also needs a key (--key) and the cluster’s certificate (--ca).')] : []),
       el('p', { class: 'quiet' }, 'Its samples appear here after two seconds; you need not reload the page.'));
   }
 
   clear() {
-    typed = '';
-    this.box.value = '';
+    filterText = '';
+    this.filterInput.value = '';
     this.update();
-    this.box.focus();
+    this.filterInput.focus();
   }
 
   update() {
     const { store } = this;
-    const all = store.shown(store.containers);
-    const isEmpty = store.ready && all.length === 0 && store.shown(store.hosts).length === 0;
-    const refusal = store.forbidden.get(PASSING);
-    setText(this.forbidden, refusal ? `No containers are shown: ${refusal}` : '');
-    this.forbidden.hidden = !refusal;
-    this.empty.hidden = !isEmpty || Boolean(refusal);
+    const all = store.visible(store.containers);
+    const isEmpty = store.ready && all.length === 0 && store.visible(store.hosts).length === 0;
+    const denial = store.forbidden.get(DOCKER_TOPICS);
+    setText(this.forbidden, denial ? `No containers are shown: ${denial}` : '');
+    this.forbidden.hidden = !denial;
+    this.empty.hidden = !isEmpty || Boolean(denial);
     this.body.hidden = isEmpty || !store.ready;
-    const wanted = filter(typed);
-    const found = all.filter((thing) => wanted(this.described(thing)));
+    const isMatch = compileFilter(filterText);
+    const matching = all.filter((entity) => isMatch(this.searchTerms(entity)));
     this.hosts.update();
-    const watching = store.watchers().filter(({ works }) => works);
-    const sum = (field) => Math.max(0, ...watching.map((one) => one[field] ?? 0));
-    setText(this.summary, watching.length ? `${watching.map(({ id }) => id).join(', ')} ${watching.length > 1 ? 'watch' : 'watches'} ${sum('containers')} containers by ${sum('rules')} rules. ${happened(store)}` : '');
-    this.summary.hidden = watching.length === 0;
-    this.table.update(found);
-    this.table.root.hidden = found.length === 0;
-    this.none.hidden = found.length > 0 || all.length === 0;
-    setText(this.tally, this.counted(all, found));
+    const active = store.consumerStatuses().filter(({ isActive }) => isActive);
+    const maxOf = (field) => Math.max(0, ...active.map((item) => item[field] ?? 0));
+    setText(this.summary, active.length ? `${active.map(({ id }) => id).join(', ')} ${active.length > 1 ? 'watch' : 'watches'} ${maxOf('containers')} containers by ${maxOf('rules')} rules. ${summarizeAlerts(store)}` : '');
+    this.summary.hidden = active.length === 0;
+    this.table.update(matching);
+    this.table.root.hidden = matching.length === 0;
+    this.noMatches.hidden = matching.length > 0 || all.length === 0;
+    setText(this.totals, this.totalsText(all, matching));
   }
 
-  counted(all, found) {
-    const kinds = found.map((thing) => stateOf(thing, this.store).kind);
+  totalsText(all, matching) {
+    const kinds = matching.map((entity) => containerState(entity, this.store).kind);
     const names = { bad: 'failing', warn: 'restarting', busy: 'starting', good: 'running', off: 'not running' };
-    const parts = KINDS.map((kind) => [kinds.filter((one) => one === kind).length, names[kind]]).filter(([n]) => n > 0);
-    const shown = found.length === all.length ? `${all.length} containers` : `${found.length} of ${all.length} containers`;
-    const { topics } = this.store.leftOut;
-    return [shown, ...parts.map(([n, name]) => `${n} ${name}`), topics && `${topics} topics are not shown`].filter(Boolean).join(' · ');
+    const parts = STATE_KINDS.map((kind) => [kinds.filter((item) => item === kind).length, names[kind]]).filter(([n]) => n > 0);
+    const total = matching.length === all.length ? `${all.length} containers` : `${matching.length} of ${all.length} containers`;
+    const { topics } = this.store.omitted;
+    return [total, ...parts.map(([n, name]) => `${n} ${name}`), topics && `${topics} topics are not shown`].filter(Boolean).join(' · ');
   }
 
-  described(thing) {
-    const topic = `${thing.producer}/${thing.container}`;
-    const state = stateOf(thing, this.store);
-    const labels = Object.entries(thing.info ?? {}).filter(([name]) => name.includes('.')).map(([, value]) => value);
+  searchTerms(entity) {
+    const topic = `${entity.producer}/${entity.container}`;
+    const state = containerState(entity, this.store);
+    const labels = Object.entries(entity.info ?? {}).filter(([name]) => name.includes('.')).map(([, value]) => value);
     return {
       topics: ['', ...METRICS.map(({ name }) => `/${name}`)].map((rest) => `metrics/docker/${topic}${rest}`),
-      words: [thing.name, thing.host, thing.info?.image ?? '', thing.info?.id ?? '', state.text, state.detail, ...labels],
+      words: [entity.name, entity.host, entity.info?.image ?? '', entity.info?.id ?? '', state.text, state.detail, ...labels],
     };
   }
 
   /** Moves the focus to the filter. The key `/` does this. */
   focusFilter() {
-    this.box.focus();
-    this.box.select();
+    this.filterInput.focus();
+    this.filterInput.select();
   }
 }

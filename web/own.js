@@ -1,113 +1,113 @@
 // The view of the other metrics, with their charts and limits: the user's own numbers, and the series that are selected
 // in their list.
 
-import { get, isClosed } from './api.js';
+import { get, isAuthRequired } from './api.js';
 import { Chart } from './chart.js';
-import { arrange, el, setText } from './dom.js';
-import { inUnit, moment } from './format.js';
-import { history } from './history.js';
-import { Limits, drawn } from './limits.js';
-import { isNumber, read } from './records.js';
-import { SERIES, SeriesList } from './series.js';
+import { syncChildren, el, setText } from './dom.js';
+import { formatValue, formatTime } from './format.js';
+import { loadHistory } from './history.js';
+import { ThresholdEditor, thresholdLine } from './limits.js';
+import { isNumber, parseRecord } from './records.js';
+import { SERIES_TOPICS, SeriesList } from './series.js';
 import { CLI } from './settings.js';
-import { Span } from './span.js';
+import { TimeRangePicker } from './span.js';
 
 // The interval in milliseconds at which topics and their history are loaded.
-const EVERY = 10000;
+const POLL_INTERVAL_MS = 10000;
 // The maximum number of charts. For further topics, only the newest value is shown.
-const CHARTS = 24;
+const MAX_CHARTS = 24;
 // The maximum number of patterns in one request.
-const PATTERNS = 16;
+const MAX_PATTERNS = 16;
 
 /** Creates the card that says how to send metrics to this broker. */
 function instructions() {
-  const home = `${location.origin}${location.pathname}`.replace(/\/$/, '');
-  const step = (text, ...commands) => [el('p', { class: 'quiet' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
+  const baseUrl = `${location.origin}${location.pathname}`.replace(/\/$/, '');
+  const instruction = (text, ...commands) => [el('p', { class: 'quiet' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
     el('h2', {}, 'Send a number'),
-    ...(isClosed() ? step('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
-    ...step('Any script can send a number. Its chart appears here a moment later.', `curl ${isClosed() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${home}/metrics/shop/orders`),
-    ...step('An application that uses OpenTelemetry needs these variables:',
-      `export OTEL_EXPORTER_OTLP_ENDPOINT=${home} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,
-      isClosed() && 'export OTEL_EXPORTER_OTLP_HEADERS="Authorization=Bearer%20$KEY"'),
-    ...step('To scrape a Prometheus exporter, add it to AKLight’s environment (deploy/.env with Docker), and restart AKLight:', 'AKLIGHT_SCRAPE=NAME=URL'));
+    ...(isAuthRequired() ? instruction('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
+    ...instruction('Any script can send a number. Its chart appears here a moment later.', `curl ${isAuthRequired() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${baseUrl}/metrics/shop/orders`),
+    ...instruction('An application that uses OpenTelemetry needs these variables:',
+      `export OTEL_EXPORTER_OTLP_ENDPOINT=${baseUrl} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,
+      isAuthRequired() && 'export OTEL_EXPORTER_OTLP_HEADERS="Authorization=Bearer%20$KEY"'),
+    ...instruction('To scrape a Prometheus exporter, add it to AKLight’s environment (deploy/.env with Docker), and restart AKLight:', 'AKLIGHT_SCRAPE=NAME=URL'));
 }
 
-export class Own {
+export class CustomMetricsView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Metrics', charts: new Map(), limits: new Map() });
-    this.span = new Span(store, () => this.load());
-    this.trouble = el('p', { class: 'none', role: 'status', hidden: true });
+    Object.assign(this, { store, title: 'Metrics', charts: new Map(), editors: new Map() });
+    this.timeRange = new TimeRangePicker(store, () => this.load());
+    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
     this.list = el('section', { class: 'charts', 'aria-label': 'Your metrics' });
-    this.further = el('ul');
+    this.overflowList = el('ul');
     // The history of a long span changes little with one sample.
-    this.series = new SeriesList(store, (isByUser) => (isByUser || (this.span.isLive && !this.newest)) && this.load());
+    this.series = new SeriesList(store, (isByUser) => (isByUser || (this.timeRange.isLive && !this.activeLoad)) && this.load());
     this.root = el('div', { class: 'stack-large' },
-      el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.span.root), this.trouble, this.list, this.further, this.series.root,
+      el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.timeRange.root), this.statusLine, this.list, this.overflowList, this.series.root,
       instructions());
     this.load();
-    this.timer = setInterval(() => this.span.isFixed || this.newest || this.load(), EVERY);
+    this.timer = setInterval(() => this.timeRange.isFixed || this.activeLoad || this.load(), POLL_INTERVAL_MS);
   }
 
   async load() {
-    await this.store.clocked;
+    await this.store.clockReady;
     // Only the newest load is drawn. `newest` is null while none is under way.
-    const load = this.newest = {};
-    const [from, to] = this.span.ends().map(Math.floor);
+    const load = this.activeLoad = {};
+    const [from, to] = this.timeRange.bounds().map(Math.floor);
     try {
-      const { records } = await get('api/last', { match: 'metrics/#', except: `metrics/docker/#|${SERIES}` });
-      const known = records.map(read).filter((record) => isNumber(record?.payload.value));
-      const shown = [...this.series.selected(), ...known.slice(0, CHARTS)];
-      const match = shown.map(({ topic }) => topic);
-      const answers = [];
-      for (let at = 0; at < match.length; at += PATTERNS) {
-        const some = match.slice(at, at + PATTERNS).join('|');
-        answers.push(await history({ match: some, from, to, fields: 'value', name: (topic) => topic }));
+      const { records } = await get('api/last', { match: 'metrics/#', except: `metrics/docker/#|${SERIES_TOPICS}` });
+      const numeric = records.map(parseRecord).filter((record) => isNumber(record?.payload.value));
+      const charted = [...this.series.selected(), ...numeric.slice(0, MAX_CHARTS)];
+      const match = charted.map(({ topic }) => topic);
+      const responses = [];
+      for (let index = 0; index < match.length; index += MAX_PATTERNS) {
+        const patterns = match.slice(index, index + MAX_PATTERNS).join('|');
+        responses.push(await loadHistory({ match: patterns, from, to, fields: 'value', name: (topic) => topic }));
       }
-      if (load !== this.newest) return;
-      this.draw(shown, answers, { from, to });
-      this.further.replaceChildren(...known.slice(CHARTS).map(({ topic, time, payload }) => el('li', {}, `${topic} ${inUnit(payload.value, payload.unit)} at ${moment(time)}`)));
-      setText(this.trouble, '');
+      if (load !== this.activeLoad) return;
+      this.draw(charted, responses, { from, to });
+      this.overflowList.replaceChildren(...numeric.slice(MAX_CHARTS).map(({ topic, time, payload }) => el('li', {}, `${topic} ${formatValue(payload.value, payload.unit)} at ${formatTime(time)}`)));
+      setText(this.statusLine, '');
     } catch (error) {
-      setText(this.trouble, `No history: ${error.message}`);
+      setText(this.statusLine, `No history: ${error.message}`);
     }
-    if (load === this.newest) this.newest = null;
-    this.trouble.hidden = !this.trouble.textContent;
+    if (load === this.activeLoad) this.activeLoad = null;
+    this.statusLine.hidden = !this.statusLine.textContent;
   }
 
-  draw(records, answers, ends) {
-    const lines = new Map(answers.flatMap((answer) => [...answer.lines]));
-    const step = Math.max(1000, ...answers.map((answer) => answer.step));
-    arrange(this.list, records.map((record) => {
+  draw(records, responses, bounds) {
+    const lines = new Map(responses.flatMap((response) => [...response.lines]));
+    const step = Math.max(1000, ...responses.map((response) => response.step));
+    syncChildren(this.list, records.map((record) => {
       const { topic, payload } = record;
-      if (!this.charts.has(topic)) this.add(record);
+      if (!this.charts.has(topic)) this.addChart(record);
       const points = lines.get(`${topic}/value`) ?? [];
-      const limits = this.limits.get(topic);
-      limits.highest = Math.max(payload.value, ...points.map((point) => point.at(-1)));
+      const editor = this.editors.get(topic);
+      editor.highest = Math.max(payload.value, ...points.map((point) => point.at(-1)));
       const chart = this.charts.get(topic);
-      chart.set({ ...ends, step, lines: [points], limits: limits.rules().flatMap(drawn) });
+      chart.set({ ...bounds, step, lines: [points], limits: editor.rules().flatMap(thresholdLine) });
       return chart.root;
     }));
   }
 
-  add({ topic, payload: { unit }, title = topic, labels, rule = topic.split('/').slice(1).join('-') }) {
-    const aim = (at) => this.charts.forEach((chart) => chart.point(at));
-    const pick = (from, to) => this.span.pick(from, to);
-    const chart = new Chart({ title, lines: [title], show: (value) => inUnit(value, unit), least: labels === undefined ? 1 : 0.001, latest: true, aim, pick });
-    const limits = new Limits(this.store, topic, rule);
+  addChart({ topic, payload: { unit }, title = topic, labels, rule = topic.split('/').slice(1).join('-') }) {
+    const onHover = (index) => this.charts.forEach((chart) => chart.setCursor(index));
+    const onSelect = (from, to) => this.timeRange.selectRange(from, to);
+    const chart = new Chart({ title, lines: [title], format: (value) => formatValue(value, unit), minScale: labels === undefined ? 1 : 0.001, latest: true, onHover, onSelect });
+    const editor = new ThresholdEditor(this.store, topic, rule);
     if (labels !== undefined) {
       chart.root.append(el('p', { class: 'labels' }, labels));
-      limits.root.append(el('button', { type: 'button', onclick: () => this.series.toggle(topic) }, 'Close'));
+      editor.root.append(el('button', { type: 'button', onclick: () => this.series.toggle(topic) }, 'Close'));
     }
-    chart.root.append(limits.root);
+    chart.root.append(editor.root);
     this.charts.set(topic, chart);
-    this.limits.set(topic, limits);
+    this.editors.set(topic, editor);
   }
 
-  update() { this.limits.forEach((limits) => limits.update()); }
+  update() { this.editors.forEach((editor) => editor.update()); }
 
-  end() {
+  dispose() {
     clearInterval(this.timer);
-    this.series.end();
+    this.series.dispose();
   }
 }

@@ -1,18 +1,18 @@
 // The scales of charts: round numbers on the vertical axis, round times on the horizontal axis.
 
-const DAY = 86400000;
-const TIMES = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), DAY, 2 * DAY, 5 * DAY, 10 * DAY];
+const DAY_MS = 86400000;
+const TIME_STEPS_MS = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), DAY_MS, 2 * DAY_MS, 5 * DAY_MS, 10 * DAY_MS];
 
 /** Returns the marks of a scale that includes `bottom`, 0 and `top`, with about `wanted` steps. The step is a round
  * decimal number, or a power of two for bytes. */
-export function heights(bottom, top, wanted, binary) {
-  const rough = Math.max(top - bottom, 1e-9) / wanted;
+export function valueTicks(bottom, top, targetSteps, binary) {
+  const roughStep = Math.max(top - bottom, 1e-9) / targetSteps;
   let step;
   if (binary) {
-    step = 2 ** Math.ceil(Math.log2(rough));
+    step = 2 ** Math.ceil(Math.log2(roughStep));
   } else {
-    const unit = 10 ** Math.floor(Math.log10(rough));
-    step = [1, 2, 2.5, 5, 10].find((n) => n * unit >= rough) * unit;
+    const unit = 10 ** Math.floor(Math.log10(roughStep));
+    step = [1, 2, 2.5, 5, 10].find((n) => n * unit >= roughStep) * unit;
   }
   const count = Math.max(1, Math.ceil(top / step - 1e-9));
   const below = Math.ceil(-bottom / step);
@@ -21,22 +21,22 @@ export function heights(bottom, top, wanted, binary) {
 
 /** Returns at most `most` times between `from` and `to`, each with its text. The times are round in the user's time
  * zone. */
-export function moments(from, to, most) {
-  const step = TIMES.find((ms) => (to - from) / ms <= most) ?? TIMES.at(-1);
-  const shift = new Date(from).getTimezoneOffset() * 60000;
-  const found = [];
-  for (let at = Math.ceil((from - shift) / step) * step + shift; at < to; at += step) found.push(at);
+export function timeTicks(from, to, maxTicks) {
+  const step = TIME_STEPS_MS.find((ms) => (to - from) / ms <= maxTicks) ?? TIME_STEPS_MS.at(-1);
+  const zoneOffset = new Date(from).getTimezoneOffset() * 60000;
+  const ticks = [];
+  for (let time = Math.ceil((from - zoneOffset) / step) * step + zoneOffset; time < to; time += step) ticks.push(time);
   const options = { hour: '2-digit', minute: '2-digit', ...(step < 60000 && { second: '2-digit' }) };
   const day = { day: 'numeric', month: 'short' };
-  return found.map((at) => {
-    const date = new Date(at);
-    return [at, step >= DAY ? date.toLocaleDateString('en-GB', day) : date.toLocaleTimeString('en-GB', options)];
+  return ticks.map((time) => {
+    const date = new Date(time);
+    return [time, step >= DAY_MS ? date.toLocaleDateString('en-GB', day) : date.toLocaleTimeString('en-GB', options)];
   });
 }
 
 /** Returns how long a pause between two points must be to appear as a gap in the line. This is at least `least`, and at
  * least three times the usual distance between points, because some values are measured only once a minute. */
-export function hole(points, least) {
-  const distances = points.slice(1).map(([at], n) => at - points[n][0]).sort((a, b) => a - b);
-  return Math.max(least, 3 * (distances[distances.length >> 1] ?? 0));
+export function gapThreshold(points, minimum) {
+  const distances = points.slice(1).map(([time], n) => time - points[n][0]).sort((a, b) => a - b);
+  return Math.max(minimum, 3 * (distances[distances.length >> 1] ?? 0));
 }

@@ -2,67 +2,67 @@
 // the address, so that a link shows the same span.
 
 import { el, setAttribute, setText } from './dom.js';
-import { moment } from './format.js';
+import { formatTime } from './format.js';
 
-const MINUTE = 60000;
+const MINUTE_MS = 60000;
 const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d']];
 // The maximum length in minutes of a span whose history consists of samples, not of their summaries. Live samples are
 // added to such a span.
-const LIVE = 15;
+const MAX_LIVE_MINUTES = 15;
 
 // The selected span of time. It is kept while other views are shown.
-let chosen = { last: 5 };
+let selected = { last: 5 };
 
 /** Returns the span that an address names, or null. */
-function named(hash) {
+function parseRange(hash) {
   const query = new URLSearchParams(hash.split('?')[1]);
   const [last, from, to] = ['last', 'from', 'to'].map((name) => Number(query.get(name)));
   if (from > 0 && to > from) return { from, to };
-  return RANGES.some(([length]) => length === last) ? { last } : null;
+  return RANGES.some(([minutes]) => minutes === last) ? { last } : null;
 }
 
-export class Span {
+export class TimeRangePicker {
   /** `changed` is called when another span is selected. */
-  constructor(store, changed) {
-    Object.assign(this, { store, changed });
-    chosen = named(location.hash) ?? chosen;
-    this.buttons = RANGES.map(([last, name]) => el('button', { type: 'button', onclick: () => this.choose({ last }) }, name));
-    this.stretch = el('span', { class: 'stretch' });
-    this.root = el('div', { class: 'span', role: 'group', 'aria-label': 'Time shown' }, this.stretch, el('div', { class: 'ranges' }, this.buttons));
-    this.show();
+  constructor(store, onChange) {
+    Object.assign(this, { store, onChange });
+    selected = parseRange(location.hash) ?? selected;
+    this.buttons = RANGES.map(([last, name]) => el('button', { type: 'button', onclick: () => this.select({ last }) }, name));
+    this.customRange = el('span', { class: 'stretch' });
+    this.root = el('div', { class: 'span', role: 'group', 'aria-label': 'Time shown' }, this.customRange, el('div', { class: 'ranges' }, this.buttons));
+    this.render();
   }
 
-  choose(next) {
-    chosen = next;
-    this.show();
-    this.changed();
+  select(next) {
+    selected = next;
+    this.render();
+    this.onChange();
   }
 
   /** Shows a span that was selected in a chart, rounded to whole seconds. */
-  pick(from, to) { this.choose({ from: Math.floor(from / 1000) * 1000, to: Math.ceil(to / 1000) * 1000 }); }
+  selectRange(from, to) { this.select({ from: Math.floor(from / 1000) * 1000, to: Math.ceil(to / 1000) * 1000 }); }
 
-  show() {
-    const { last, from, to } = chosen;
-    RANGES.forEach(([length], place) => setAttribute(this.buttons[place], 'aria-pressed', String(length === last)));
-    setText(this.stretch, last ? '' : `${moment(from)} to ${moment(to)}`);
-    history.replaceState(null, '', `${location.hash.split('?')[0]}?${new URLSearchParams(chosen)}`);
+  render() {
+    const { last, from, to } = selected;
+    RANGES.forEach(([minutes], index) => setAttribute(this.buttons[index], 'aria-pressed', String(minutes === last)));
+    setText(this.customRange, last ? '' : `${formatTime(from)} to ${formatTime(to)}`);
+    history.replaceState(null, '', `${location.hash.split('?')[0]}?${new URLSearchParams(selected)}`);
   }
 
   /** The selected span. Each selection is a new object, so callers can compare it. */
-  get chosen() { return chosen; }
+  get selected() { return selected; }
 
   /** Returns the start and the end of the span, by the broker's clock. */
-  ends() {
-    const { last, from, to } = chosen;
+  bounds() {
+    const { last, from, to } = selected;
     const now = this.store.now();
-    return last ? [now - last * MINUTE, now] : [from, to];
+    return last ? [now - last * MINUTE_MS, now] : [from, to];
   }
 
-  get minutes() { return chosen.last ?? Math.round((chosen.to - chosen.from) / MINUTE); }
+  get minutes() { return selected.last ?? Math.round((selected.to - selected.from) / MINUTE_MS); }
 
   /** Whether the start and the end are fixed, and do not move with the current time. */
-  get isFixed() { return !chosen.last; }
+  get isFixed() { return !selected.last; }
 
   /** Whether new samples are added to the span. */
-  get isLive() { return chosen.last <= LIVE; }
+  get isLive() { return selected.last <= MAX_LIVE_MINUTES; }
 }

@@ -3,122 +3,122 @@
 //
 // All tabs of a browser share one stream, in `worker.js`. A hidden page needs no stream.
 
-import { FORBIDDEN, me, sessionHeaders } from './api.js';
-import { Feed } from './feed.js';
+import { FORBIDDEN_CACHE_MS, currentUser, sessionHeaders } from './api.js';
+import { EventStream } from './feed.js';
 
-const HIDDEN = 10000;
+const HIDDEN_CLOSE_DELAY_MS = 10000;
 // How long in milliseconds a stream may be silent before it is opened again. A working stream sends something at least
 // every five seconds, and a broken one reports the reason.
-const SILENCE = 25000;
+const IDLE_TIMEOUT_MS = 25000;
 // How long in milliseconds a page waits for the first answer before it says what it waits for.
-const PATIENCE = 3000;
-const PAUSES = [500, 1000, 2000, 4000];
-const WAITING = 'waiting for the broker’s answer; a browser opens at most six connections to the broker, and other tabs may be using all of them';
+const CONNECT_NOTICE_DELAY_MS = 3000;
+const BACKOFF_MS = [500, 1000, 2000, 4000];
+const CONNECTING_TEXT = 'waiting for the broker’s answer; a browser opens at most six connections to the broker, and other tabs may be using all of them';
 
 /** Connects to the worker that all tabs share, or opens a stream for this page alone if there is no worker. */
-function connect(hear) {
-  const own = () => {
-    const feed = new Feed(hear, sessionHeaders());
-    feed.open();
-    return feed;
+function connect(onEvent) {
+  const openDirect = () => {
+    const stream = new EventStream(onEvent, sessionHeaders());
+    stream.open();
+    return stream;
   };
-  let feed = null;
+  let stream = null;
   try {
     // A stream has the rights of the session that opened it, so each session has a worker of its own.
-    const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: me?.session ?? '' });
-    worker.port.onmessage = ({ data }) => hear(...data);
-    worker.onerror = () => { feed ??= own(); };
+    const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: currentUser?.session ?? '' });
+    worker.port.onmessage = ({ data }) => onEvent(...data);
+    worker.onerror = () => { stream ??= openDirect(); };
     worker.port.postMessage(sessionHeaders());
-    return { close: () => { worker.port.postMessage(false); feed?.close(); } };
+    return { close: () => { worker.port.postMessage(false); stream?.close(); } };
   } catch {
-    return own();
+    return openDirect();
   }
 }
 
-export class Stream {
+export class LiveUpdates {
   /** `begin` loads the state, and returns whether the account may read the stream. `take` is called with each list of
    * records. `tell` is called with whether the connection works, why it does not, and whether the state could be
    * loaded. */
-  constructor({ begin, take, tell }) {
-    Object.assign(this, { begin, take, tell, failures: 0, version: null });
+  constructor({ loadState, onRecords, onStatus }) {
+    Object.assign(this, { loadState, onRecords, onStatus, failures: 0, version: null });
     this.open();
-    document.addEventListener('visibilitychange', () => this.look());
+    document.addEventListener('visibilitychange', () => this.onVisibilityChange());
     addEventListener('pagehide', () => this.close());
     addEventListener('pageshow', ({ persisted }) => { if (persisted) this.open(); });
   }
 
-  look() {
-    clearTimeout(this.hiding);
-    if (document.visibilityState === 'hidden') this.hiding = setTimeout(() => this.close(), HIDDEN);
-    else if (!this.feed) this.open();
+  onVisibilityChange() {
+    clearTimeout(this.hiddenTimer);
+    if (document.visibilityState === 'hidden') this.hiddenTimer = setTimeout(() => this.close(), HIDDEN_CLOSE_DELAY_MS);
+    else if (!this.stream) this.open();
   }
 
   open() {
     this.close();
-    if (this.isEnded) return;
-    const turn = {};
-    this.turn = turn;
-    this.feed = connect((name, data) => { if (this.turn === turn) this.hear(name, data); });
-    this.watch();
-    this.waiting = setTimeout(() => this.tell(false, WAITING), PATIENCE);
+    if (this.isDisposed) return;
+    const connectionToken = {};
+    this.connectionToken = connectionToken;
+    this.stream = connect((name, data) => { if (this.connectionToken === connectionToken) this.onEvent(name, data); });
+    this.resetIdleTimer();
+    this.connectTimer = setTimeout(() => this.onStatus(false, CONNECTING_TEXT), CONNECT_NOTICE_DELAY_MS);
   }
 
   close() {
-    [this.watching, this.waiting, this.trying].forEach(clearTimeout);
-    this.feed?.close();
-    Object.assign(this, { feed: null, turn: null });
+    [this.idleTimer, this.connectTimer, this.retryTimer].forEach(clearTimeout);
+    this.stream?.close();
+    Object.assign(this, { stream: null, connectionToken: null });
   }
 
   /** Closes the stream for good. */
-  end() {
-    this.isEnded = true;
+  dispose() {
+    this.isDisposed = true;
     this.close();
   }
 
-  watch() {
-    clearTimeout(this.watching);
-    this.watching = setTimeout(() => this.open(), SILENCE);
+  resetIdleTimer() {
+    clearTimeout(this.idleTimer);
+    this.idleTimer = setTimeout(() => this.open(), IDLE_TIMEOUT_MS);
   }
 
-  hear(name, data) {
-    this.watch();
-    if (name === 'records') this.take(data);
-    if (name === 'hello') this.compare(data.page);
+  onEvent(name, data) {
+    this.resetIdleTimer();
+    if (name === 'records') this.onRecords(data);
+    if (name === 'hello') this.checkVersion(data.page);
     if (name === 'hello' || name === 'gap') this.refresh();
     if (name === 'down') {
-      this.tell(false, data);
+      this.onStatus(false, data);
       this.refresh(data);
     }
   }
 
   /** Reloads the page if the broker now has another version of it. */
-  compare(version) {
+  checkVersion(version) {
     this.version ??= version;
     if (this.version !== version) location.reload();
   }
 
   /** Loads the state, even if there is no stream, because a proxy may block only the stream. */
-  async refresh(trouble) {
-    const { turn } = this;
-    const asked = {};
-    this.asked = asked;
-    clearTimeout(this.trying);
+  async refresh(streamError) {
+    const { connectionToken } = this;
+    const requestToken = {};
+    this.requestToken = requestToken;
+    clearTimeout(this.retryTimer);
     try {
-      const mayRead = await this.begin();
-      if (this.turn !== turn || this.asked !== asked) return;
+      const mayRead = await this.loadState();
+      if (this.connectionToken !== connectionToken || this.requestToken !== requestToken) return;
       this.failures = 0;
-      this.tell(!trouble, trouble, true);
+      this.onStatus(!streamError, streamError, true);
       if (mayRead) return;
       this.close();
-      this.trying = setTimeout(() => this.open(), FORBIDDEN);
+      this.retryTimer = setTimeout(() => this.open(), FORBIDDEN_CACHE_MS);
     } catch (error) {
-      if (this.turn !== turn || this.asked !== asked) return;
-      this.tell(false, error.message);
-      const pause = PAUSES[Math.min(this.failures, PAUSES.length - 1)];
+      if (this.connectionToken !== connectionToken || this.requestToken !== requestToken) return;
+      this.onStatus(false, error.message);
+      const delay = BACKOFF_MS[Math.min(this.failures, BACKOFF_MS.length - 1)];
       this.failures += 1;
-      this.trying = setTimeout(() => this.refresh(trouble), pause);
+      this.retryTimer = setTimeout(() => this.refresh(streamError), delay);
     } finally {
-      if (this.turn === turn) clearTimeout(this.waiting);
+      if (this.connectionToken === connectionToken) clearTimeout(this.connectTimer);
     }
   }
 }

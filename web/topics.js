@@ -1,28 +1,28 @@
 // Topics, and the filter that users type to find them.
 
 /** The topics of containers and their hosts, and all topics that the page follows. */
-export const PASSING = ['metrics/docker/#', 'info/docker/#', 'events/docker/#'].join('|');
-export const FOLLOWED = [PASSING, 'alerts/#', 'deliveries/#', 'actions/alerts', 'consumers/+'];
+export const DOCKER_TOPICS = ['metrics/docker/#', 'info/docker/#', 'events/docker/#'].join('|');
+export const SUBSCRIBED_TOPICS = [DOCKER_TOPICS, 'alerts/#', 'deliveries/#', 'actions/alerts', 'consumers/+'];
 
 /** Decodes the escapes in a level of a topic: % and two hexadecimal digits stand for a byte. */
-export function plain(name) {
+export function decodeLevel(name) {
   if (!name.includes('%')) return name;
   const bytes = [];
   const source = new TextEncoder().encode(name);
-  for (let at = 0; at < source.length; at += 1) {
-    const digits = String.fromCharCode(...source.slice(at + 1, at + 3));
-    if (source[at] === 0x25 && /^[0-9A-Fa-f]{2}$/.test(digits)) {
+  for (let index = 0; index < source.length; index += 1) {
+    const digits = String.fromCharCode(...source.slice(index + 1, index + 3));
+    if (source[index] === 0x25 && /^[0-9A-Fa-f]{2}$/.test(digits)) {
       bytes.push(parseInt(digits, 16));
-      at += 2;
+      index += 2;
     } else {
-      bytes.push(source[at]);
+      bytes.push(source[index]);
     }
   }
   return new TextDecoder().decode(new Uint8Array(bytes));
 }
 
 /** Splits a topic into its kind, producer, container and metric, as far as it has them. */
-export function about(topic) {
+export function parseTopic(topic) {
   const levels = topic.split('/');
   if (levels[1] !== 'docker') return {};
   const [kind, , producer, ...rest] = levels;
@@ -38,42 +38,42 @@ const isPattern = (text) => /[/+#]/.test(text);
 // Whether a level of a topic matches a level of a pattern. Within a level, + and # stand for any characters, so that
 // web-# matches web-1. This is not done by a regular expression, because patterns also come from records, and one with
 // many wildcards could take extremely long.
-function fits(pattern, level) {
+function matchesLevel(pattern, level) {
   const [first, ...parts] = pattern.split(/[+#]/);
   if (parts.length === 0) return level === first;
   const last = parts.pop();
-  let at = first.length;
+  let index = first.length;
   for (const part of parts) {
-    const found = level.indexOf(part, at);
+    const found = level.indexOf(part, index);
     if (found < 0) return false;
-    at = found + part.length;
+    index = found + part.length;
   }
-  return level.startsWith(first) && level.endsWith(last) && at <= level.length - last.length;
+  return level.startsWith(first) && level.endsWith(last) && index <= level.length - last.length;
 }
 
 /** Whether a topic matches a pattern. In addition to the broker's patterns, # may end a level: web-# matches every
  * level that begins with web-, and all levels below it. */
-export function matches(pattern, topic) {
-  const wanted = pattern.split('/');
+export function matchesTopic(pattern, topic) {
+  const patternLevels = pattern.split('/');
   const levels = topic.split('/');
-  for (let at = 0; at < wanted.length; at += 1) {
-    const isLast = at === wanted.length - 1;
-    if (isLast && wanted[at] === '#') return levels.length >= at;
-    if (isLast && wanted[at].endsWith('#')) return levels.length > at && fits(wanted[at], levels[at]);
-    if (at >= levels.length || !fits(wanted[at], levels[at])) return false;
+  for (let index = 0; index < patternLevels.length; index += 1) {
+    const isLast = index === patternLevels.length - 1;
+    if (isLast && patternLevels[index] === '#') return levels.length >= index;
+    if (isLast && patternLevels[index].endsWith('#')) return levels.length > index && matchesLevel(patternLevels[index], levels[index]);
+    if (index >= levels.length || !matchesLevel(patternLevels[index], levels[index])) return false;
   }
-  return wanted.length === levels.length;
+  return patternLevels.length === levels.length;
 }
 
 /** Returns a test for things that have `topics` and `words`. A topic pattern must match one of the topics. Any other
  * text matches if each of its words occurs in `words`. */
-export function filter(text) {
-  const typed = text.trim();
-  if (!typed) return () => true;
-  if (isPattern(typed)) return ({ topics }) => topics.some((topic) => matches(typed, topic));
-  const words = typed.toLowerCase().split(/\s+/);
-  return (thing) => {
-    const all = thing.words.join(' ').toLowerCase();
+export function compileFilter(text) {
+  const query = text.trim();
+  if (!query) return () => true;
+  if (isPattern(query)) return ({ topics }) => topics.some((topic) => matchesTopic(query, topic));
+  const words = query.toLowerCase().split(/\s+/);
+  return (item) => {
+    const all = item.words.join(' ').toLowerCase();
     return words.every((word) => all.includes(word));
   };
 }

@@ -4,32 +4,32 @@
 // A tab sends the headers of its session when it wants the stream, because a worker cannot read the page's storage, and
 // false when it does not. It receives the arguments with which `feed.js` calls `hear`.
 
-import { Feed } from './feed.js';
+import { EventStream } from './feed.js';
 
 const tabs = new Set();
 // The first message for a tab that joins when other tabs already use the stream: that the stream has begun, or why it
 // has not.
-let first = null;
+let lastStatus = null;
 
-const feed = new Feed((name, data) => {
-  if (name === 'hello' || name === 'down') first = [name, data];
+const stream = new EventStream((name, data) => {
+  if (name === 'hello' || name === 'down') lastStatus = [name, data];
   tabs.forEach((tab) => tab.postMessage([name, data]));
 });
 
-function want(tab, headers) {
-  feed.headers = headers;
+function subscribe(tab, headers) {
+  stream.headers = headers;
   tabs.add(tab);
-  if (tabs.size === 1) feed.open();
-  else if (first) tab.postMessage(first);
+  if (tabs.size === 1) stream.open();
+  else if (lastStatus) tab.postMessage(lastStatus);
 }
 
-function rest(tab) {
+function unsubscribe(tab) {
   tabs.delete(tab);
   if (tabs.size > 0) return;
-  feed.close();
-  first = null;
+  stream.close();
+  lastStatus = null;
 }
 
 addEventListener('connect', ({ ports: [tab] }) => {
-  tab.onmessage = ({ data }) => (data ? want(tab, data) : rest(tab));
+  tab.onmessage = ({ data }) => (data ? subscribe(tab, data) : unsubscribe(tab));
 });
