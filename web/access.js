@@ -1,6 +1,6 @@
-// The view of a closed broker's accounts: the own account, who is logged in, and for administrators the users and keys.
+// The view of access control: the current account, the sessions, and for administrators the users and keys.
 //
-// The broker decides what an account may see and change. This view only leaves out what would be refused.
+// The broker decides what an account may see and change. This view only omits what would be denied.
 
 import { get, isAuthRequired, currentUser, send } from './api.js';
 import { el, setText, table } from './dom.js';
@@ -8,7 +8,6 @@ import { formatTime } from './format.js';
 import { field, form, secretBox } from './forms.js';
 import { logIn, logOut, reloadTabs } from './login.js';
 
-// The interval in milliseconds at which the lists are loaded.
 const POLL_INTERVAL_MS = 10000;
 // The maximum number of rows of a list. The command line shows all.
 const MAX_ROWS = 500;
@@ -17,10 +16,10 @@ const ROLES = ['viewer', 'admin', 'producer', 'consumer'];
 
 const isAdministrator = () => currentUser.unlimited || currentUser.rights.some((permission) => /^admin( |$)/.test(permission));
 const card = (title, ...children) => el('section', { class: 'card padded access' }, el('h2', {}, title), ...children);
-const permissionList = (permissions) => el('span', { class: 'rights' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no rights');
+const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no rights');
 const splitList = (text) => text.split(',').map((permission) => permission.trim()).filter(Boolean);
 const newPasswordField = (label, name, required) => field(label, { name, type: 'password', autocomplete: 'new-password', minlength: 8, required });
-const rightsField = (value) => field('Rights, with commas between them', { name: 'rights', value, list: 'roles', required: true });
+const permissionsField = (value) => field('Rights, with commas between them', { name: 'rights', value, list: 'roles', required: true });
 
 /** Returns whether somebody is logged in as root, and the cluster has no user yet. */
 export async function needsFirstUser() {
@@ -32,8 +31,8 @@ class AccessList {
   /** `cells` returns the cells of one row. */
   constructor({ title, path, headers, cells }) {
     Object.assign(this, { path, cells, table: table([...headers, '']) });
-    this.note = el('p', { class: 'quiet', role: 'status' });
-    this.errorLine = el('p', { class: 'wrong', role: 'alert' });
+    this.note = el('p', { class: 'muted', role: 'status' });
+    this.errorLine = el('p', { class: 'error', role: 'alert' });
     this.secretSlot = el('div');
     this.table.root.hidden = true;
     this.root = card(title, this.table.root, this.note, this.errorLine, this.secretSlot);
@@ -74,9 +73,9 @@ class AccessList {
 export class AccessView {
   constructor() {
     Object.assign(this, { title: 'Access', lists: [] });
-    this.root = el('div', { class: 'stack-large narrow' }, el('h1', { class: 'hidden' }, 'Access'));
+    this.root = el('div', { class: 'stack-large narrow' }, el('h1', { class: 'visually-hidden' }, 'Access'));
     if (!isAuthRequired()) {
-      this.root.append(el('p', { class: 'none' }, currentUser ? 'This broker is open, so nobody needs an account.' : 'Waiting for the broker.'));
+      this.root.append(el('p', { class: 'message' }, currentUser ? 'This broker is open, so nobody needs an account.' : 'Waiting for the broker.'));
       return;
     }
     this.lists = [this.sessionList(), ...(isAdministrator() ? [this.userList(), this.keyList()] : [])];
@@ -88,7 +87,7 @@ export class AccessView {
 
   load() { return Promise.all(this.lists.map((list) => list.load())); }
 
-  /** Creates a button. The error of `deed` is shown in the element `wrong`. */
+  /** Creates a button. The error of `action` is shown in the element `errorLine`. */
   button(text, { errorLine }, action) {
     const onclick = async () => {
       setText(errorLine, '');
@@ -102,7 +101,7 @@ export class AccessView {
     return this.button('Delete', list, () => confirm(`Delete ${name}? It loses its access at once.`) && send('DELETE', `${list.path}/${encodeURIComponent(name)}`));
   }
 
-  /** Invites root to create an administrator, and then continues as that user. */
+  /** Prompts root to create an administrator, and then continues as that user. */
   firstUserCard() {
     const submit = async ({ username, password }) => {
       const { session } = currentUser;
@@ -114,14 +113,14 @@ export class AccessView {
     };
     const fields = [field('Your name', { name: 'username', autocomplete: 'username', required: true }), newPasswordField('Password, at least 8 characters', 'password', true)];
     return card('Create your own account',
-      el('p', { class: 'quiet' }, 'A link has logged you in as root. With an administrator’s account of your own you need no link, and the audit log shows your name.'),
+      el('p', { class: 'muted' }, 'A link has logged you in as root. With an administrator’s account of your own you need no link, and the audit log shows your name.'),
       form({ id: 'first', fields, button: 'Create and log in', submit }));
   }
 
   accountCard() {
-    const errorLine = el('p', { class: 'wrong', role: 'alert' });
-    const permissions = currentUser.unlimited ? el('span', { class: 'quiet' }, 'may do everything') : permissionList(currentUser.rights);
-    return card('Your account', el('div', { class: 'own' }, el('b', {}, currentUser.name), permissions, this.button('Log out', { errorLine }, logOut)), errorLine, currentUser.name === ROOT ? null : this.passwordForm());
+    const errorLine = el('p', { class: 'error', role: 'alert' });
+    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'may do everything') : permissionList(currentUser.rights);
+    return card('Your account', el('div', { class: 'current-user' }, el('b', {}, currentUser.name), permissions, this.button('Log out', { errorLine }, logOut)), errorLine, currentUser.name === ROOT ? null : this.passwordForm());
   }
 
   passwordForm() {
@@ -139,7 +138,7 @@ export class AccessView {
       newPasswordField('New password, at least 8 characters', 'new_password', true),
     ];
     return el('details', {}, el('summary', {}, 'Change your password'),
-      el('p', { class: 'quiet' }, 'This logs you out in all other browsers. If you have no password yet, an administrator sets the first one.'),
+      el('p', { class: 'muted' }, 'This logs you out in all other browsers. If you have no password yet, an administrator sets the first one.'),
       form({ id: 'password', fields, button: 'Change', submit }));
   }
 
@@ -170,7 +169,7 @@ export class AccessView {
       list.load();
       if (!password) await createLink(name);
     };
-    const fields = [field('Name', { name: 'username', required: true }), newPasswordField('Password, or empty for a link', 'password', false), rightsField('viewer')];
+    const fields = [field('Name', { name: 'username', required: true }), newPasswordField('Password, or empty for a link', 'password', false), permissionsField('viewer')];
     const addForm = form({ id: 'user', fields, button: 'Add user', submit });
     list.root.append(addForm);
     return list;
@@ -189,7 +188,7 @@ export class AccessView {
       addForm.reset();
       list.load();
     };
-    const addForm = form({ id: 'key', fields: [field('Id', { name: 'key', required: true }), rightsField('viewer')], button: 'Add key', submit });
+    const addForm = form({ id: 'key', fields: [field('Id', { name: 'key', required: true }), permissionsField('viewer')], button: 'Add key', submit });
     list.root.append(addForm, el('small', {}, `A right is a role (${ROLES.join(', ')}), or a permission and a pattern, as in “write metrics/shop/#”. The key of a host’s agent needs “machine NAME”.`));
     return list;
   }

@@ -1,5 +1,5 @@
-// The view of alerts: those that fire, those that are pending, and those that ended within the last day. Users can
-// acknowledge and mute alerts, and see whether messages were delivered.
+// The view of alerts: those that fire, those that are pending, and those that were resolved within the last day. Users
+// can acknowledge and mute alerts, and see whether notifications were delivered.
 
 import { sendAlertAction } from './api.js';
 import { syncChildren, badge, el, setAttribute, setText } from './dom.js';
@@ -17,21 +17,21 @@ const DELIVERY_KINDS = { delivered: 'good', deliveryRows: 'good', queued: 'busy'
 export class AlertsView {
   constructor(store) {
     Object.assign(this, { store, title: 'Alerts', items: new Map() });
-    this.statusLine = el('p', { class: 'none', role: 'alert', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'alert', hidden: true });
     this.consumerStatus = new ConsumerStatus(store, (action, successText) => this.runAction(action, successText));
-    this.omitted = el('p', { class: 'none', role: 'status', hidden: true });
+    this.omitted = el('p', { class: 'message', role: 'status', hidden: true });
     this.lists = {
       firing: this.section('Firing', 'No alert is firing.'),
       pending: this.section('Pending', 'No alert is about to fire.'),
       ok: this.section('Resolved in the last day', 'No alert has ended in the last day.'),
     };
     this.deliveryRows = el('tbody');
-    this.noDeliveries = el('p', { class: 'quiet' });
+    this.noDeliveries = el('p', { class: 'muted' });
     const headers = ['When', 'What', 'Channel', 'Status'].map((title) => el('th', { scope: 'col' }, title));
     this.deliveries = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, headers)), this.deliveryRows));
-    this.forbidden = el('p', { class: 'none', role: 'status', hidden: true });
+    this.forbidden = el('p', { class: 'message', role: 'status', hidden: true });
     this.body = el('div', { class: 'stack-large' },
-      el('h1', { class: 'hidden' }, 'Alerts'), this.statusLine, this.consumerStatus.root,
+      el('h1', { class: 'visually-hidden' }, 'Alerts'), this.statusLine, this.consumerStatus.root,
       Object.values(this.lists).map(({ root }) => root), this.omitted,
       el('section', { class: 'card padded' }, el('h2', {}, 'Messages'), this.noDeliveries, this.deliveries));
     this.root = el('div', {}, this.forbidden, this.body);
@@ -39,8 +39,8 @@ export class AlertsView {
 
   section(title, emptyText) {
     const list = el('ul', { class: 'alerts' });
-    const empty = el('p', { class: 'quiet' }, emptyText);
-    const count = el('span', { class: 'count calm' });
+    const empty = el('p', { class: 'muted' }, emptyText);
+    const count = el('span', { class: 'count info' });
     return { list, empty, count, root: el('section', { class: 'card padded' }, el('h2', {}, title, ' ', count), empty, list) };
   }
 
@@ -55,7 +55,7 @@ export class AlertsView {
       const all = state === 'ok' ? this.resolvedAlerts() : this.store.alertsInState(state);
       const alerts = all.slice(0, MAX_ALERTS[state]);
       syncChildren(list, alerts.map((alert) => {
-        const key = alert.key ?? alert.alertTopic;
+        const key = alert.key ?? alert.recordTopic;
         retained.add(key);
         if (!this.items.has(key)) this.items.set(key, new AlertItem((action) => this.sendAction(action)));
         const item = this.items.get(key);
@@ -73,14 +73,14 @@ export class AlertsView {
     this.showDeliveries();
   }
 
-  /** Returns the alerts that ended, each with the reason for which it fired. */
+  /** Returns the resolved alerts, each with the reason for which it fired. */
   resolvedAlerts() {
     return this.store.recentlyFired().filter(({ resolved }) => resolved).map(({ key, firing, resolved }) => ({ ...resolved, key, text: firing.text, last_output: firing.last_output }));
   }
 
   sendAction(action) { return this.runAction(() => sendAlertAction(action)); }
 
-  /** Runs `deed`, then shows the text `done`, or the error if it failed. */
+  /** Runs `action`, then shows `successText`, or the error if it failed. */
   async runAction(action, successText = '') {
     try {
       await action();
@@ -92,10 +92,10 @@ export class AlertsView {
   }
 
   showDeliveries() {
-    // Only the newest state of each message is shown.
+    // Only the newest state of each notification is shown.
     const latestById = new Map();
     for (const delivery of this.store.deliveries) {
-      const message = `${delivery.alertTopic} ${delivery.id ?? delivery.time}`;
+      const message = `${delivery.recordTopic} ${delivery.id ?? delivery.time}`;
       latestById.delete(message);
       latestById.set(message, delivery);
     }
@@ -108,7 +108,7 @@ export class AlertsView {
     if (json === this.renderedJson) return;
     this.renderedJson = json;
     this.deliveryRows.replaceChildren(...newest.map((delivery) => {
-      const [, consumer, channel] = delivery.alertTopic.split('/');
+      const [, consumer, channel] = delivery.recordTopic.split('/');
       return el('tr', {},
         el('td', {}, formatTime(delivery.ts ?? delivery.time)),
         el('td', {}, [delivery.rule, delivery.state].filter(Boolean).join(' '), el('small', {}, describeSubject(delivery.topic).text)),
@@ -118,7 +118,7 @@ export class AlertsView {
   }
 }
 
-/** Returns a text for the machine or container that a topic is about, with a link if it is a container. */
+/** Returns a text for the host or container that a topic is about, with a link if it is a container. */
 function describeSubject(topic) {
   const { producer, container, metric } = parseTopic(topic ?? '');
   if (!producer) return { text: topic ?? '' };
@@ -133,7 +133,7 @@ class AlertItem {
     this.dot = el('i', { class: 'dot' });
     this.rule = el('b');
     this.subject = el('a');
-    this.text = el('p', { class: 'said' });
+    this.text = el('p', { class: 'alert-text' });
     this.note = el('p', { class: 'note', 'aria-live': 'polite' });
     const button = (text, label, action) => el('button', {
       type: 'button',
@@ -145,7 +145,7 @@ class AlertItem {
     this.mutes = el('span', { class: 'mutes', role: 'group', 'aria-label': 'Mute' }, el('span', { 'aria-hidden': 'true' }, 'Mute'), MUTE_DURATIONS.map(mute));
     this.unmute = button('Unmute', null, () => ({ action: 'unmute' }));
     this.root = el('li', {},
-      el('div', { class: 'what' }, el('p', {}, this.dot, this.rule, ' ', this.subject), this.text, this.note),
+      el('div', { class: 'alert-body' }, el('p', {}, this.dot, this.rule, ' ', this.subject), this.text, this.note),
       el('div', { class: 'buttons' }, this.acknowledge, this.mutes, this.unmute));
   }
 
@@ -172,7 +172,7 @@ class AlertItem {
     this.acknowledge.hidden = Boolean(by) || alert.state !== 'firing';
     this.mutes.hidden = muted || isResolved;
     this.unmute.hidden = !muted;
-    setAttribute(this.root, 'data-quiet', by || muted || isResolved ? '' : null);
+    setAttribute(this.root, 'data-inactive', by || muted || isResolved ? '' : null);
   }
 
   valueText() {

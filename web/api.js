@@ -1,8 +1,8 @@
 // Requests to the broker that served this page, and the account for which they are sent.
 //
-// The error of a refused request has its `status`. It has `isForbidden` if the account lacks a right.
+// The error of a rejected request has its `status`. It has `isForbidden` if the account lacks a permission.
 
-// The address of the broker's root. A proxy may serve it below a path of its own.
+// The broker's root URL. A proxy may serve it below a path of its own.
 const BASE_URL = new URL('..', import.meta.url);
 
 // The key under which the session's secret is stored. docs/main.js reads it too. The cookie alone is no credential,
@@ -13,26 +13,24 @@ const REQUEST_TIMEOUT_MS = 20000;
 // The maximum number of attempts for a request that gets no connection. See reload.js for the reason.
 const MAX_ATTEMPTS = 4;
 const RETRY_DELAY_MS = 500;
-// How long in milliseconds a request is not repeated if the account lacks the right. Each refusal is an entry in the
-// audit log.
+// How long a forbidden request is not repeated. Each denial is an entry in the audit log.
 export const FORBIDDEN_CACHE_MS = 60000;
 // The requests that present a password or a link. Their status 401 says nothing about the session.
 const LOGIN_PATHS = ['auth/login', 'auth/link', 'auth/password'];
 
-/** The answer of `auth/me`, or null if the broker has not answered yet. */
+/** The response of `auth/me`, or null until it has arrived. */
 export let currentUser = null;
-// The errors of the requests that were forbidden lately.
+// The errors of the requests that were forbidden recently.
 const forbiddenCache = new Map();
 let loggedOutListener = () => {};
 
-/** Whether the broker is known to need a login. */
+/** Whether the broker is known to require authentication. */
 export const isAuthRequired = () => currentUser?.open === false;
 
-/** Sets the function that is called with the reason if the broker answers that this browser is not logged in. */
+/** Sets the function that is called with the reason if the broker responds that this browser is not logged in. */
 export function onLoggedOut(listener) { loggedOutListener = listener; }
 
-/** Asks the broker who is logged in. The page is reloaded if that has changed, because its data was for other
- * rights. */
+/** Loads the current user. The page is reloaded if the user has changed, because its data was for other permissions. */
 export async function loadCurrentUser() {
   const user = await get('auth/me');
   const identity = ({ name, session, rights }) => JSON.stringify([name, session, rights]);
@@ -40,16 +38,14 @@ export async function loadCurrentUser() {
   currentUser = user;
 }
 
-/** Forgets who was logged in. */
 export function clearCurrentUser() {
   currentUser = null;
   forbiddenCache.clear();
 }
 
-/** Waits for some milliseconds. */
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Returns the full address of a path that the broker serves. */
+/** Returns the absolute URL of a path that the broker serves. */
 export const urlOf = (path) => new URL(path, BASE_URL).href;
 
 /** Returns the headers that must accompany the session's cookie. */
@@ -58,7 +54,7 @@ export function sessionHeaders() {
     const secret = localStorage.getItem(SESSION_SECRET_KEY);
     return secret ? { 'X-AKLight-Session': secret } : {};
   } catch {
-    // A browser may block the storage. An open broker works without it.
+    // A browser may block the storage. It is needed only for authentication.
     return {};
   }
 }
@@ -71,19 +67,19 @@ async function request(path, options) {
   if (body?.session_secret) localStorage.setItem(SESSION_SECRET_KEY, body.session_secret);
   if (response.ok && body) return body;
   const { status } = response;
-  // An answer that is not JSON does not come from a broker.
+  // A response that is not JSON does not come from a broker.
   const error = new Error(body?.error ?? `a proxy answered instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
   if (status === 401 && body?.error && !LOGIN_PATHS.includes(path)) loggedOutListener(body.error);
   throw Object.assign(error, { status, isForbidden: status === 403 && currentUser?.unlimited === false });
 }
 
-/** Returns an error that a user understands, for a request that got no answer. */
+/** Returns an error that a user understands, for a request that got no response. */
 function toUserError(error) {
   if (error.name === 'TimeoutError') return new Error('the broker has not answered in time');
   return error instanceof TypeError ? new Error('no connection to the broker') : error;
 }
 
-/** Sends a GET request. Parameters without a value are left out. */
+/** Sends a GET request. Parameters without a value are omitted. */
 export async function get(path, parameters = {}) {
   const cacheKey = `${path} ${parameters.match}`;
   if (forbiddenCache.has(cacheKey)) throw forbiddenCache.get(cacheKey);
@@ -120,5 +116,5 @@ export function send(method, path, body) {
 /** Sends an action, for example to acknowledge or mute an alert. */
 export function sendAlertAction(action) { return send('POST', 'api/alerts/actions', action); }
 
-/** Hides a machine (`producer`) or a `consumer` until it sends again. */
+/** Hides a host (`producer`) or a `consumer` until it sends again. */
 export function forget(target) { return send('POST', 'api/forget', target); }

@@ -1,14 +1,14 @@
 // A chart of values over time. Each line has a band from the lowest to the highest value of each step. Limits are drawn
 // as lines. The values at the pointer are shown as text. The arrow keys select a time, too.
 //
-// Points are [time, mean, least, greatest]. If no points arrived for several steps, the line has a gap.
+// Points are [time, mean, min, max]. If no points arrived for several steps, the line has a gap.
 
 import { el, setText, svg } from './dom.js';
 import { formatTime } from './format.js';
 import { valueTicks, gapThreshold, timeTicks } from './scale.js';
 
 const HEIGHT = 170;
-// The minimum distance in pixels that the pressed pointer must move to select a span of time. A shorter movement is a
+// The minimum distance in pixels that the pressed pointer must move to select a time range. A shorter movement is a
 // click.
 const MIN_DRAG_PX = 8;
 const MARGIN = { left: 64, right: 10, top: 8, bottom: 22 };
@@ -18,12 +18,12 @@ const MARGIN = { left: 64, right: 10, top: 8, bottom: 22 };
 const MAX_LIMIT_RATIO = 2.5;
 
 export class Chart {
-  /** `lines` are the names of the lines. `show` formats a value. `least` is the minimum for the top of the scale. With
-   * `latest`, the newest value is shown regardless of its age. `aim` is called with the time at the pointer, or with
-   * null. `pick` is called with both ends of a span of time that was selected with the pointer. */
+  /** `lines` are the names of the lines. `format` formats a value. `minScale` is the minimum for the top of the scale.
+   * With `latest`, the newest value is shown regardless of its age. `onHover` is called with the time at the pointer,
+   * or with null. `onSelect` is called with both ends of a time range that was selected with the pointer. */
   constructor({ title, lines, format, minScale = 1, binary = false, latest = false, detail, onHover, onSelect }) {
     Object.assign(this, { title, names: lines, format, minScale, binary, latest, detail, onHover, onSelect, width: 0, data: null, cursorTime: null, dragStart: null });
-    this.legend = el('output', { class: 'reading' });
+    this.legend = el('output', { class: 'legend' });
     this.plot = svg('svg', { class: 'plot', height: HEIGHT, tabindex: '0', role: 'img' });
     this.root = el('figure', { class: 'card chart' }, el('figcaption', {}, el('h3', {}, title), this.legend), this.plot);
     // Browsers also report a pointer movement when the chart below the pointer is redrawn. Such an event must not undo
@@ -101,15 +101,15 @@ export class Chart {
       .map(([time, text]) => svg('text', { class: 'tick', x: this.x(time), y: HEIGHT - 5, 'text-anchor': 'middle' }, text));
     const limitLines = visibleLimits.flatMap(([value, name]) => [
       svg('line', { class: 'limit', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
-      // The name of a limit is below its line if there is no room above it.
-      svg('text', { class: 'limit-name', x: right - 4, y: this.y(value) + (this.y(value) < 24 ? 13 : -5), 'text-anchor': 'end' }, name),
+      // The name of a limit is below its line if there is no space above it.
+      svg('text', { class: 'limit-label', x: right - 4, y: this.y(value) + (this.y(value) < 24 ? 13 : -5), 'text-anchor': 'end' }, name),
     ]);
     const isEmpty = lines.every((points) => points.length === 0);
-    const noDataAttributes = { class: 'nothing', x: (MARGIN.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
+    const noDataAttributes = { class: 'no-data', x: (MARGIN.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
     const paths = isEmpty ? [svg('text', noDataAttributes, 'no samples in this time')] : lines.flatMap((points, n) => this.drawLine(points, n));
-    this.cursorLayer = svg('g', { class: 'pointer' });
+    this.cursorLayer = svg('g', { class: 'cursor-layer' });
     this.plot.setAttribute('width', this.width);
-    const axis = svg('line', { class: 'foot', x1: MARGIN.left, x2: right, y1: baseline, y2: baseline });
+    const axis = svg('line', { class: 'axis', x1: MARGIN.left, x2: right, y1: baseline, y2: baseline });
     this.plot.replaceChildren(...grid, ...timeLabels, axis, ...paths, ...limitLines, this.cursorLayer);
     this.drawCursor();
   }
@@ -117,8 +117,8 @@ export class Chart {
   drawLine(points, n) {
     const segments = [];
     const maxGap = gapThreshold(points, Math.max(3 * this.data.step, 5000));
-    points.forEach((point, time) => {
-      if (time === 0 || point[0] - points[time - 1][0] > maxGap) segments.push([]);
+    points.forEach((point, index) => {
+      if (index === 0 || point[0] - points[index - 1][0] > maxGap) segments.push([]);
       segments.at(-1).push(point);
     });
     const coordinates = (time, value) => `${this.x(time).toFixed(1)} ${this.y(value).toFixed(1)}`;
@@ -150,7 +150,7 @@ export class Chart {
     const dots = nearestPoints.map((point, n) => point && svg('circle', { class: `dot line-${n}`, cx: this.x(point[0]), cy: this.y(point[1]), r: 3.5 }));
     const cursor = svg('line', { class: 'cursor', x1: this.x(time), x2: this.x(time), y1: MARGIN.top, y2: HEIGHT - MARGIN.bottom });
     const [start, end] = [this.dragStart ?? this.x(time), this.x(time)].sort((a, b) => a - b);
-    const selection = svg('rect', { class: 'picked', x: start, width: end - start, y: MARGIN.top, height: HEIGHT - MARGIN.bottom - MARGIN.top });
+    const selection = svg('rect', { class: 'selection', x: start, width: end - start, y: MARGIN.top, height: HEIGHT - MARGIN.bottom - MARGIN.top });
     this.cursorLayer.replaceChildren(selection, cursor, ...dots.filter(Boolean));
   }
 

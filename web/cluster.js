@@ -1,4 +1,4 @@
-// The view of the cluster: brokers, leaders, the lag of replicas, disk use, and records per second.
+// The view of the cluster: brokers, leaders, replica lag, disk use, and records per second.
 
 import { get } from './api.js';
 import { badge, el, setText, table } from './dom.js';
@@ -7,7 +7,7 @@ import { sparkline } from './spark.js';
 
 const POLL_INTERVAL_MS = 2000;
 const MAX_EVENTS = 12;
-// The maximum number of log entries that a replica may lag without being marked. Some entries are always on their way.
+// The maximum number of log entries that a replica may lag without being marked. Some entries are always in flight.
 const MAX_HEALTHY_LAG = 100;
 const BROKER_KINDS = { alive: 'good', dead: 'bad', expected: 'busy' };
 const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
@@ -15,13 +15,13 @@ const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
 export class ClusterView {
   constructor(store) {
     Object.assign(this, { store, title: 'Cluster', endOffsets: new Map(), rates: new Map() });
-    this.totals = el('p', { class: 'tally' });
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.totals = el('p', { class: 'totals' });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.brokers = table(['Broker', 'State', 'Leads', 'Clients at', 'HTTP at', 'Disk']);
     this.partitions = table(['Group', 'Leader', 'Records a second', 'Offsets', 'Lag of copies']);
     this.events = el('ol', { class: 'events' });
-    this.noEvents = el('p', { class: 'quiet' });
-    this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'hidden' }, 'Cluster'), this.totals, this.statusLine,
+    this.noEvents = el('p', { class: 'muted' });
+    this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'visually-hidden' }, 'Cluster'), this.totals, this.statusLine,
       el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
       el('section', { class: 'card padded' }, el('h2', {}, 'Groups'), this.partitions.root),
       el('section', { class: 'card padded' }, el('h2', {}, 'Recent events of this broker'), this.noEvents, this.events));
@@ -41,7 +41,7 @@ export class ClusterView {
     }
   }
 
-  /** Returns the broker's events. An account may see the cluster without the right to see these. */
+  /** Returns the broker's events. An account may see the cluster without the permission to see these. */
   async loadEvents() {
     try {
       const events = await get('debug/events');

@@ -8,10 +8,11 @@ import { STATE_KINDS, containerState } from './state.js';
 const isRunning = (entity) => entity.metrics.state?.value !== 0;
 const currentValue = (entity, metric, field) => (isRunning(entity) ? entity.number(metric, field) : undefined);
 
-/** Returns how close a value is to its limit: null, `warm` or `hot`. `filled` is the value in percent of the limit. */
+/** Returns how close a value is to its limit: null, `warning` or `critical`. `usage` is the value in percent of the
+ * limit. */
 function usageLevel(usage) {
   if (typeof usage !== 'number') return null;
-  return usage >= 90 ? 'hot' : usage >= 75 ? 'warm' : null;
+  return usage >= 90 ? 'critical' : usage >= 75 ? 'warning' : null;
 }
 
 function createMeter() {
@@ -19,7 +20,7 @@ function createMeter() {
   const root = el('span', { class: 'meter', 'aria-hidden': 'true' }, inner);
   root.setUsage = (usage) => {
     inner.style.width = `${Math.min(100, Math.max(0, usage ?? 0))}%`;
-    setAttribute(root, 'data-heat', usageLevel(usage));
+    setAttribute(root, 'data-level', usageLevel(usage));
   };
   return root;
 }
@@ -61,7 +62,7 @@ function numberCell(name, text, level = () => null) {
     cell,
     update(entity, store) {
       setText(cell, text(entity, store));
-      setAttribute(cell, 'data-heat', level(entity));
+      setAttribute(cell, 'data-level', level(entity));
     },
   };
 }
@@ -71,12 +72,12 @@ const labeledRate = (sign, number) => (number === undefined ? NO_VALUE : `${sign
 
 function nameCell() {
   const link = el('a', { class: 'name' });
-  const firingCount = el('a', { class: 'rings', href: '#/alerts' });
+  const firingCount = el('a', { class: 'firing-count', href: '#/alerts' });
   const image = el('small');
-  // The container's state is shown with its name if there is no room for a column of states.
+  // The container's state is shown with its name if there is no space for the state column.
   const state = stateBadge();
   return {
-    cell: el('th', { scope: 'row', class: 'name' }, el('span', { class: 'stack' }, el('span', { class: 'called' }, link, firingCount), image, el('span', { class: 'aside' }, state.root))),
+    cell: el('th', { scope: 'row', class: 'name' }, el('span', { class: 'stack' }, el('span', { class: 'name-row' }, link, firingCount), image, el('span', { class: 'inline-state' }, state.root))),
     update(entity, store, alerts) {
       state.show(containerState(entity, store));
       setText(firingCount, `▲ ${alerts}`);
@@ -155,7 +156,7 @@ export const COLUMNS = [
     id: 'restarts', title: 'Restarts', key: (entity) => entity.number('restarts'),
     createCell: () => numberCell('restarts',
       (entity) => formatCount(entity.number('restarts')),
-      (entity) => (entity.number('restarts') > 0 ? 'warm' : null)),
+      (entity) => (entity.number('restarts') > 0 ? 'warning' : null)),
   },
   { id: 'uptime', title: 'Up', key: uptime, createCell: () => numberCell('uptime', (entity, store) => formatDuration(uptime(entity, store))) },
 ];

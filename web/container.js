@@ -13,7 +13,7 @@ import { parseTopic, decodeLevel } from './topics.js';
 
 const MAX_EVENTS = 100;
 const SAMPLED_NOTICE = 'There are no rollups for this time, and too many samples to read them all: short changes may be missing.';
-// The metrics that have a special chart or none. Every other metric has a plain chart, if it is measured.
+// The metrics that have a special chart or none. Every other metric has a generic chart, if it is measured.
 const SPECIAL_METRICS = new Set(['cpu', 'memory', 'network', 'disk', 'throttling', 'pressure', 'restarts', 'state']);
 const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name));
 // The minimum for the top of a scale, by unit.
@@ -32,9 +32,9 @@ export class ContainerView {
     Object.assign(this, { store, producer, container, lines: new Map(), loaded: null });
     this.title = decodeLevel(container);
     this.state = el('span', { class: 'badge large' });
-    this.properties = el('dl', { class: 'facts' });
+    this.properties = el('dl', { class: 'properties' });
     this.timeRange = new TimeRangePicker(store, () => this.onRangeChange());
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.events = el('div');
     this.createCharts();
     this.chartGrid = el('section', { class: 'charts', 'aria-label': 'Charts' }, Object.values(this.charts).map(({ chart }) => chart.root));
@@ -116,7 +116,7 @@ export class ContainerView {
       const { records } = await get('api/records', { match: `events/docker/${this.producer}/${this.container}`, limit: MAX_EVENTS });
       this.events.replaceChildren(eventList(records.map((record) => this.store.parse(record)).filter(Boolean)));
     } catch (error) {
-      this.events.replaceChildren(el('p', { class: 'quiet' }, `No events: ${error.message}`));
+      this.events.replaceChildren(el('p', { class: 'muted' }, `No events: ${error.message}`));
     }
   }
 

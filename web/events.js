@@ -28,20 +28,20 @@ function barChart(name, values, format) {
   const bars = values.map((value, index) => svg('rect', { x: index * 4, width: 3, y: 40 - 40 * value / top, height: Math.max(1, 40 * value / top) }));
   const caption = `${name}: highest ${format(Math.max(...values))}, last ${format(values.at(-1))}`;
   const attributes = { viewBox: `0 0 ${values.length * 4} 40`, preserveAspectRatio: 'none', role: 'img', 'aria-label': caption };
-  return el('figure', { class: 'minute' }, el('figcaption', {}, caption), svg('svg', attributes, bars));
+  return el('figure', { class: 'bar-chart' }, el('figcaption', {}, caption), svg('svg', attributes, bars));
 }
 
 function lastMinute({ payload: event, timestamp }) {
   const lists = [['CPU', event.last_cpu, formatPercent], ['Memory', event.last_memory, formatPercent], ['Memory', event.last_memory_bytes, formatBytes]];
   const available = lists.filter(([, values]) => values);
   if (available.length === 0) return null;
-  // The machine's clock may be wrong. `at` is the time of the event by the broker's clock, so the difference between
-  // `at` and the event's own time corrects it.
+  // The host's clock may be wrong. `timestamp` is the time of the event by the broker's clock, so the difference
+  // between it and the event's own time corrects it.
   const until = event.last_ts && event.ts ? ` until ${formatTime(event.last_ts + timestamp - event.ts)}` : '';
-  return el('details', {}, el('summary', {}, `its last minute${until}`), el('div', { class: 'minutes' }, available.map((list) => barChart(...list))));
+  return el('details', {}, el('summary', {}, `its last minute${until}`), el('div', { class: 'last-minute' }, available.map((list) => barChart(...list))));
 }
 
-/** The last lines that a container wrote, or the output of its failed health check. */
+/** The last log lines of a container, or the output of its failed health check. */
 function lastOutput({ payload: { last_output: logLines, health_output: check } }) {
   const lines = logLines ?? check;
   return lines ? el('details', { open: true }, el('summary', {}, logLines ? 'its last output' : 'health check output'), el('pre', { class: 'output' }, lines)) : null;
@@ -49,7 +49,7 @@ function lastOutput({ payload: { last_output: logLines, health_output: check } }
 
 /** A list of event records, newest first. */
 export function eventList(records) {
-  if (records.length === 0) return el('p', { class: 'quiet' }, 'No event was recorded in the last day. Events before AKLight watched this machine are not known.');
+  if (records.length === 0) return el('p', { class: 'muted' }, 'No event was recorded in the last day. Events before AKLight watched this machine are not known.');
   return el('ol', { class: 'events' }, records.map((record) => el('li', {},
     el('time', { datetime: new Date(record.timestamp).toISOString() }, formatTime(record.timestamp)),
     badge(kindOf(record.payload), describeEvent(record.payload)),

@@ -1,8 +1,7 @@
-// The live stream of records. If it ends, is interrupted or becomes silent, it is opened again after a pause, which
-// grows with each failure.
+// The live stream of records. If it ends, is interrupted or becomes idle, it is reopened with exponential backoff.
 //
-// The stream is read with `fetch`, because an `EventSource` cannot send the session's header. If the stream is refused,
-// the page learns the reason from its other requests.
+// The stream is read with `fetch`, because an `EventSource` cannot send the session's header. If the stream is
+// rejected, the page learns the reason from its other requests.
 //
 // It runs in `worker.js` for all tabs together, or in the page if the browser has no shared workers.
 
@@ -14,8 +13,8 @@ const IDLE_TIMEOUT_MS = 12000;
 const BACKOFF_MS = [500, 1000, 2000, 4000];
 
 export class EventStream {
-  /** `hear` is called with the name and the data of each event. When the stream has ended, it is called with 'down' and
-   * the reason. `headers` are those of the session. */
+  /** `onEvent` is called with the name and the data of each event. When the stream has ended, it is called with 'down'
+   * and the reason. `headers` are those of the session. */
   constructor(onEvent, headers) {
     Object.assign(this, { onEvent, headers, failures: 0, controller: null, timer: 0 });
   }

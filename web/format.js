@@ -1,4 +1,4 @@
-// Formats numbers and times for people. An unknown value is shown as a dash.
+// Formats numbers and times for display. An unknown value is shown as a dash.
 
 export const NO_VALUE = '–';
 

@@ -1,4 +1,4 @@
-// The forms for logins and accounts. A script sends their values, because the page's security policy does not let a
+// The forms for logins and accounts. A script sends their values, because the content security policy does not let a
 // browser submit a form.
 
 import { el, setText } from './dom.js';
@@ -8,10 +8,10 @@ export function field(label, properties) {
   return el('label', { class: 'field' }, label, el('input', { autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false', ...properties }));
 }
 
-/** Creates a form. `submit` is called with the values by name, and its error is shown. `trouble` is shown until
+/** Creates a form. `submit` is called with the values by name, and its error is shown. `initialError` is shown until
  * then. */
 export function form({ id, fields, button, submit, initialError = '' }) {
-  const errorLine = el('p', { class: 'wrong', role: 'alert' }, initialError);
+  const errorLine = el('p', { class: 'error', role: 'alert' }, initialError);
   const submitButton = el('button', { type: 'submit', class: 'primary' }, button);
   const onsubmit = async (event) => {
     event.preventDefault();

@@ -1,19 +1,19 @@
-// Loads the measurements of a span of time, as lines for charts.
+// Loads the measurements of a time range, as lines for charts.
 
 import { get } from './api.js';
 import { METRICS } from './metrics.js';
 import { isNumber } from './records.js';
 import { parseTopic } from './topics.js';
 
-// In a chart of one day, each point covers five minutes, for which summaries of the samples (rollups) exist. The first
-// point begins before the day, so there is one more.
+// In a chart of one day, each point covers five minutes, for which rollups exist. The first point begins before the
+// day, so there is one more.
 const MAX_POINTS = 289;
 
-/** The fields that the charts of containers and machines show. */
+/** The fields that the charts of containers and hosts show. */
 export const FIELDS = ['value', ...METRICS.flatMap(({ directions }) => directions)].join(',');
 
 /** Returns the lines by name and field, as in `cpu/value`. `name` turns a topic into the name; by default, this is the
- * metric. `behind` is how far the clock of the machine is behind, in milliseconds. */
+ * metric. `clockOffset` is how far the clock of the host is behind, in milliseconds. */
 export async function loadHistory({ match, from, to, fields = FIELDS, clockOffset, name = (topic) => parseTopic(topic).metric }) {
   const { series, step } = await get('api/history', { match, from, to, points: MAX_POINTS, fields, behind: clockOffset || undefined });
   const lines = new Map(series.map(({ topic, field, points }) => [`${name(topic)}/${field}`, points.filter((point) => point.every(isNumber))]));

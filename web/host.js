@@ -1,4 +1,4 @@
-// The view of one machine: its charts, and which of its containers used most in the time shown.
+// The view of one host: its charts, and which of its containers used the most resources in the time range.
 
 import { Chart } from './chart.js';
 import { el, setAttribute, setText } from './dom.js';
@@ -8,14 +8,14 @@ import { ContainerUsage } from './shares.js';
 import { TimeRangePicker } from './span.js';
 import { decodeLevel } from './topics.js';
 
-// The interval in milliseconds at which history is loaded again, unless the time shown is fixed.
+// History is not reloaded if the time range is fixed.
 const POLL_INTERVAL_MS = 10000;
 
 export class HostView {
   constructor(store, [producer]) {
     Object.assign(this, { store, producer, cpus: 1, title: decodeLevel(producer) });
     this.timeRange = new TimeRangePicker(store, () => this.load());
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     const onHover = (time) => [...this.charts.map(({ chart }) => chart), this.usage.chart].forEach((chart) => chart.setCursor(time));
     const onSelect = (from, to) => this.timeRange.selectRange(from, to);
     const createChart = (keys, options) => ({ keys, chart: new Chart({ onHover, onSelect, ...options }) });

@@ -1,5 +1,4 @@
-// A card for each producer: the values of the machine or container in which it runs, and the number of running
-// containers.
+// A card for each producer: the values of the host or container in which it runs, and the number of running containers.
 
 import { forget } from './api.js';
 import { syncChildren, el, setAttribute, setText } from './dom.js';
@@ -28,20 +27,20 @@ function createStat(title, kind) {
   const trend = kind && sparkline(kind);
   const primary = el('b');
   const secondary = el('small');
-  return { root: el('div', { class: `figure ${kind ?? ''}` }, el('span', {}, title), primary, secondary, trend), trend, primary, secondary };
+  return { root: el('div', { class: `stat ${kind ?? ''}` }, el('span', {}, title), primary, secondary, trend), trend, primary, secondary };
 }
 
 class HostCard {
   constructor(producer) {
     this.name = el('a', { class: 'name', href: `#/h/${encodeURIComponent(producer)}` });
     this.note = el('small');
-    // The button is for a machine that was removed for good. The machine is shown again if it sends again.
+    // The button is for a host that was decommissioned. The host is shown again if it sends again.
     this.forgetButton = el('button', { type: 'button', hidden: true, onclick: () => this.forgetHost(producer) }, 'Forget');
     const [cpu, memory, network] = ['CPU', 'Memory', 'Network'].map((title) => createStat(title, title.toLowerCase()));
     this.stats = { cpu, memory, network, disk: createStat('Disk') };
     this.root = el('article', { class: 'card host' },
       el('header', {}, el('h2', {}, this.name), this.note, this.forgetButton),
-      el('div', { class: 'figures' }, Object.values(this.stats).map(({ root }) => root)));
+      el('div', { class: 'stats' }, Object.values(this.stats).map(({ root }) => root)));
   }
 
   async forgetHost(producer) {

@@ -1,7 +1,7 @@
 // The view of jobs: the state and the progress of each, and the server with its workers.
 //
-// The records are described in `crates/protocol/src/jobs/reports.rs`. They hold lists, which `records.js` drops, so each field
-// is checked here.
+// The records are described in `crates/protocol/src/jobs/reports.rs`. They hold lists, which `records.js` drops, so
+// each field is checked here.
 
 import { get } from './api.js';
 import { badge, el, setText, table } from './dom.js';
@@ -11,7 +11,7 @@ import { isNumber } from './records.js';
 import { CLI } from './settings.js';
 
 const POLL_INTERVAL_MS = 2000;
-// How long in milliseconds a server counts as present after its lease has passed. See `Lease::GRACE_MS`.
+// How long a server counts as present after its lease has expired. See `Lease::GRACE_MS`.
 const LEASE_GRACE_MS = 5000;
 // The maximum number of stages that a row lists, and the maximum length of a text. More would hide the other jobs.
 const MAX_STAGES = 12;
@@ -28,23 +28,23 @@ const isLive = (lease, now) => [lease?.ts, lease?.valid_ms].every(isNumber)
 export class JobsView {
   constructor(store) {
     Object.assign(this, { store, title: 'Jobs', isLoading: false });
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No jobs yet'),
-      el('p', { class: 'quiet' },
+      el('p', { class: 'muted' },
         'A job computes an answer from records or files, with SQL or with your own programs. A file describes it:'),
       el('pre', {}, el('code', {}, `${CLI} job run FILE.toml`)),
-      el('p', { class: 'quiet' }, 'A server keeps jobs running, and shares their tasks among workers:'),
+      el('p', { class: 'muted' }, 'A server keeps jobs running, and shares their tasks among workers:'),
       el('pre', {}, el('code', {}, 'aklight-jobs server')));
     this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last answer', 'Error']);
     this.workers = table(['Worker', 'Score', 'Busy', 'Done', 'Failed']);
-    [this.jobsNote, this.workersNote] = [el('p', { class: 'quiet' }), el('p', { class: 'quiet' })];
+    [this.jobsNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
     this.server = el('p', { class: 'server' });
     this.body = el('div', { class: 'stack-large', hidden: true },
       el('section', { class: 'card padded jobs' }, el('h2', {}, 'Jobs'), this.jobs.root, this.jobsNote),
       el('section', { class: 'card padded workers' }, el('h2', {}, 'Server and workers'),
         this.server, this.workers.root, this.workersNote));
-    this.root = el('div', {}, el('h1', { class: 'hidden' }, 'Jobs'), this.statusLine, this.empty, this.body);
+    this.root = el('div', {}, el('h1', { class: 'visually-hidden' }, 'Jobs'), this.statusLine, this.empty, this.body);
     this.load();
     this.timer = setInterval(() => this.isLoading || this.load(), POLL_INTERVAL_MS);
   }
@@ -63,7 +63,7 @@ export class JobsView {
     this.isLoading = false;
   }
 
-  /** Returns the lease, if a server is present. An account may see jobs without the right to read the lease. */
+  /** Returns the lease, if a server is present. An account may see jobs without the permission to read the lease. */
   async loadServer() {
     try {
       const lease = (await get('api/last', { match: 'jobs/server' })).records[0]?.payload;
@@ -81,7 +81,7 @@ export class JobsView {
       `There is none yet. Start one with: ${CLI} job run FILE.toml`);
     this.server.hidden = !lease;
     this.server.replaceChildren(badge('good', asText(lease?.server)),
-      el('span', { class: 'quiet' }, ` · running queries: ${formatCount(lease?.queries)}`));
+      el('span', { class: 'muted' }, ` · running queries: ${formatCount(lease?.queries)}`));
     const emptyText = lease ? 'The server has no workers.'
       : denial ?? 'No jobs server runs. Start one with: aklight-jobs server';
     fillTable(this.workers, this.workersNote, asObjects(lease?.workers), workerRow, emptyText);
@@ -92,10 +92,10 @@ export class JobsView {
   dispose() { clearInterval(this.timer); }
 }
 
-/** Returns a bar that is filled to a share from 0 to 1. */
+/** Returns a bar that is filled to a fraction from 0 to 1. */
 function meter(fraction) {
   const inner = el('i');
-  // The page's policy forbids the attribute `style`, but not the property.
+  // The content security policy forbids the attribute `style`, but not the property.
   inner.style.width = `${Math.min(100, Math.max(0, fraction * 100))}%`;
   return el('span', { class: 'meter', 'aria-hidden': 'true' }, inner);
 }

@@ -1,34 +1,33 @@
-// Alerts for your own metrics. A limit that is set on the page becomes a rule, which the consumers apply.
+// The editor for alert thresholds of custom metrics. A threshold becomes a rule, which the consumers apply.
 
 import { sendAlertAction } from './api.js';
 import { syncChildren, el, setText } from './dom.js';
 import { ALERTING_DOWN_TEXT } from './watching.js';
 
 const OPERATOR_NAMES = { '>': 'above', '<': 'below' };
-// The ratio of the suggested limit to the highest value in the chart. Such a limit does not fire immediately.
+// The ratio of the suggested threshold to the highest value in the chart. Such a threshold does not fire immediately.
 const SUGGESTED_RATIO = 1.5;
 
-/** Returns the limit of a rule as a line for a chart, or an empty list if the rule compares in another way. */
+/** Returns the threshold of a rule as a line for a chart, or an empty list if the rule compares in another way. */
 export function thresholdLine({ fire, rule }) {
   const [, value] = fire.match(/^[<>]=?\s*(\S+)$/) ?? [];
   return value === undefined || Number.isNaN(Number(value)) ? [] : [[Number(value), rule]];
 }
 
-/** Rounds a number to two significant digits. */
 const roundToTwoDigits = (value) => Number(value.toPrecision(2));
 
 export class ThresholdEditor {
-  /** `name` is the beginning of the names of the rules. */
+  /** `name` is the prefix of the rule names. */
   constructor(store, topic, name) {
     Object.assign(this, { store, topic, name, highest: 0, rows: new Map() });
-    this.list = el('ul', { class: 'watching' });
+    this.list = el('ul', { class: 'status-list' });
     this.operator = el('select', { 'aria-label': 'Side' }, Object.entries(OPERATOR_NAMES).map(([value, label]) => el('option', { value }, label)));
     this.value = el('input', { type: 'number', step: 'any', required: true, 'aria-label': 'Limit' });
     this.form = el('form', { hidden: true, onsubmit: (event) => this.add(event) },
       'Alert me when it is ', this.operator, this.value, el('button', { type: 'submit' }, 'Save'));
     this.addButton = el('button', { type: 'button', onclick: () => this.openForm() }, 'Alert me …');
-    this.statusLine = el('p', { class: 'quiet', role: 'status', hidden: true });
-    this.root = el('div', { class: 'limits' }, this.list, this.form, this.addButton, this.statusLine);
+    this.statusLine = el('p', { class: 'muted', role: 'status', hidden: true });
+    this.root = el('div', { class: 'thresholds' }, this.list, this.form, this.addButton, this.statusLine);
   }
 
   /** Returns the rules that users added for this topic. */

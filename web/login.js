@@ -1,4 +1,4 @@
-// Logs a browser in to a closed broker, with a link or with a password, and logs it out.
+// Logs a browser in, with a link or with a password, and logs it out.
 //
 // The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
 // them, so they are all reloaded when one of them logs in or out.
@@ -31,8 +31,8 @@ export async function logOut() {
   reloadTabs();
 }
 
-/** Returns the token of a login link, or null if the address is not such a link. The token is removed from the address
- * and from the tab's history, and the view `hash` takes its place. */
+/** Returns the token of a login link, or null if the URL is not such a link. The token is removed from the URL and from
+ * the tab's history, and the view `hash` takes its place. */
 export function extractLinkToken(hash = '') {
   if (!location.hash.startsWith(LINK_PREFIX)) return null;
   const token = location.hash.slice(LINK_PREFIX.length);
@@ -40,8 +40,8 @@ export function extractLinkToken(hash = '') {
   return token;
 }
 
-/** Opens a session with the token of a link. Returns why that failed, or an empty text. `waits` is called with the
- * reason each time that the broker cannot answer yet. */
+/** Opens a session with the token of a link. Returns why that failed, or an empty text. `onRetry` is called with the
+ * reason each time that the broker is not ready. */
 export async function logInWithLink(token, onRetry) {
   for (let attempt = 1; ; attempt += 1) {
     try {
@@ -57,7 +57,7 @@ export async function logInWithLink(token, onRetry) {
   }
 }
 
-/** Creates the login form. `why` says why it is shown. */
+/** Creates the login form. `reason` is shown as its error. */
 export function loginForm(reason) {
   const fields = [
     field('Name', { name: 'username', autocomplete: 'username', required: true }),
@@ -71,6 +71,6 @@ export function loginForm(reason) {
     el('h1', {}, 'Log in'),
     form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
-    el('p', { class: 'quiet' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
+    el('p', { class: 'muted' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
     el('pre', {}, el('code', {}, `${CLI} login-link`)));
 }

@@ -1,7 +1,7 @@
-// The main script. It selects the view that the address names, updates what all views share, and redraws the page at
+// The main script. It selects the view that the URL names, updates what all views share, and redraws the page at
 // regular intervals.
 //
-// If the broker answers any request with status 401, the page drops all its data and shows the login form. The address
+// If the broker responds to any request with status 401, the page drops all its data and shows the login form. The URL
 // stays as it is, so the same view is shown after the login.
 
 import { AccessView, needsFirstUser } from './access.js';
@@ -20,29 +20,29 @@ import { Store } from './store.js';
 import { LiveUpdates } from './stream.js';
 import { ALERTING_DOWN_TEXT } from './watching.js';
 
-// The interval in milliseconds at which the page is redrawn. By default, samples arrive once a second.
+// By default, samples arrive once a second.
 const REDRAW_INTERVAL_MS = 500;
-// How long in milliseconds the page waits to learn who is logged in. Then it starts, and says what it is waiting for.
+// If the current user is still unknown after this time, the UI starts anyway and shows its connection status.
 const IDENTIFY_TIMEOUT_MS = 2000;
 
 const main = document.getElementById('main');
 const notice = document.getElementById('notice');
-const connection = document.getElementById('link');
-const alertingWarning = document.getElementById('watch');
-const account = document.getElementById('who');
+const connection = document.getElementById('connection');
+const alertingWarning = document.getElementById('alerting-warning');
+const account = document.getElementById('account');
 const logout = document.getElementById('logout');
-const firstUserPrompt = document.getElementById('invite');
+const firstUserPrompt = document.getElementById('first-user');
 const nav = document.querySelector('nav');
 // These three are null while nobody is logged in.
 let store = null;
 let liveUpdates = null;
 let view = null;
-// The present attempt to enter the page, with the reason why its link failed. It is null while the form is shown.
+// The current login attempt, with the error of its link. It is null while the form is shown.
 let loginAttempt = null;
 let showsFirstUserPrompt = false;
 
 function decodePathSegment(segment) {
-  // The address may have been truncated or mistyped.
+  // The URL may have been truncated or mistyped.
   try { return decodeURIComponent(segment); } catch { return segment; }
 }
 
@@ -64,7 +64,7 @@ function showView() {
   const [name, createView] = route();
   view?.dispose?.();
   view = createView();
-  for (const link of document.querySelectorAll('.bar [data-view]')) {
+  for (const link of document.querySelectorAll('.navbar [data-view]')) {
     setAttribute(link, 'aria-current', link.dataset.view === name ? 'page' : null);
   }
   main.replaceChildren(view.root);
@@ -91,7 +91,7 @@ function render() {
 function showConnection(isConnected, reason, isFresh) {
   const hasNoStream = store.isAllForbidden();
   setText(connection, hasNoStream ? '' : isConnected ? 'live' : 'reconnecting');
-  connection.dataset.up = isConnected;
+  connection.dataset.connected = isConnected;
   const detail = isFresh ? 'The page loads the data again every few seconds.' : 'The page shows the last data that it received.';
   setText(notice, isConnected ? '' : `Not connected: ${reason}. ${store.ready ? detail : ''}`);
   notice.hidden = isConnected || hasNoStream;
@@ -131,7 +131,7 @@ function start() {
   liveUpdates = new LiveUpdates({ loadState: () => loadState(store), onRecords: (records) => store.ingestAll(records), onStatus: showConnection });
 }
 
-/** Drops all data, and shows `instead`. */
+/** Drops all data, and shows `content`. */
 function stop(content) {
   liveUpdates?.dispose();
   view?.dispose?.();
@@ -144,12 +144,12 @@ function stop(content) {
   main.replaceChildren(content);
 }
 
-/** Follows a login link, if there is a `token`, and starts the page. */
+/** Follows a login link, if there is a `token`, and starts the UI. */
 async function initialize(token) {
   const current = { linkError: '' };
   loginAttempt = null;
   if (token !== null) {
-    const waiting = el('p', { class: 'none', role: 'status' }, 'Logging in …');
+    const waiting = el('p', { class: 'message', role: 'status' }, 'Logging in …');
     stop(waiting);
     current.linkError = await logInWithLink(token, (reason) => setText(waiting, `Logging in as soon as the broker is ready: ${reason}`));
     // Another link was opened meanwhile.
@@ -184,7 +184,7 @@ addEventListener('hashchange', ({ oldURL }) => {
   if (!view) return;
   showView();
   if (showsFirstUserPrompt) checkFirstUser();
-  // If the browser scrolled to this element, the bar at the top would cover its beginning.
+  // If the browser scrolled to this element, the navigation bar would cover its beginning.
   main.focus({ preventScroll: true });
 });
 addEventListener('keydown', (event) => {

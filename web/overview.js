@@ -1,4 +1,4 @@
-// The first view: hosts, and every container in one table.
+// The default view: hosts, and every container in one table.
 
 import { el, setText } from './dom.js';
 import { get, isAuthRequired } from './api.js';
@@ -26,13 +26,13 @@ export class OverviewView {
       onkeydown: (event) => { if (event.key === 'Escape') this.clear(); },
     });
     this.filterInput.value = filterText;
-    this.totals = el('p', { class: 'tally', role: 'status', 'aria-live': 'polite' });
+    this.totals = el('p', { class: 'totals', role: 'status', 'aria-live': 'polite' });
     this.summary = el('a', { class: 'summary', href: '#/alerts' });
-    this.noMatches = el('p', { class: 'none', hidden: true }, 'No container matches. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
+    this.noMatches = el('p', { class: 'message', hidden: true }, 'No container matches. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
     this.empty = el('section', { class: 'empty card', hidden: true });
     const label = el('label', { class: 'filter' }, this.filterInput, el('kbd', { 'aria-hidden': 'true' }, '/'));
-    this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'tools' }, label, this.totals), this.table.root, this.noMatches);
-    this.forbidden = el('p', { class: 'none', role: 'status', hidden: true });
+    this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'toolbar' }, label, this.totals), this.table.root, this.noMatches);
+    this.forbidden = el('p', { class: 'message', role: 'status', hidden: true });
     this.root = el('div', {}, this.forbidden, this.empty, this.body);
     this.renderEmptyState();
   }
@@ -45,7 +45,7 @@ export class OverviewView {
       el('p', {}, 'This broker has no samples. Start a producer on the machine that you want to see:'),
       el('pre', {}, el('code', {}, `aklight producer --brokers ${address}`)),
       ...(isAuthRequired() ? [el('p', {}, 'This broker is closed, so the producer also needs a key (--key) and the cluster’s certificate (--ca).')] : []),
-      el('p', { class: 'quiet' }, 'Its samples appear here after two seconds; you need not reload the page.'));
+      el('p', { class: 'muted' }, 'Its samples appear here after two seconds; you need not reload the page.'));
   }
 
   clear() {

@@ -1,5 +1,4 @@
-// The view of the other metrics, with their charts and limits: the user's own numbers, and the series that are selected
-// in their list.
+// The view of custom metrics and of selected series, with their charts and alert thresholds.
 
 import { get, isAuthRequired } from './api.js';
 import { Chart } from './chart.js';
@@ -12,7 +11,6 @@ import { SERIES_TOPICS, SeriesList } from './series.js';
 import { CLI } from './settings.js';
 import { TimeRangePicker } from './span.js';
 
-// The interval in milliseconds at which topics and their history are loaded.
 const POLL_INTERVAL_MS = 10000;
 // The maximum number of charts. For further topics, only the newest value is shown.
 const MAX_CHARTS = 24;
@@ -22,7 +20,7 @@ const MAX_PATTERNS = 16;
 /** Creates the card that says how to send metrics to this broker. */
 function instructions() {
   const baseUrl = `${location.origin}${location.pathname}`.replace(/\/$/, '');
-  const instruction = (text, ...commands) => [el('p', { class: 'quiet' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
+  const instruction = (text, ...commands) => [el('p', { class: 'muted' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
     el('h2', {}, 'Send a number'),
     ...(isAuthRequired() ? instruction('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
@@ -37,10 +35,10 @@ export class CustomMetricsView {
   constructor(store) {
     Object.assign(this, { store, title: 'Metrics', charts: new Map(), editors: new Map() });
     this.timeRange = new TimeRangePicker(store, () => this.load());
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.list = el('section', { class: 'charts', 'aria-label': 'Your metrics' });
     this.overflowList = el('ul');
-    // The history of a long span changes little with one sample.
+    // The history of a long range changes little with one sample.
     this.series = new SeriesList(store, (isByUser) => (isByUser || (this.timeRange.isLive && !this.activeLoad)) && this.load());
     this.root = el('div', { class: 'stack-large' },
       el('div', { class: 'heading' }, el('h1', {}, 'Metrics'), this.timeRange.root), this.statusLine, this.list, this.overflowList, this.series.root,
@@ -51,7 +49,7 @@ export class CustomMetricsView {
 
   async load() {
     await this.store.clockReady;
-    // Only the newest load is drawn. `newest` is null while none is under way.
+    // Only the newest load is drawn. `activeLoad` is null while none is in progress.
     const load = this.activeLoad = {};
     const [from, to] = this.timeRange.bounds().map(Math.floor);
     try {

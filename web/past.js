@@ -8,14 +8,14 @@ const MAX_EPISODES = 500;
 export class AlertHistory {
   constructor() { this.episodes = new Map(); }
 
-  /** Adds a record of an alert that fires, or that fired and has ended. Other records are ignored. */
+  /** Adds a record of an alert that fires, or that fired and is resolved. Other records are ignored. */
   add(alert) {
-    const { alertTopic, since, state, told: wasNotified } = alert;
-    const key = `${alertTopic} ${since}`;
+    const { recordTopic, since, state, told: wasNotified } = alert;
+    const key = `${recordTopic} ${since}`;
     const known = this.episodes.get(key);
     // An alert that was only pending also returns to `ok`. It never fired, and nobody was notified.
     if (!since || (state !== 'firing' && (state !== 'ok' || !(known || wasNotified)))) return;
-    // The reason of an alert that has ended is taken from the record with which it fired, if that is known.
+    // The reason of a resolved alert is taken from the record with which it fired, if that is known.
     const firing = state === 'firing' ? alert : known?.firing ?? alert;
     const resolved = state === 'ok' ? alert : known?.resolved;
     this.episodes.delete(key);

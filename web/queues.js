@@ -7,7 +7,7 @@ import { parseRecord } from './records.js';
 import { CLI } from './settings.js';
 
 const POLL_INTERVAL_MS = 2000;
-// How long in milliseconds a worker's report is shown. See `crates/protocol/src/worker.rs`.
+// How long a worker's report is shown. See `crates/protocol/src/worker.rs`.
 const WORKER_TIMEOUT_MS = 20000;
 // The maximum number of rows of a table. A browser draws more than this too slowly.
 const MAX_ROWS = 500;
@@ -21,20 +21,20 @@ const BREAKERS = new Map([
 export class QueuesView {
   constructor(store) {
     Object.assign(this, { store, title: 'Queues', isLoading: false });
-    this.statusLine = el('p', { class: 'none', role: 'status', hidden: true });
+    this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No queues yet'),
-      el('p', { class: 'quiet' }, 'A queue hands each message to one worker, and keeps it until the work is done. The first message creates the queue:'),
+      el('p', { class: 'muted' }, 'A queue hands each message to one worker, and keeps it until the work is done. The first message creates the queue:'),
       el('pre', {}, el('code', {}, `${CLI} queue send jobs 'resize 17.png'`)),
-      el('p', { class: 'quiet' }, 'A worker runs a command for each message, and repeats what fails:'),
+      el('p', { class: 'muted' }, 'A worker runs a command for each message, and repeats what fails:'),
       el('pre', {}, el('code', {}, `${CLI} work jobs -- cat`)));
     this.queues = table(['Queue', ...Object.values(COUNT_TITLES), 'Oldest', 'Size']);
     this.workers = table(['Worker', 'Queue', 'Breaker', 'Running', 'Done', 'Failed', 'Last failure']);
-    [this.queuesNote, this.workersNote] = [el('p', { class: 'quiet' }), el('p', { class: 'quiet' })];
+    [this.queuesNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
     this.body = el('div', { class: 'stack-large', hidden: true },
       el('section', { class: 'card padded queues' }, el('h2', {}, 'Queues'), this.queues.root, this.queuesNote),
       el('section', { class: 'card padded workers' }, el('h2', {}, 'Workers'), this.workers.root, this.workersNote));
-    this.root = el('div', {}, el('h1', { class: 'hidden' }, 'Queues'), this.statusLine, this.empty, this.body);
+    this.root = el('div', {}, el('h1', { class: 'visually-hidden' }, 'Queues'), this.statusLine, this.empty, this.body);
     this.load();
     this.timer = setInterval(() => this.isLoading || this.load(), POLL_INTERVAL_MS);
   }
@@ -53,7 +53,8 @@ export class QueuesView {
     this.isLoading = false;
   }
 
-  /** Returns the workers that have reported lately. An account may see queues without the right to read the reports. */
+  /** Returns the workers that have reported recently. An account may see queues without the permission to read the
+   * reports. */
   async loadWorkers() {
     try {
       const { records } = await get('api/last', { match: 'workers/+/+', from: Math.floor(this.store.now() - WORKER_TIMEOUT_MS) });
@@ -76,15 +77,15 @@ export class QueuesView {
   dispose() { clearInterval(this.timer); }
 }
 
-/** Shows a row for each of the first things. The note counts the others, or says `none`. */
+/** Shows a row for each of the first items. The note counts the others, or shows `emptyText`. */
 export function fillTable({ root, body }, note, items, row, emptyText) {
   body.replaceChildren(...items.slice(0, MAX_ROWS).map(row));
   root.hidden = items.length === 0;
   setText(note, items.length > MAX_ROWS ? `${formatCount(items.length - MAX_ROWS)} more are not shown.` : root.hidden ? emptyText : '');
 }
 
-/** Creates a cell with a number, which is faint if it is 0. */
-export const countCell = (value) => el('td', { class: value ? 'num' : 'num quiet' }, formatCount(value));
+/** Creates a cell with a number, which is dimmed if it is 0. */
+export const countCell = (value) => el('td', { class: value ? 'num' : 'num muted' }, formatCount(value));
 
 function queueRow({ name, counts, bytes: size, oldest_ms: oldest }, now) {
   const hasDeadLetters = name.endsWith('.dead') && counts.waiting > 0;

@@ -1,5 +1,5 @@
-// Checks each record once, when it arrives, because a payload may contain anything. Views find only fields of the types
-// that MONITORING.md names. A record that lacks a field that is needed to show it is dropped.
+// Validates each record once, when it arrives, because a payload may contain anything. Views find only fields of the
+// types that MONITORING.md names. A record that lacks a field that is needed to show it is dropped.
 
 const STRING_FIELDS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
   'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',
@@ -14,8 +14,8 @@ const MAX_TIMESTAMP = 8.64e15;
 const MAX_NUMBER = 1e30;
 const MAX_LIST_LENGTH = 600;
 const MAX_TEXT_LENGTH = 4000;
-// The maximum difference in milliseconds between a record's own time and its arrival at which the clock of the sender
-// still counts as right. It allows for the delay of the record and for small differences between clocks.
+// A larger difference between a record's own time and its arrival counts as clock skew. It allows for the delay of the
+// record and for small differences between clocks.
 const CLOCK_TOLERANCE_MS = 10000;
 
 /** Whether the value is a number that can be shown. */
@@ -33,7 +33,7 @@ function isValidField(name, value) {
   return isNumber(value) || typeof value === 'boolean';
 }
 
-/** Whether `thing` has all of these fields, with valid values. */
+/** Whether `object` has all of these fields, with valid values. */
 function hasValidFields(object, ...names) {
   return object !== null && typeof object === 'object' && names.every((name) => name in object && isValidField(name, object[name]));
 }
@@ -49,8 +49,8 @@ export function parseRecord({ topic, time, payload: raw }) {
   return required.every((name) => name in valid) ? { topic, time, payload: valid } : null;
 }
 
-/** Returns how far the clock of the machine that sent a record is behind the broker's, in milliseconds. The result is 0
- * if the clocks agree, and for a record that waited at its producer (`late`), which says nothing about the clock. */
+/** Returns how far the clock of the host that sent a record is behind the broker's, in milliseconds. The result is 0 if
+ * the clocks agree, and for a record that waited at its producer (`late`), which says nothing about the clock. */
 export function clockOffsetOf({ ts, late }, receivedAt) {
   return ts === undefined || late || Math.abs(receivedAt - ts) <= CLOCK_TOLERANCE_MS ? 0 : receivedAt - ts;
 }

@@ -1,6 +1,6 @@
-// Browsers abort running requests when the networks of their machine change, for example when containers start or stop.
-// A page with a missing part would stay blank, so it is reloaded, but only a few times. If that does not help, the page
-// says which part is missing and what was received instead.
+// Browsers abort running requests when the networks of their host change, for example when containers start or stop. A
+// page with a missing file would stay blank, so it is reloaded, but only a few times. If that does not help, the page
+// shows which file is missing and what was received instead.
 (() => {
   const BACKOFF_MS = [1000, 2000, 4000];
   const STORAGE_KEY = 'reloads';

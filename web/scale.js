@@ -3,8 +3,8 @@
 const DAY_MS = 86400000;
 const TIME_STEPS_MS = [...[10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200].map((s) => s * 1000), DAY_MS, 2 * DAY_MS, 5 * DAY_MS, 10 * DAY_MS];
 
-/** Returns the marks of a scale that includes `bottom`, 0 and `top`, with about `wanted` steps. The step is a round
- * decimal number, or a power of two for bytes. */
+/** Returns the ticks of a scale that includes `bottom`, 0 and `top`, with about `targetSteps` steps. The step is a
+ * round decimal number, or a power of two for bytes. */
 export function valueTicks(bottom, top, targetSteps, binary) {
   const roughStep = Math.max(top - bottom, 1e-9) / targetSteps;
   let step;
@@ -19,7 +19,7 @@ export function valueTicks(bottom, top, targetSteps, binary) {
   return Array.from({ length: below + count + 1 }, (_, n) => (n - below) * step);
 }
 
-/** Returns at most `most` times between `from` and `to`, each with its text. The times are round in the user's time
+/** Returns at most `maxTicks` times between `from` and `to`, each with its text. The times are round in the user's time
  * zone. */
 export function timeTicks(from, to, maxTicks) {
   const step = TIME_STEPS_MS.find((ms) => (to - from) / ms <= maxTicks) ?? TIME_STEPS_MS.at(-1);
@@ -34,8 +34,8 @@ export function timeTicks(from, to, maxTicks) {
   });
 }
 
-/** Returns how long a pause between two points must be to appear as a gap in the line. This is at least `least`, and at
- * least three times the usual distance between points, because some values are measured only once a minute. */
+/** Returns how far apart two points must be to appear as a gap in the line. This is at least `minimum`, and at least
+ * three times the usual distance between points, because some values are measured only once a minute. */
 export function gapThreshold(points, minimum) {
   const distances = points.slice(1).map(([time], n) => time - points[n][0]).sort((a, b) => a - b);
   return Math.max(minimum, 3 * (distances[distances.length >> 1] ?? 0));

@@ -7,10 +7,9 @@ import { isNumber } from './records.js';
 
 export const SERIES_TOPICS = 'metrics/series/#';
 const TARGET_TOPICS = 'metrics/series/+/+/up/+';
-// The pause in milliseconds between two loads. A search that takes the broker long is repeated less often.
+// A slow search is repeated less often.
 const POLL_INTERVAL_MS = 1000;
 const PAUSE_FACTOR = 10;
-// The maximum number of rows.
 const MAX_ROWS = 50;
 
 // The search, and the selected series by topic. They are kept while other views are shown.
@@ -29,12 +28,12 @@ function parseSeries({ topic, time, payload }) {
 }
 
 export class SeriesList {
-  /** `changed` is called when the selection changes, and when a selected series has a new sample. */
+  /** `onChange` is called when the selection changes, and when a selected series has a new sample. */
   constructor(store, onChange) {
     Object.assign(this, { store, onChange, rows: new Map() });
     this.input = el('input', { type: 'search', value: searchText, placeholder: 'Search names and labels', 'aria-label': 'Search names and labels', spellcheck: 'false', oninput: () => this.search() });
     this.table = table(['Metric', 'Labels', 'Value', 'Age']);
-    this.note = el('p', { class: 'quiet', role: 'status' });
+    this.note = el('p', { class: 'muted', role: 'status' });
     this.failures = el('div', { class: 'scrape-failures' });
     this.root = el('section', { class: 'card padded series' },
       el('div', { class: 'heading' }, el('h2', {}, 'Applications and exporters'), el('div', { class: 'filter' }, this.input)), this.failures, this.table.root, this.note);
@@ -46,7 +45,7 @@ export class SeriesList {
 
   search() {
     searchText = this.input.value;
-    // A load that is under way repeats itself when it finds that the words have changed.
+    // A load that is in progress repeats itself when it finds that the search text has changed.
     if (!this.isLoading) this.load();
   }
 
@@ -90,12 +89,12 @@ export class SeriesList {
     // Replacing unchanged text would clear the user's selection.
     if (String(texts) === this.renderedFailures) return;
     this.renderedFailures = String(texts);
-    this.failures.replaceChildren(...texts.map((text) => el('p', { class: 'none' }, badge('bad', 'Down'), ` ${text}`)));
+    this.failures.replaceChildren(...texts.map((text) => el('p', { class: 'message' }, badge('bad', 'Down'), ` ${text}`)));
   }
 
   row({ topic, title, labels }) {
     const button = el('button', { type: 'button', 'aria-pressed': String(selection.has(topic)), title: 'Show or hide its chart', onclick: () => this.toggle(topic) }, title);
-    const [value, age] = [el('td'), el('td', { class: 'quiet' })];
+    const [value, age] = [el('td'), el('td', { class: 'muted' })];
     return { button, value, age, root: el('tr', {}, el('th', { scope: 'row' }, button), el('td', { class: 'labels' }, labels), value, age) };
   }
 

@@ -1,5 +1,5 @@
-// Shows how much each container of a machine used in a span of time, in a stacked chart and in a list. The container
-// that used most comes first.
+// Shows how much each container of a host used in a time range, in a stacked chart and in a list. The container that
+// used most comes first.
 
 import { get } from './api.js';
 import { Chart } from './chart.js';
@@ -15,17 +15,17 @@ const RESOURCES = {
   network: { name: 'Network', format: formatRate, minScale: 1000 },
   disk: { name: 'Disk', format: formatRate, minScale: 1000 },
 };
-// The number of containers that have a colour of their own. The others are drawn as one.
+// The number of containers that have a color of their own. The others are drawn as one.
 const MAX_COLORS = 8;
 const MAX_POINTS = 289;
 
-const colorClass = (rank) => `share-${rank < MAX_COLORS ? rank : 'rest'}`;
+const colorClass = (rank) => `series-${rank < MAX_COLORS ? rank : 'other'}`;
 
 /** Draws lines as areas on top of each other. The first line is the sum of all. */
 class StackedChart extends Chart {
   drawLine(points, n) {
     return super.drawLine(points, n).filter((path) => path.classList.contains('band')).map((path) => {
-      path.setAttribute('class', `share ${colorClass(this.ranks[n])}`);
+      path.setAttribute('class', `stacked-area ${colorClass(this.ranks[n])}`);
       return path;
     });
   }
@@ -41,8 +41,8 @@ class StackedChart extends Chart {
 let resource = 'cpu';
 
 export class ContainerUsage {
-  /** `aim` is called with the time at the pointer, as for every chart. `changed` is called when the user selects a
-   * kind. */
+  /** `onHover` is called with the time at the pointer, as for every chart. `onChange` is called when the user selects a
+   * resource. */
   constructor(store, producer, { timeRange, onHover, onChange }) {
     Object.assign(this, { store, producer, timeRange });
     const select = (name) => { this.select(name); onChange(); };
@@ -50,8 +50,8 @@ export class ContainerUsage {
     this.list = el('tbody');
     this.chartSlot = el('div');
     this.onHover = onHover;
-    this.root = el('section', { class: 'card shares', 'aria-label': 'What containers used' },
-      el('div', { class: 'tools' }, el('h2', {}, 'Which containers used most'), el('div', { class: 'ranges', role: 'group' }, this.buttons)),
+    this.root = el('section', { class: 'card container-usage', 'aria-label': 'What containers used' },
+      el('div', { class: 'toolbar' }, el('h2', {}, 'Which containers used most'), el('div', { class: 'ranges', role: 'group' }, this.buttons)),
       this.chartSlot,
       el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, ['Container', 'Mean', 'Highest'].map((name) => el('th', {}, name)))), this.list)));
     this.select(resource);
@@ -65,19 +65,19 @@ export class ContainerUsage {
     this.chartSlot.replaceChildren(this.chart.root);
   }
 
-  /** Loads the data of the selected kind. CPU use is shown in percent of the host's `cpus`. */
+  /** Loads the data of the selected resource. CPU use is shown in percent of the host's `cpus`. */
   async load(cpus) {
     const requested = [resource, this.timeRange.selected];
     const [from, to] = this.timeRange.bounds().map(Math.floor);
-    // The total of the machine is loaded only for CPU and memory. For network and disk, the values of the containers
-    // are not parts of the machine's value.
+    // The total of the host is loaded only for CPU and memory. For network and disk, the values of the containers are
+    // not parts of the host's value.
     const hostTotal = ['cpu', 'memory'].includes(resource) ? `|metrics/docker/${this.producer}/${resource}` : '';
     const match = `metrics/docker/${this.producer}/+/${resource}${hostTotal}`;
     const clockOffset = this.store.clockOffset(this.producer) || undefined;
     const fields = resource === 'memory' ? 'value,bytes' : 'value';
     const { series, step } = await get('api/history', { match, from, to, points: MAX_POINTS, fields, behind: clockOffset });
     if (requested[0] !== resource || requested[1] !== this.timeRange.selected) return;
-    // Memory in bytes is used where it is known. Summaries of samples (rollups) contain it only in percent.
+    // Memory in bytes is used where it is known. Rollups contain it only in percent.
     const exact = new Set(series.filter(({ field }) => field === 'bytes').map(({ topic }) => topic));
     const usable = series.filter(({ topic, field }) => (field === 'bytes') === exact.has(topic));
     const usages = usable.map(({ topic, field, points }) => this.summarize(parseTopic(topic).container, field, points.filter((point) => point.every(isNumber)), cpus));
@@ -117,7 +117,7 @@ export class ContainerUsage {
     this.chart.set({ from, to, step, lines: lines.reverse() });
   }
 
-  /** Lists the containers, and what the machine used outside of them. */
+  /** Lists the containers, and what the host used outside of them. */
   renderTable(usages) {
     const { format } = RESOURCES[resource];
     const containers = usages.filter(({ container }) => container);
@@ -126,14 +126,14 @@ export class ContainerUsage {
       el('a', { class: 'name', href: `#/c/${encodeURIComponent(this.producer)}/${encodeURIComponent(container)}` }, decodeLevel(container))]);
     const hostTotal = usages.find(({ container }) => !container);
     if (hostTotal) {
-      // The mean of a container covers only the time in which it existed, so it is scaled to the whole span.
+      // The mean of a container covers only the time in which it existed, so it is scaled to the whole range.
       const weightedMean = ({ mean, values }) => mean * Math.min(1, values.length / Math.max(1, hostTotal.values.length));
       const rest = hostTotal.mean - containers.reduce((sum, item) => sum + weightedMean(item), 0);
-      rows.push([Math.max(0, rest), undefined, el('span', { class: 'quiet' }, 'Outside containers')]);
+      rows.push([Math.max(0, rest), undefined, el('span', { class: 'muted' }, 'Outside containers')]);
     }
     rows.sort(([a], [b]) => b - a);
     this.list.replaceChildren(...rows.map(([mean, highest, ...label]) => el('tr', {},
-      el('td', {}, el('span', { class: 'who' }, label)),
+      el('td', {}, el('span', { class: 'container-name' }, label)),
       el('td', {}, format(mean)), el('td', {}, highest === undefined ? '' : format(highest)))));
   }
 }

@@ -1,19 +1,19 @@
-// The span of time that charts show: the last minutes or days, or a span that was selected in a chart. It is stored in
-// the address, so that a link shows the same span.
+// The time range that charts show: the last minutes or days, or a range that was selected in a chart. It is stored in
+// the URL, so that a link shows the same range.
 
 import { el, setAttribute, setText } from './dom.js';
 import { formatTime } from './format.js';
 
 const MINUTE_MS = 60000;
 const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d']];
-// The maximum length in minutes of a span whose history consists of samples, not of their summaries. Live samples are
-// added to such a span.
+// The maximum length in minutes of a range whose history consists of samples, not of rollups. Live samples are added to
+// such a range.
 const MAX_LIVE_MINUTES = 15;
 
-// The selected span of time. It is kept while other views are shown.
+// The selected time range. It is kept while other views are shown.
 let selected = { last: 5 };
 
-/** Returns the span that an address names, or null. */
+/** Returns the range that a URL names, or null. */
 function parseRange(hash) {
   const query = new URLSearchParams(hash.split('?')[1]);
   const [last, from, to] = ['last', 'from', 'to'].map((name) => Number(query.get(name)));
@@ -22,13 +22,13 @@ function parseRange(hash) {
 }
 
 export class TimeRangePicker {
-  /** `changed` is called when another span is selected. */
+  /** `onChange` is called when another range is selected. */
   constructor(store, onChange) {
     Object.assign(this, { store, onChange });
     selected = parseRange(location.hash) ?? selected;
     this.buttons = RANGES.map(([last, name]) => el('button', { type: 'button', onclick: () => this.select({ last }) }, name));
-    this.customRange = el('span', { class: 'stretch' });
-    this.root = el('div', { class: 'span', role: 'group', 'aria-label': 'Time shown' }, this.customRange, el('div', { class: 'ranges' }, this.buttons));
+    this.customRange = el('span', { class: 'custom-range' });
+    this.root = el('div', { class: 'time-range', role: 'group', 'aria-label': 'Time shown' }, this.customRange, el('div', { class: 'ranges' }, this.buttons));
     this.render();
   }
 
@@ -38,7 +38,7 @@ export class TimeRangePicker {
     this.onChange();
   }
 
-  /** Shows a span that was selected in a chart, rounded to whole seconds. */
+  /** Shows a range that was selected in a chart, rounded to whole seconds. */
   selectRange(from, to) { this.select({ from: Math.floor(from / 1000) * 1000, to: Math.ceil(to / 1000) * 1000 }); }
 
   render() {
@@ -48,10 +48,10 @@ export class TimeRangePicker {
     history.replaceState(null, '', `${location.hash.split('?')[0]}?${new URLSearchParams(selected)}`);
   }
 
-  /** The selected span. Each selection is a new object, so callers can compare it. */
+  /** The selected range. Each selection is a new object, so callers can compare it. */
   get selected() { return selected; }
 
-  /** Returns the start and the end of the span, by the broker's clock. */
+  /** Returns the start and the end of the range, by the broker's clock. */
   bounds() {
     const { last, from, to } = selected;
     const now = this.store.now();
@@ -63,6 +63,6 @@ export class TimeRangePicker {
   /** Whether the start and the end are fixed, and do not move with the current time. */
   get isFixed() { return !selected.last; }
 
-  /** Whether new samples are added to the span. */
+  /** Whether new samples are added to the range. */
   get isLive() { return selected.last <= MAX_LIVE_MINUTES; }
 }

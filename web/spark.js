@@ -6,15 +6,15 @@ import { gapThreshold } from './scale.js';
 const WIDTH = 96;
 const HEIGHT = 22;
 const WINDOW_MS = 90000;
-// How long in milliseconds a pause must be to appear as a gap in the line, for values that are measured every second.
+// The shortest time without samples that appears as a gap in the line, for values that are measured every second.
 const MIN_GAP_MS = 5000;
 
-/** Creates a sparkline. `draw(points, now, least)` shows points [ts, value]. The scale reaches at least to `least`, so
- * that small values look small. */
+/** Creates a sparkline. `draw(points, now, minScale)` shows points [ts, value]. The scale reaches at least to
+ * `minScale`, so that small values look small. */
 export function sparkline(kind) {
-  const area = svg('path', { class: 'spark-area' });
-  const line = svg('path', { class: 'spark-line' });
-  const root = svg('svg', { class: `spark ${kind}`, viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, area, line);
+  const area = svg('path', { class: 'sparkline-area' });
+  const line = svg('path', { class: 'sparkline-line' });
+  const root = svg('svg', { class: `sparkline ${kind}`, viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, area, line);
   root.draw = (points, now, minScale) => {
     const visible = (points ?? []).filter(([ts]) => ts > now - WINDOW_MS);
     if (visible.length < 2) {

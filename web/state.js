@@ -6,7 +6,7 @@ import { formatDuration } from './format.js';
 const MIN_THROTTLED_PERCENT = 10;
 const MINUTE_MS = 60000;
 
-/** Describes the error of the clock of a producer's machine. The text is empty if the clock is right. */
+/** Describes the clock skew of a producer's host. The text is empty if there is none. */
 export function describeClockSkew(producer, store) {
   const offset = store.clockOffset(producer);
   // Differences of a minute or more are rounded to minutes, because each sample has another delay and the text would

@@ -1,9 +1,9 @@
-// The data that the page knows: hosts, containers, alerts, deliveries of messages, and actions of users. Records are
-// added here, and views read the result.
+// The state of the web UI: hosts, containers, alerts, notification deliveries and user actions. Records are added here,
+// and views read the result.
 //
-// All times are by the broker's clock, because the clock of a machine or of this browser may be wrong. A record's own
-// time is used only if it agrees with the time at which the record arrived. A record replaces an older one or one of
-// the same time, because the loaded state and the live stream may arrive in either order.
+// All times are by the broker's clock, because the clock of a host or of this browser may be wrong. A record's own time
+// is used only if it agrees with the time at which the record arrived. A record replaces an older one or one of the
+// same time, because the loaded state and the live stream may arrive in either order.
 
 import { get } from './api.js';
 import { AlertHistory } from './past.js';
@@ -13,37 +13,37 @@ import { SUBSCRIBED_TOPICS, DOCKER_TOPICS, parseTopic, matchesTopic, decodeLevel
 // The number of points of a sparkline, one per second.
 const SPARKLINE_POINTS = 90;
 const SPARKLINE_METRICS = ['cpu', 'memory', 'network'];
-// A machine or container is marked after STALE milliseconds of silence, and hidden after GONE milliseconds. If it is
-// measured rarely, it is marked only after MISSED samples are missing.
+// A host or container that sends no samples is first marked as stale, and later hidden. If its interval is long, it is
+// stale only after MAX_MISSED_SAMPLES.
 const STALE_AFTER_MS = 6000;
 const MAX_MISSED_SAMPLES = 3;
 const HIDE_AFTER_MS = 3600000;
-// The interval in milliseconds that is assumed for samples that do not name theirs.
+// For samples without `interval_ms`.
 const DEFAULT_INTERVAL_MS = 1000;
-// Several producers may send under one name. INSTANCES is the maximum number of them that are distinguished. SHARED is
-// how long in milliseconds the name counts as shared after the last sign that two producers use it: the time of six
-// `cost` samples, which identify the producer.
+// Several producers may send with the same id by mistake. The id counts as duplicate for the time of six `cost`
+// samples, which identify the producer.
 const MAX_INSTANCES = 16;
 const DUPLICATE_ID_WINDOW_MS = 60000;
-// The maximum number of machines with wrong clocks whose sparklines are loaded separately.
+// The maximum number of hosts with clock skew whose sparklines are loaded separately.
 const MAX_SKEWED_HOSTS = 8;
-// How long in milliseconds a consumer may be silent before it counts as stopped. A consumer writes every four seconds.
+// A consumer sends a heartbeat every four seconds.
 const CONSUMER_TIMEOUT_MS = 20000;
-// The maximum number of deliveries of messages, and of user actions, that are kept.
+// The maximum number of deliveries, and of user actions, that are kept.
 const MAX_LOG_ENTRIES = 200;
 // The maximum number of alerts that are kept: those that fire, and those that changed last. A typical installation has
 // a few dozen.
 const MAX_ALERTS = 2000;
-// The maximum number of changes of alerts that are loaded for the last day.
+// The maximum number of alert transitions that are loaded for the last day.
 const MAX_ALERT_TRANSITIONS = 1000;
 
+/** A host or a container, with its latest samples. */
 class Entity {
   constructor(producer, container) {
     // A metric may have any name, even that of a built-in property, so these objects have no prototype.
     const [metrics, timestamps, sparklines] = [0, 0, 0].map(() => Object.create(null));
     Object.assign(this, { producer, container, metrics, timestamps, sparklines, info: null, lastSeen: 0, fastestMetric: null, interval: DEFAULT_INTERVAL_MS });
-    // The producer processes that sent under this name, the newest last, and the time at which an earlier one of them
-    // sent again.
+    // The producer processes that sent with this id, the newest last, and the time at which an earlier one of them sent
+    // again.
     Object.assign(this, { instances: [], duplicateSeenAt: 0 });
     this.name = decodeLevel(container ?? producer);
     this.host = decodeLevel(producer);
@@ -68,14 +68,14 @@ class Entity {
     Object.assign(this, { fastestMetric: metric, interval });
   }
 
-  /** Notes which process sent a sample. If a process sends again after another one did, both use this name. */
+  /** Notes which process sent a sample. If a process sends again after another one did, both use this id. */
   trackInstance(instance, ts) {
     if (this.instances.at(-1) === instance) return;
     if (this.instances.includes(instance)) this.duplicateSeenAt = ts;
     this.instances = [...this.instances.filter((known) => known !== instance), instance].slice(-MAX_INSTANCES);
   }
 
-  /** Whether several producers send under this name. */
+  /** Whether several producers send with this id. */
   hasDuplicateId() { return this.duplicateSeenAt > this.lastSeen - DUPLICATE_ID_WINDOW_MS; }
 
   /** Returns how full each disk is, the fullest first. */
@@ -104,15 +104,15 @@ export class Store {
   constructor() {
     Object.assign(this, { hosts: new Map(), containers: new Map(), removed: new Map(), alerts: new Map() });
     this.consumers = new Map();
-    // The times at which users hid machines that are gone, by producer.
+    // The times at which users hid hosts that are gone, by producer.
     this.forgotten = new Map();
     Object.assign(this, { deliveries: [], actions: [], alertHistory: new AlertHistory(), listeners: new Set(), clocks: new Map(), ready: false });
     this.setNow(Date.now());
-    // A promise that is resolved when the broker's time and the clocks of the machines are known.
+    // A promise that is resolved when the broker's time and the clocks of the hosts are known.
     this.clockReady = new Promise((resolve) => { this.resolveClockReady = resolve; });
-    // The numbers of alerts, and of topics of hosts and containers, that are left out because there are too many.
+    // The numbers of alerts, and of topics of hosts and containers, that are omitted because there are too many.
     this.omitted = { alerts: 0, topics: 0 };
-    // The broker's reasons by pattern, for the patterns of which the account may read no topic.
+    // The broker's error by pattern, for the patterns of which the account may read no topic.
     this.forbidden = new Map();
   }
 
@@ -123,17 +123,17 @@ export class Store {
 
   isStale(entity) { return this.now() - entity.lastSeen > Math.max(STALE_AFTER_MS, MAX_MISSED_SAMPLES * entity.interval); }
 
-  /** Returns how many milliseconds the clock of a producer's machine is behind. The number is negative if the clock is
+  /** Returns how many milliseconds the clock of a producer's host is behind. The number is negative if the clock is
    * ahead. */
   clockOffset(producer) { return this.clocks.get(producer)?.offset ?? 0; }
 
-  /** Returns the machines or containers that sent a sample within the last hour. */
+  /** Returns the hosts or containers that sent a sample within the last hour. */
   visible(entities) { return [...entities.values()].filter((entity) => this.now() - entity.lastSeen < HIDE_AFTER_MS); }
 
-  /** Whether the account may read none of the topics that the page follows. */
+  /** Whether the account may read none of the topics that the UI subscribes to. */
   isAllForbidden() { return SUBSCRIBED_TOPICS.every((match) => this.forbidden.has(match)); }
 
-  /** Asks for records. The answer is empty if the account may read none of them. */
+  /** Fetches records. The response is empty if the account may read none of them. */
   async query(path, parameters) {
     try {
       const response = await get(path, parameters);
@@ -173,12 +173,12 @@ export class Store {
     ]);
     sparklines.forEach((line) => this.setSparkline(line));
     [...actions.records, ...deliveries.records].reverse().forEach((record) => this.ingest(record));
-    [...transitions.records].reverse().map(parseRecord).filter(Boolean).forEach(({ topic, time, payload }) => this.alertHistory.add({ ...payload, alertTopic: topic, time }));
+    [...transitions.records].reverse().map(parseRecord).filter(Boolean).forEach(({ topic, time, payload }) => this.alertHistory.add({ ...payload, recordTopic: topic, time }));
     this.ready = true;
   }
 
-  /** Loads the sparklines of all machines, and separately those of machines whose clocks are wrong. If there are more
-   * lines than a reply can hold, the others start empty. */
+  /** Loads the sparklines of all hosts, and separately those of hosts with clock skew. If there are more lines than a
+   * response can hold, the others start empty. */
   async loadSparklines(now) {
     const patternsOf = (producer) => SPARKLINE_METRICS.flatMap((metric) => [`metrics/docker/${producer}/${metric}`, `metrics/docker/${producer}/+/${metric}`]).join('|');
     const fetchSeries = (producer, offset) => get('api/history', { match: patternsOf(producer), from: now - SPARKLINE_POINTS * 1000, to: now, points: SPARKLINE_POINTS, behind: offset })
@@ -204,16 +204,16 @@ export class Store {
     const record = this.parse(raw);
     if (!record) return;
     const { topic, time, payload } = record;
-    if (topic.startsWith('alerts/')) this.ingestAlert({ ...payload, alertTopic: topic, time });
-    else if (topic.startsWith('deliveries/')) this.appendToLog(this.deliveries, { ...payload, alertTopic: topic, time });
+    if (topic.startsWith('alerts/')) this.ingestAlert({ ...payload, recordTopic: topic, time });
+    else if (topic.startsWith('deliveries/')) this.appendToLog(this.deliveries, { ...payload, recordTopic: topic, time });
     else if (topic.startsWith('consumers/')) this.consumers.set(decodeLevel(topic.slice('consumers/'.length)), { ...payload, receivedAt: record.receivedAt });
     else if (topic === 'actions/alerts') this.appendToLog(this.actions, { ...payload, time });
     else this.ingestEntityRecord(record);
     this.listeners.forEach((listener) => listener(record));
   }
 
-  /** Returns a record with the fields that can be shown. `came` is the time at which it arrived, and `at` the time at
-   * which it was measured. */
+  /** Returns a record with the fields that can be shown. `receivedAt` is the time at which it arrived, and `timestamp`
+   * the time at which it was measured. */
   parse(raw) {
     const record = parseRecord(raw);
     if (!record) return null;
@@ -248,14 +248,14 @@ export class Store {
     }
   }
 
-  /** Removes a machine. It is shown again if it sends a later record. */
+  /** Removes a host. It is shown again if it sends a later record. */
   forget(producer, time) {
     this.forgotten.set(producer, time);
     this.hosts.delete(producer);
-    for (const [key, item] of this.containers) if (item.producer === producer) this.containers.delete(key);
+    for (const [key, entity] of this.containers) if (entity.producer === producer) this.containers.delete(key);
   }
 
-  /** Returns the consumers that were not forgotten, and whether each one `works`. */
+  /** Returns the consumers that were not forgotten, and whether each one is active. */
   consumerStatuses() {
     const known = [...this.consumers].filter(([, { state }]) => state !== 'forgotten');
     return known.map(([id, consumer]) => ({ ...consumer, id, isActive: consumer.state === 'working' && this.now() - consumer.receivedAt < CONSUMER_TIMEOUT_MS })).sort((a, b) => a.id.localeCompare(b.id));
@@ -274,9 +274,9 @@ export class Store {
     return [...unique.values()].sort((a, b) => a.until - b.until);
   }
 
-  /** Returns the rules that users added on the page. */
+  /** Returns the rules that users added in the UI. */
   addedRules() {
-    const rules = this.consumerStatuses().flatMap(({ isActive, added: own }) => (isActive && own) || []);
+    const rules = this.consumerStatuses().flatMap(({ isActive, added }) => (isActive && added) || []);
     return [...new Map(rules.map((rule) => [rule.rule, rule])).values()];
   }
 
@@ -291,11 +291,11 @@ export class Store {
     this.alertHistory.add(alert);
     // The times of arrival are compared, because the clock of the consumer that wrote the records may have been
     // changed.
-    if (alert.time >= (this.alerts.get(alert.alertTopic)?.time ?? 0)) this.alerts.set(alert.alertTopic, alert);
+    if (alert.time >= (this.alerts.get(alert.recordTopic)?.time ?? 0)) this.alerts.set(alert.recordTopic, alert);
     if (this.alerts.size > MAX_ALERTS) this.evictAlert();
   }
 
-  /** Deletes the oldest alert that has ended, or the oldest of all if none has ended. */
+  /** Deletes the oldest alert that is resolved, or the oldest of all if none is. */
   evictAlert() {
     const rank = ([, { state, time }]) => [state !== 'ok', time];
     const evicted = [...this.alerts].reduce((a, b) => {
@@ -337,7 +337,7 @@ export class Store {
     return counts;
   }
 
-  /** Whether the machine or the consumer of an alert was forgotten. */
+  /** Whether the host or the consumer of an alert was forgotten. */
   isOrphaned(alert) {
     return this.isForgotten(parseTopic(alert.topic).producer) || this.consumers.get(alert.consumer)?.state === 'forgotten';
   }

@@ -1,4 +1,4 @@
-// Keeps a page up to date. Each time a new live stream has begun, the state is loaded again, so that the records
+// Keeps the UI up to date. Each time a new live stream has begun, the state is loaded again, so that the records
 // between two streams are not missed.
 //
 // All tabs of a browser share one stream, in `worker.js`. A hidden page needs no stream.
@@ -7,10 +7,10 @@ import { FORBIDDEN_CACHE_MS, currentUser, sessionHeaders } from './api.js';
 import { EventStream } from './feed.js';
 
 const HIDDEN_CLOSE_DELAY_MS = 10000;
-// How long in milliseconds a stream may be silent before it is opened again. A working stream sends something at least
-// every five seconds, and a broken one reports the reason.
+// An idle stream is reopened. A working stream sends something at least every five seconds, and a broken one reports
+// the reason.
 const IDLE_TIMEOUT_MS = 25000;
-// How long in milliseconds a page waits for the first answer before it says what it waits for.
+// How long the UI waits for the first response before it shows CONNECTING_TEXT.
 const CONNECT_NOTICE_DELAY_MS = 3000;
 const BACKOFF_MS = [500, 1000, 2000, 4000];
 const CONNECTING_TEXT = 'waiting for the broker’s answer; a browser opens at most six connections to the broker, and other tabs may be using all of them';
@@ -24,7 +24,7 @@ function connect(onEvent) {
   };
   let stream = null;
   try {
-    // A stream has the rights of the session that opened it, so each session has a worker of its own.
+    // A stream has the permissions of the session that opened it, so each session has a worker of its own.
     const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: currentUser?.session ?? '' });
     worker.port.onmessage = ({ data }) => onEvent(...data);
     worker.onerror = () => { stream ??= openDirect(); };
@@ -36,9 +36,9 @@ function connect(onEvent) {
 }
 
 export class LiveUpdates {
-  /** `begin` loads the state, and returns whether the account may read the stream. `take` is called with each list of
-   * records. `tell` is called with whether the connection works, why it does not, and whether the state could be
-   * loaded. */
+  /** `loadState` loads the state, and returns whether the account may read the stream. `onRecords` is called with each
+   * list of records. `onStatus` is called with whether the connection works, why it does not, and whether the state
+   * could be loaded. */
   constructor({ loadState, onRecords, onStatus }) {
     Object.assign(this, { loadState, onRecords, onStatus, failures: 0, version: null });
     this.open();
@@ -69,7 +69,7 @@ export class LiveUpdates {
     Object.assign(this, { stream: null, connectionToken: null });
   }
 
-  /** Closes the stream for good. */
+  /** Closes the stream permanently. */
   dispose() {
     this.isDisposed = true;
     this.close();

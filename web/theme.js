@@ -1,5 +1,5 @@
-// Selects the light or dark theme before the page is drawn. The theme in the address (?theme=dark) takes precedence
-// over the one that was chosen here before, and that over the setting of the system.
+// Selects the light or dark theme before the page is drawn. The theme in the URL (?theme=dark) takes precedence over
+// the one that was chosen here before, and that over the setting of the system.
 (() => {
   const requested = new URLSearchParams(location.search).get('theme');
   let stored = null;

@@ -1,6 +1,6 @@
 // Topics, and the filter that users type to find them.
 
-/** The topics of containers and their hosts, and all topics that the page follows. */
+/** The topics of containers and their hosts, and all topics that the UI subscribes to. */
 export const DOCKER_TOPICS = ['metrics/docker/#', 'info/docker/#', 'events/docker/#'].join('|');
 export const SUBSCRIBED_TOPICS = [DOCKER_TOPICS, 'alerts/#', 'deliveries/#', 'actions/alerts', 'consumers/+'];
 
@@ -65,8 +65,8 @@ export function matchesTopic(pattern, topic) {
   return patternLevels.length === levels.length;
 }
 
-/** Returns a test for things that have `topics` and `words`. A topic pattern must match one of the topics. Any other
- * text matches if each of its words occurs in `words`. */
+/** Returns a predicate for items that have `topics` and `words`. A topic pattern must match one of the topics. Any
+ * other text matches if each of its words occurs in `words`. */
 export function compileFilter(text) {
   const query = text.trim();
   if (!query) return () => true;

@@ -1,5 +1,5 @@
-// The consumers, what they watch and which channels they notify; the active mutes; and whether any alert fired. The
-// overview says that no alert fired only if a consumer is working.
+// The status of alerting: the consumers with their rules and channels, the active mutes, and a summary of recent
+// alerts.
 
 import { sendAlertAction, forget } from './api.js';
 import { syncChildren, el, setAttribute, setText } from './dom.js';
@@ -30,16 +30,16 @@ export function summarizeAlerts(store) {
 }
 
 export class ConsumerStatus {
-  /** `attempt` runs the action of a button, and reports an error if it fails. */
+  /** `runAction` runs the action of a button, and reports an error if it fails. */
   constructor(store, runAction) {
     Object.assign(this, { store, runAction, consumers: new Map(), mutes: new Map() });
-    this.list = el('ul', { class: 'watching' });
-    this.summary = el('p', { class: 'quiet' });
-    this.muteList = el('ul', { class: 'watching' });
-    this.warnings = el('ul', { class: 'watching', 'aria-label': 'Rules that cannot fire' });
+    this.list = el('ul', { class: 'status-list' });
+    this.summary = el('p', { class: 'muted' });
+    this.muteList = el('ul', { class: 'status-list' });
+    this.warnings = el('ul', { class: 'status-list', 'aria-label': 'Rules that cannot fire' });
     this.testButton = el('button', { type: 'button', onclick: () => runAction(() => sendAlertAction({ action: 'test', rule: '+', match: '#' }), 'A test message is on its way through every channel: see Messages below.') }, 'Send a test message');
     this.root = el('section', { class: 'card padded', 'aria-label': 'Consumers' },
-      el('div', { class: 'watchers' }, el('div', {}, this.list, this.summary), this.testButton), this.warnings, this.muteList);
+      el('div', { class: 'consumers' }, el('div', {}, this.list, this.summary), this.testButton), this.warnings, this.muteList);
   }
 
   update() {

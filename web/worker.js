@@ -2,7 +2,7 @@
 // takes one.
 //
 // A tab sends the headers of its session when it wants the stream, because a worker cannot read the page's storage, and
-// false when it does not. It receives the arguments with which `feed.js` calls `hear`.
+// false when it does not. It receives the arguments with which `feed.js` calls `onEvent`.
 
 import { EventStream } from './feed.js';
 
