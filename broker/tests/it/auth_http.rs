@@ -18,7 +18,7 @@ use crate::support::{BrokerProcess, TIMEOUT, file_contains, wait_for, wait_until
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
 const PUBLIC_ROUTES: [&str; 9] = [
     "GET /",
-    "GET /page/{name}",
+    "GET /page/{*name}",
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{name}",
@@ -243,7 +243,10 @@ fn assert_auth_required(routes: &[Route]) {
     let mut rejected: BTreeMap<String, usize> = BTreeMap::new();
     for route in routes {
         let action = action(route);
-        let request = action.replace("{name}", "main.js").replace(['{', '*', '}'], "");
+        let request = action
+            .replace("{*name}", "{name}")
+            .replace("{name}", "main.js")
+            .replace(['{', '*', '}'], "");
         if PUBLIC_ROUTES.contains(&action.as_str()) {
             assert_eq!(route.policy, RoutePolicy::Public);
             fixture.request(&request, "").expect_status(200);

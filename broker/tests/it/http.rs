@@ -532,18 +532,24 @@ fn the_web_ui_has_a_csp_and_an_etag() {
     let again = raw(broker.http, &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"));
     assert!(again.starts_with("HTTP/1.1 304"), "{again}");
     // The broker serves every file of the web UI, and none of them refers to another site.
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
-    for file in std::fs::read_dir(dir).expect("the web UI's files") {
-        let name = file.expect("a file").file_name().into_string().expect("text");
-        let (status, body) = get(
-            broker.http,
-            &if name == "index.html" { "/".to_owned() } else { format!("/page/{name}") },
-        );
-        assert_eq!(status, 200, "{name}");
-        let external = body.replace("http://www.w3.org/2000/svg", "");
-        assert!(!external.contains("http://") && !external.contains("https://"), "{name}");
+    let web = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
+    for dir in ["", "components/", "lib/", "views/"] {
+        for file in std::fs::read_dir(web.join(dir)).expect("the web UI's files") {
+            let file = file.expect("a file");
+            let path = match file.file_name().to_str().expect("text") {
+                "components" | "generated" | "lib" | "views" | "tsconfig.json" => continue,
+                "index.html" => "/".to_owned(),
+                name => format!("/page/{dir}{name}"),
+            };
+            let (status, body) = get(broker.http, &path);
+            assert_eq!(status, 200, "{path}");
+            let external = body.replace("http://www.w3.org/2000/svg", "");
+            assert!(!external.contains("http://") && !external.contains("https://"), "{path}");
+        }
     }
-    assert_eq!(get(broker.http, "/page/none.js").0, 404);
+    for name in ["none.js", "tsconfig.json", "lib", "../crates/http/src/docs/main.js"] {
+        assert_eq!(get(broker.http, &format!("/page/{name}")).0, 404, "{name}");
+    }
 }
 
 #[test]

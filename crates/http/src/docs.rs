@@ -4,7 +4,6 @@
 //! crate `utoipa-swagger-ui`, and LICENSE has their notice. The HTML page and its startup script are our own, because
 //! they must also work under the path prefix of a reverse proxy.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use axum::extract::Path;
@@ -12,7 +11,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use utoipa_swagger_ui::Config;
 
-use super::page::{Asset, CSS, HTML, SCRIPT, not_found};
+use super::assets::{HTML, content_type, file_response, not_found};
 use super::problem::Problem;
 
 /// The web UI's content security policy, but with `data:` images allowed. Swagger UI embeds its icons in its styles.
@@ -23,8 +22,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     responses((status = 200, description = "HTML", body = String, content_type = "text/html")))]
 pub(super) async fn index(headers: HeaderMap) -> Response {
     let bytes = include_bytes!("docs/index.html");
-    Asset { name: "index.html", content_type: HTML, bytes }
-        .response(CONTENT_SECURITY_POLICY, &headers)
+    file_response(HTML, bytes.into(), CONTENT_SECURITY_POLICY, &headers)
 }
 
 /// Returns a file of `/docs`.
@@ -34,22 +32,13 @@ pub(super) async fn asset(
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let asset = match name.as_str() {
-        "main.js" => Some(Asset {
-            name: "main.js",
-            content_type: SCRIPT,
-            bytes: include_bytes!("docs/main.js"),
-        }),
-        "swagger-ui-bundle.js" => vendored("swagger-ui-bundle.js", SCRIPT),
-        "swagger-ui.css" => vendored("swagger-ui.css", CSS),
-        _ => None,
+    let bytes = match name.as_str() {
+        "main.js" => include_bytes!("docs/main.js").into(),
+        "swagger-ui-bundle.js" | "swagger-ui.css" => {
+            let file = utoipa_swagger_ui::serve(&name, Arc::new(Config::default()));
+            file.ok().flatten().ok_or_else(not_found)?.bytes
+        }
+        _ => return Err(not_found()),
     };
-    Ok(asset.ok_or_else(not_found)?.response(CONTENT_SECURITY_POLICY, &headers))
-}
-
-fn vendored(name: &'static str, content_type: &'static str) -> Option<Asset> {
-    match utoipa_swagger_ui::serve(name, Arc::new(Config::default())).ok()??.bytes {
-        Cow::Borrowed(bytes) => Some(Asset { name, content_type, bytes }),
-        Cow::Owned(_) => None,
-    }
+    Ok(file_response(content_type(&name)?, bytes, CONTENT_SECURITY_POLICY, &headers))
 }

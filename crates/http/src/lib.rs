@@ -10,7 +10,7 @@
 //! - `/messages/…`: topics and queues: `messages`
 //! - `/auth/…`, `/oauth/token`: logins, accounts and sessions: `auth`
 //! - `POST /`: the API of Amazon SQS: `sqs`
-//! - `/`, `/page/…`: the web UI: `page`
+//! - `/`, `/page/…`: the web UI: `assets`
 //! - `/openapi.json`: the description of all of these, generated from the code: `routes`
 //! - `/docs`: that description in a browser: `docs`
 //!
@@ -20,6 +20,7 @@
 #![recursion_limit = "256"]
 
 mod api;
+mod assets;
 mod auth;
 mod auth_layer;
 mod body;
@@ -35,7 +36,6 @@ mod ingest;
 mod limits;
 mod messages;
 mod metrics;
-mod page;
 mod plaintext;
 mod problem;
 mod prometheus;

@@ -23,7 +23,7 @@ use super::ingest::{otlp, remote_write};
 use super::limits::RequestClass;
 use super::messages::{consumers, queue_messages, queues, stream, topics};
 use super::prometheus::{alerts, labels, query};
-use super::{SharedState, cluster, docs, health, metrics, page, sqs};
+use super::{SharedState, assets, cluster, docs, health, metrics, sqs};
 
 /// One route of the HTTP interface.
 pub struct Route {
@@ -128,8 +128,8 @@ fn broker_routes() -> Vec<Route> {
     use RoutePolicy::{AllTopics, AnyTopic, Authenticated, Login, Public};
     let (admin, manager) = (AllTopics(Admin, "#"), AnyTopic(Admin));
     vec![
-        get!("/", Public, page::index),
-        get!("/page/{name}", Public, page::asset),
+        get!("/", Public, assets::index),
+        get!("/page/{*name}", Public, assets::asset),
         get!("/openapi.json", Public, openapi::handler),
         get!("/docs", Public, docs::index),
         get!("/docs/{name}", Public, docs::asset),

@@ -32,8 +32,8 @@ use utoipa::IntoParams;
 
 use super::record_json::RecordList;
 use super::{ApiLimits, AuthenticatedStore, Patterns, QueryResult, parameters};
+use crate::assets;
 use crate::limits::{ConnectionContext, STREAMS_MAX};
-use crate::page;
 use crate::problem::Problem;
 use crate::sse_wait::{SseWaiter, WakeReason};
 
@@ -112,7 +112,7 @@ impl SseSession {
             match std::mem::replace(&mut self.phase, SessionPhase::Wait) {
                 SessionPhase::Hello => {
                     self.phase = SessionPhase::Read;
-                    let hello = json!({ "now": self.now_ms(), "page": page::version() });
+                    let hello = json!({ "now": self.now_ms(), "page": assets::version() });
                     return Some(status_event("hello", &hello));
                 }
                 SessionPhase::End => return None,

@@ -3,7 +3,7 @@
 // The address of the broker's root. A proxy may serve it below a path of its own.
 const home = new URL('.', location.href).href;
 
-/** Returns the secret that must accompany the session's cookie, if page/api.js has stored one. */
+/** Returns the secret that must accompany the session's cookie, if web/lib/api.js has stored one. */
 function sessionSecret() {
   try {
     return localStorage.getItem(`aklight session ${new URL(home).pathname}`);
