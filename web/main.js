@@ -4,21 +4,21 @@
 // If the broker responds to any request with status 401, the page drops all its data and shows the login form. The URL
 // stays as it is, so the same view is shown after the login.
 
-import { AccessView, needsFirstUser } from './access.js';
-import { AlertsView } from './alerts.js';
-import { clearCurrentUser, loadCurrentUser, isAuthRequired, currentUser, sleep, onLoggedOut } from './api.js';
-import { ClusterView } from './cluster.js';
-import { ContainerView } from './container.js';
-import { el, setAttribute, setText } from './dom.js';
-import { HostView } from './host.js';
-import { JobsView } from './jobs.js';
-import { logInWithLink, logOut, loginForm, extractLinkToken } from './login.js';
-import { OverviewView } from './overview.js';
-import { CustomMetricsView } from './own.js';
-import { QueuesView } from './queues.js';
-import { Store } from './store.js';
-import { LiveUpdates } from './stream.js';
-import { ALERTING_DOWN_TEXT } from './watching.js';
+import { ALERTING_DOWN_TEXT } from './components/consumer_status.js';
+import { clearCurrentUser, currentUser, isAuthRequired, loadCurrentUser, onLoggedOut, sleep } from './lib/api.js';
+import { el, setAttribute, setText } from './lib/dom.js';
+import { LiveUpdates } from './lib/live_updates.js';
+import { Store } from './lib/store.js';
+import { AccessView, needsFirstUser } from './views/access.js';
+import { AlertsView } from './views/alerts.js';
+import { ClusterView } from './views/cluster.js';
+import { ContainerView } from './views/container.js';
+import { CustomMetricsView } from './views/custom_metrics.js';
+import { HostView } from './views/host.js';
+import { JobsView } from './views/jobs.js';
+import { extractLinkToken, logInWithLink, logOut, loginForm } from './views/login.js';
+import { OverviewView } from './views/overview.js';
+import { QueuesView } from './views/queues.js';
 
 // By default, samples arrive once a second.
 const REDRAW_INTERVAL_MS = 500;

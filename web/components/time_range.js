@@ -1,8 +1,8 @@
 // The time range that charts show: the last minutes or days, or a range that was selected in a chart. It is stored in
 // the URL, so that a link shows the same range.
 
-import { el, setAttribute, setText } from './dom.js';
-import { formatTime } from './format.js';
+import { el, setAttribute, setText } from '../lib/dom.js';
+import { formatTime } from '../lib/format.js';
 
 const MINUTE_MS = 60000;
 const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d']];

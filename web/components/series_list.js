@@ -1,9 +1,9 @@
 // The list of series: the metrics that applications and exporters send. A click on a series selects it for a chart.
 
-import { get } from './api.js';
-import { syncChildren, badge, el, setAttribute, setText, table } from './dom.js';
-import { formatCount, formatDuration, formatValue } from './format.js';
-import { isNumber } from './records.js';
+import { get } from '../lib/api.js';
+import { badge, el, setAttribute, setText, syncChildren, table } from '../lib/dom.js';
+import { formatCount, formatDuration, formatValue } from '../lib/format.js';
+import { isNumber } from '../lib/records.js';
 
 export const SERIES_TOPICS = 'metrics/series/#';
 const TARGET_TOPICS = 'metrics/series/+/+/up/+';

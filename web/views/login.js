@@ -3,10 +3,10 @@
 // The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
 // them, so they are all reloaded when one of them logs in or out.
 
-import { sleep, send } from './api.js';
-import { el } from './dom.js';
-import { field, form } from './forms.js';
-import { CLI } from './settings.js';
+import { field, form } from '../components/forms.js';
+import { CLI } from '../generated/settings.js';
+import { send, sleep } from '../lib/api.js';
+import { el } from '../lib/dom.js';
 
 const LINK_PREFIX = '#login=';
 // A link is tried once a second for five minutes, because it may be printed before the cluster has a leader.

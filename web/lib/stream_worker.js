@@ -2,9 +2,9 @@
 // takes one.
 //
 // A tab sends the headers of its session when it wants the stream, because a worker cannot read the page's storage, and
-// false when it does not. It receives the arguments with which `feed.js` calls `onEvent`.
+// false when it does not. It receives the arguments with which `event_stream.js` calls `onEvent`.
 
-import { EventStream } from './feed.js';
+import { EventStream } from './event_stream.js';
 
 const tabs = new Set();
 // The first message for a tab that joins when other tabs already use the stream: that the stream has begun, or why it

@@ -3,7 +3,7 @@
 // The stream is read with `fetch`, because an `EventSource` cannot send the session's header. If the stream is
 // rejected, the page learns the reason from its other requests.
 //
-// It runs in `worker.js` for all tabs together, or in the page if the browser has no shared workers.
+// It runs in `stream_worker.js` for all tabs together, or in the page if the browser has no shared workers.
 
 import { urlOf } from './api.js';
 import { SUBSCRIBED_TOPICS } from './topics.js';

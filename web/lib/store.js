@@ -5,10 +5,10 @@
 // is used only if it agrees with the time at which the record arrived. A record replaces an older one or one of the
 // same time, because the loaded state and the live stream may arrive in either order.
 
+import { AlertHistory } from './alert_history.js';
 import { get } from './api.js';
-import { AlertHistory } from './past.js';
 import { clockOffsetOf, parseRecord } from './records.js';
-import { SUBSCRIBED_TOPICS, DOCKER_TOPICS, parseTopic, matchesTopic, decodeLevel } from './topics.js';
+import { DOCKER_TOPICS, SUBSCRIBED_TOPICS, decodeLevel, matchesTopic, parseTopic } from './topics.js';
 
 // The number of points of a sparkline, one per second.
 const SPARKLINE_POINTS = 90;

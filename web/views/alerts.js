@@ -1,11 +1,11 @@
 // The view of alerts: those that fire, those that are pending, and those that were resolved within the last day. Users
 // can acknowledge and mute alerts, and see whether notifications were delivered.
 
-import { sendAlertAction } from './api.js';
-import { syncChildren, badge, el, setAttribute, setText } from './dom.js';
-import { formatDuration, formatValue, formatTime } from './format.js';
-import { parseTopic, decodeLevel } from './topics.js';
-import { ConsumerStatus } from './watching.js';
+import { ConsumerStatus } from '../components/consumer_status.js';
+import { sendAlertAction } from '../lib/api.js';
+import { badge, el, setAttribute, setText, syncChildren } from '../lib/dom.js';
+import { formatDuration, formatTime, formatValue } from '../lib/format.js';
+import { decodeLevel, parseTopic } from '../lib/topics.js';
 
 const HOUR_MS = 3600000;
 const MUTE_DURATIONS = [[1, '1 h'], [8, '8 h'], [24, '24 h']];

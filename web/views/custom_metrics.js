@@ -1,15 +1,15 @@
 // The view of custom metrics and of selected series, with their charts and alert thresholds.
 
-import { get, isAuthRequired } from './api.js';
-import { Chart } from './chart.js';
-import { syncChildren, el, setText } from './dom.js';
-import { formatValue, formatTime } from './format.js';
-import { loadHistory } from './history.js';
-import { ThresholdEditor, thresholdLine } from './limits.js';
-import { isNumber, parseRecord } from './records.js';
-import { SERIES_TOPICS, SeriesList } from './series.js';
-import { CLI } from './settings.js';
-import { TimeRangePicker } from './span.js';
+import { Chart } from '../components/chart.js';
+import { SERIES_TOPICS, SeriesList } from '../components/series_list.js';
+import { ThresholdEditor, thresholdLine } from '../components/threshold_editor.js';
+import { TimeRangePicker } from '../components/time_range.js';
+import { CLI } from '../generated/settings.js';
+import { get, isAuthRequired } from '../lib/api.js';
+import { el, setText, syncChildren } from '../lib/dom.js';
+import { formatTime, formatValue } from '../lib/format.js';
+import { loadHistory } from '../lib/history.js';
+import { isNumber, parseRecord } from '../lib/records.js';
 
 const POLL_INTERVAL_MS = 10000;
 // The maximum number of charts. For further topics, only the newest value is shown.

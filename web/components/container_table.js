@@ -1,9 +1,9 @@
 // The table of containers. A container keeps its row as long as it is shown. The rows are sorted by a column, but only
 // every few seconds, so that they do not move under the pointer.
 
-import { syncChildren, el, setAttribute } from './dom.js';
-import { COLUMNS } from './columns.js';
-import { containerState } from './state.js';
+import { containerState } from '../lib/container_state.js';
+import { el, setAttribute, syncChildren } from '../lib/dom.js';
+import { COLUMNS } from './container_columns.js';
 
 const RESORT_INTERVAL_MS = 3000;
 

@@ -1,7 +1,7 @@
 // The events of a container, some with the measurements of its last minute.
 
-import { badge, el, svg } from './dom.js';
-import { formatBytes, formatTime, formatPercent } from './format.js';
+import { badge, el, svg } from '../lib/dom.js';
+import { formatBytes, formatPercent, formatTime } from '../lib/format.js';
 
 const EVENT_KINDS = { die: 'warn', oom: 'bad', restart: 'warn', start: 'good', stop: 'off', destroy: 'off' };
 

@@ -1,10 +1,10 @@
 // A card for each producer: the values of the host or container in which it runs, and the number of running containers.
 
-import { forget } from './api.js';
-import { syncChildren, el, setAttribute, setText } from './dom.js';
-import { formatBytes, formatCount, formatDuration, formatPercent, formatRate } from './format.js';
-import { sparkline } from './spark.js';
-import { describeClockSkew } from './state.js';
+import { forget } from '../lib/api.js';
+import { describeClockSkew } from '../lib/container_state.js';
+import { el, setAttribute, setText, syncChildren } from '../lib/dom.js';
+import { formatBytes, formatCount, formatDuration, formatPercent, formatRate } from '../lib/format.js';
+import { sparkline } from './sparkline.js';
 
 export class HostCards {
   constructor(store) {

@@ -3,12 +3,12 @@
 // The records are described in `crates/protocol/src/jobs/reports.rs`. They hold lists, which `records.js` drops, so
 // each field is checked here.
 
-import { get } from './api.js';
-import { badge, el, setText, table } from './dom.js';
-import { NO_VALUE, formatCount, formatDuration } from './format.js';
-import { fillTable, countCell } from './queues.js';
-import { isNumber } from './records.js';
-import { CLI } from './settings.js';
+import { CLI } from '../generated/settings.js';
+import { get } from '../lib/api.js';
+import { badge, el, setText, table } from '../lib/dom.js';
+import { NO_VALUE, formatCount, formatDuration } from '../lib/format.js';
+import { isNumber } from '../lib/records.js';
+import { countCell, fillTable } from './queues.js';
 
 const POLL_INTERVAL_MS = 2000;
 // How long a server counts as present after its lease has expired. See `Lease::GRACE_MS`.

@@ -1,7 +1,7 @@
 // The forms for logins and accounts. A script sends their values, because the content security policy does not let a
 // browser submit a form.
 
-import { el, setText } from './dom.js';
+import { el, setText } from '../lib/dom.js';
 
 /** Creates an input with its label. */
 export function field(label, properties) {

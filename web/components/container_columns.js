@@ -1,9 +1,9 @@
 // The columns of the container table: what each cell shows, and the value to sort by.
 
-import { el, setAttribute, setText } from './dom.js';
-import { NO_VALUE, formatBytes, formatCount, formatDuration, formatPercent, formatRate } from './format.js';
-import { sparkline } from './spark.js';
-import { STATE_KINDS, containerState } from './state.js';
+import { STATE_KINDS, containerState } from '../lib/container_state.js';
+import { el, setAttribute, setText } from '../lib/dom.js';
+import { NO_VALUE, formatBytes, formatCount, formatDuration, formatPercent, formatRate } from '../lib/format.js';
+import { sparkline } from './sparkline.js';
 
 const isRunning = (entity) => entity.metrics.state?.value !== 0;
 const currentValue = (entity, metric, field) => (isRunning(entity) ? entity.number(metric, field) : undefined);

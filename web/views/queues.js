@@ -1,10 +1,10 @@
 // The view of queues: the numbers of their messages, and their workers with the state of each circuit breaker.
 
-import { get } from './api.js';
-import { badge, el, setText, table } from './dom.js';
-import { NO_VALUE, formatBytes, formatCount, formatDuration } from './format.js';
-import { parseRecord } from './records.js';
-import { CLI } from './settings.js';
+import { CLI } from '../generated/settings.js';
+import { get } from '../lib/api.js';
+import { badge, el, setText, table } from '../lib/dom.js';
+import { NO_VALUE, formatBytes, formatCount, formatDuration } from '../lib/format.js';
+import { parseRecord } from '../lib/records.js';
 
 const POLL_INTERVAL_MS = 2000;
 // How long a worker's report is shown. See `crates/protocol/src/worker.rs`.

@@ -1,12 +1,12 @@
 // The view of one host: its charts, and which of its containers used the most resources in the time range.
 
-import { Chart } from './chart.js';
-import { el, setAttribute, setText } from './dom.js';
-import { formatBytes, formatPercent, formatRate } from './format.js';
-import { loadHistory, loadLatestPayload } from './history.js';
-import { ContainerUsage } from './shares.js';
-import { TimeRangePicker } from './span.js';
-import { decodeLevel } from './topics.js';
+import { Chart } from '../components/chart.js';
+import { ContainerUsage } from '../components/container_usage.js';
+import { TimeRangePicker } from '../components/time_range.js';
+import { el, setAttribute, setText } from '../lib/dom.js';
+import { formatBytes, formatPercent, formatRate } from '../lib/format.js';
+import { loadHistory, loadLatestPayload } from '../lib/history.js';
+import { decodeLevel } from '../lib/topics.js';
 
 // History is not reloaded if the time range is fixed.
 const POLL_INTERVAL_MS = 10000;

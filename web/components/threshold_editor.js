@@ -1,8 +1,8 @@
 // The editor for alert thresholds of custom metrics. A threshold becomes a rule, which the consumers apply.
 
-import { sendAlertAction } from './api.js';
-import { syncChildren, el, setText } from './dom.js';
-import { ALERTING_DOWN_TEXT } from './watching.js';
+import { sendAlertAction } from '../lib/api.js';
+import { el, setText, syncChildren } from '../lib/dom.js';
+import { ALERTING_DOWN_TEXT } from './consumer_status.js';
 
 const OPERATOR_NAMES = { '>': 'above', '<': 'below' };
 // The ratio of the suggested threshold to the highest value in the chart. Such a threshold does not fire immediately.

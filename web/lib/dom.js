@@ -23,7 +23,7 @@ export function svg(tag, properties, ...children) {
   return populate(document.createElementNS(SVG_NAMESPACE, tag), properties, children);
 }
 
-/** Creates a text with a dot before it. The dot shows the kind (see `state.js`). */
+/** Creates a text with a dot before it. The dot shows the kind (see `container_state.js`). */
 export function badge(kind, ...children) {
   return el('span', { class: 'badge' }, el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), children);
 }

@@ -1,9 +1,9 @@
 // The view of the cluster: brokers, leaders, replica lag, disk use, and records per second.
 
-import { get } from './api.js';
-import { badge, el, setText, table } from './dom.js';
-import { formatBytes, formatCount, formatTime, formatCompact } from './format.js';
-import { sparkline } from './spark.js';
+import { sparkline } from '../components/sparkline.js';
+import { get } from '../lib/api.js';
+import { badge, el, setText, table } from '../lib/dom.js';
+import { formatBytes, formatCompact, formatCount, formatTime } from '../lib/format.js';
 
 const POLL_INTERVAL_MS = 2000;
 const MAX_EVENTS = 12;

@@ -1,13 +1,13 @@
 // The default view: hosts, and every container in one table.
 
-import { el, setText } from './dom.js';
-import { get, isAuthRequired } from './api.js';
-import { METRICS } from './metrics.js';
-import { STATE_KINDS, containerState } from './state.js';
-import { HostCards } from './hosts.js';
-import { ContainerTable } from './table.js';
-import { DOCKER_TOPICS, compileFilter } from './topics.js';
-import { summarizeAlerts } from './watching.js';
+import { summarizeAlerts } from '../components/consumer_status.js';
+import { ContainerTable } from '../components/container_table.js';
+import { HostCards } from '../components/host_cards.js';
+import { METRICS } from '../generated/metrics.js';
+import { get, isAuthRequired } from '../lib/api.js';
+import { STATE_KINDS, containerState } from '../lib/container_state.js';
+import { el, setText } from '../lib/dom.js';
+import { DOCKER_TOPICS, compileFilter } from '../lib/topics.js';
 
 // The text of the filter. It is kept while other views are shown.
 let filterText = '';

@@ -2,10 +2,10 @@
 //
 // The broker decides what an account may see and change. This view only omits what would be denied.
 
-import { get, isAuthRequired, currentUser, send } from './api.js';
-import { el, setText, table } from './dom.js';
-import { formatTime } from './format.js';
-import { field, form, secretBox } from './forms.js';
+import { field, form, secretBox } from '../components/forms.js';
+import { currentUser, get, isAuthRequired, send } from '../lib/api.js';
+import { el, setText, table } from '../lib/dom.js';
+import { formatTime } from '../lib/format.js';
 import { logIn, logOut, reloadTabs } from './login.js';
 
 const POLL_INTERVAL_MS = 10000;

@@ -3,9 +3,9 @@
 //
 // Points are [time, mean, min, max]. If no points arrived for several steps, the line has a gap.
 
-import { el, setText, svg } from './dom.js';
-import { formatTime } from './format.js';
-import { valueTicks, gapThreshold, timeTicks } from './scale.js';
+import { el, setText, svg } from '../lib/dom.js';
+import { formatTime } from '../lib/format.js';
+import { gapThreshold, timeTicks, valueTicks } from '../lib/scale.js';
 
 const HEIGHT = 170;
 // The minimum distance in pixels that the pressed pointer must move to select a time range. A shorter movement is a

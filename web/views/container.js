@@ -1,15 +1,15 @@
 // The view of one container: its charts, limits, labels and events.
 
-import { get } from './api.js';
-import { Chart } from './chart.js';
-import { el, setAttribute, setText } from './dom.js';
-import { eventList } from './events.js';
-import { formatBytes, formatDuration, formatValue, formatTime, formatPercent, formatRate } from './format.js';
-import { FIELDS, loadHistory, loadMemoryHistory } from './history.js';
-import { METRICS } from './metrics.js';
-import { TimeRangePicker } from './span.js';
-import { describeClockSkew, containerState } from './state.js';
-import { parseTopic, decodeLevel } from './topics.js';
+import { Chart } from '../components/chart.js';
+import { eventList } from '../components/event_list.js';
+import { TimeRangePicker } from '../components/time_range.js';
+import { METRICS } from '../generated/metrics.js';
+import { get } from '../lib/api.js';
+import { containerState, describeClockSkew } from '../lib/container_state.js';
+import { el, setAttribute, setText } from '../lib/dom.js';
+import { formatBytes, formatDuration, formatPercent, formatRate, formatTime, formatValue } from '../lib/format.js';
+import { FIELDS, loadHistory, loadMemoryHistory } from '../lib/history.js';
+import { decodeLevel, parseTopic } from '../lib/topics.js';
 
 const MAX_EVENTS = 100;
 const SAMPLED_NOTICE = 'There are no rollups for this time, and too many samples to read them all: short changes may be missing.';

@@ -1,10 +1,10 @@
 // Keeps the UI up to date. Each time a new live stream has begun, the state is loaded again, so that the records
 // between two streams are not missed.
 //
-// All tabs of a browser share one stream, in `worker.js`. A hidden page needs no stream.
+// All tabs of a browser share one stream, in `stream_worker.js`. A hidden page needs no stream.
 
 import { FORBIDDEN_CACHE_MS, currentUser, sessionHeaders } from './api.js';
-import { EventStream } from './feed.js';
+import { EventStream } from './event_stream.js';
 
 const HIDDEN_CLOSE_DELAY_MS = 10000;
 // An idle stream is reopened. A working stream sends something at least every five seconds, and a broken one reports
@@ -25,7 +25,7 @@ function connect(onEvent) {
   let stream = null;
   try {
     // A stream has the permissions of the session that opened it, so each session has a worker of its own.
-    const worker = new SharedWorker(new URL('worker.js', import.meta.url), { type: 'module', name: currentUser?.session ?? '' });
+    const worker = new SharedWorker(new URL('stream_worker.js', import.meta.url), { type: 'module', name: currentUser?.session ?? '' });
     worker.port.onmessage = ({ data }) => onEvent(...data);
     worker.onerror = () => { stream ??= openDirect(); };
     worker.port.postMessage(sessionHeaders());

@@ -1,7 +1,7 @@
 // Sparklines: small charts of the last minute and a half.
 
-import { setAttribute, svg } from './dom.js';
-import { gapThreshold } from './scale.js';
+import { setAttribute, svg } from '../lib/dom.js';
+import { gapThreshold } from '../lib/scale.js';
 
 const WIDTH = 96;
 const HEIGHT = 22;

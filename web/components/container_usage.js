@@ -1,12 +1,12 @@
 // Shows how much each container of a host used in a time range, in a stacked chart and in a list. The container that
 // used most comes first.
 
-import { get } from './api.js';
+import { get } from '../lib/api.js';
+import { el, setAttribute } from '../lib/dom.js';
+import { formatBytes, formatPercent, formatRate } from '../lib/format.js';
+import { isNumber } from '../lib/records.js';
+import { decodeLevel, parseTopic } from '../lib/topics.js';
 import { Chart } from './chart.js';
-import { el, setAttribute } from './dom.js';
-import { formatBytes, formatPercent, formatRate } from './format.js';
-import { isNumber } from './records.js';
-import { parseTopic, decodeLevel } from './topics.js';
 
 // Memory is shown in bytes, because percentages of each container's own limit cannot be added.
 const RESOURCES = {

@@ -1,9 +1,9 @@
 // The status of alerting: the consumers with their rules and channels, the active mutes, and a summary of recent
 // alerts.
 
-import { sendAlertAction, forget } from './api.js';
-import { syncChildren, el, setAttribute, setText } from './dom.js';
-import { formatTime } from './format.js';
+import { forget, sendAlertAction } from '../lib/api.js';
+import { el, setAttribute, setText, syncChildren } from '../lib/dom.js';
+import { formatTime } from '../lib/format.js';
 
 export const ALERTING_DOWN_TEXT = 'No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer';
 

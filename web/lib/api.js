@@ -3,7 +3,7 @@
 // The error of a rejected request has its `status`. It has `isForbidden` if the account lacks a permission.
 
 // The broker's root URL. A proxy may serve it below a path of its own.
-const BASE_URL = new URL('..', import.meta.url);
+const BASE_URL = new URL('../..', import.meta.url);
 
 // The key under which the session's secret is stored. docs/main.js reads it too. The cookie alone is no credential,
 // because a browser sends it to every port of the host, whereas this storage belongs to one origin.

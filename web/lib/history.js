@@ -1,7 +1,7 @@
 // Loads the measurements of a time range, as lines for charts.
 
+import { METRICS } from '../generated/metrics.js';
 import { get } from './api.js';
-import { METRICS } from './metrics.js';
 import { isNumber } from './records.js';
 import { parseTopic } from './topics.js';
 
