@@ -92,8 +92,8 @@ function showConnection(isConnected, reason, isFresh) {
   const hasNoStream = store.isAllForbidden();
   setText(connection, hasNoStream ? '' : isConnected ? 'live' : 'reconnecting');
   connection.dataset.connected = isConnected;
-  const detail = isFresh ? 'The page loads the data again every few seconds.' : 'The page shows the last data that it received.';
-  setText(notice, isConnected ? '' : `Not connected: ${reason}. ${store.ready ? detail : ''}`);
+  const detail = isFresh ? 'Polling every few seconds instead.' : 'Showing the last data received.';
+  setText(notice, isConnected ? '' : `Disconnected: ${reason}. ${store.ready ? detail : ''}`);
   notice.hidden = isConnected || hasNoStream;
   render();
 }
@@ -151,7 +151,7 @@ async function initialize(token) {
   if (token !== null) {
     const waiting = el('p', { class: 'message', role: 'status' }, 'Logging in …');
     stop(waiting);
-    current.linkError = await logInWithLink(token, (reason) => setText(waiting, `Logging in as soon as the broker is ready: ${reason}`));
+    current.linkError = await logInWithLink(token, (reason) => setText(waiting, `Waiting for the broker: ${reason}`));
     // Another link was opened meanwhile.
     if (!waiting.isConnected) return;
   }
@@ -198,7 +198,7 @@ addEventListener('visibilitychange', render);
 document.getElementById('theme').addEventListener('click', toggleTheme);
 logout.addEventListener('click', () => logOut().catch((error) => {
   if (!view) return;
-  setText(notice, `You are still logged in: ${error.message}`);
+  setText(notice, `Logout failed: ${error.message}`);
   notice.hidden = false;
 }));
 onLoggedOut(showLoginForm);

@@ -15,9 +15,9 @@
     const failed = performance.getEntriesByType('resource').find(({ responseStatus }) => responseStatus >= 400);
     const url = failed?.name ?? element.src ?? element.href;
     const response = await fetch(url).catch(() => null);
-    const cause = response ? `the answer was ${response.status} ${response.headers.get('Content-Type') ?? ''}` : 'there was no answer';
+    const cause = response ? `status ${response.status} ${response.headers.get('Content-Type') ?? ''}` : 'no response';
     const notice = document.getElementById('notice');
-    notice.textContent = `This page is incomplete: ${url} was not loaded, because ${cause}. If there is a proxy between your browser and the broker, it must forward all paths below ${new URL('.', location)}. Reload the page to try again.`;
+    notice.textContent = `Failed to load ${url} (${cause}). If there is a proxy between your browser and the broker, it must forward all paths under ${new URL('.', location)}. Reload the page to try again.`;
     notice.hidden = false;
   }
 

@@ -94,7 +94,7 @@ export class Chart {
     const baseline = HEIGHT - MARGIN.bottom;
     const grid = ticks.flatMap((value) => [
       svg('line', { class: 'grid', x1: MARGIN.left, x2: right, y1: this.y(value), y2: this.y(value) }),
-      svg('text', { class: 'tick', x: MARGIN.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, this.format(value).replace(/(\.\d*?)0+(?= )/, '$1').replace(/\.(?= )/, '')),
+      svg('text', { class: 'tick', x: MARGIN.left - 8, y: this.y(value) + 4, 'text-anchor': 'end' }, this.format(value).replace(/(\.\d*?)0+(?=[ %])/, '$1').replace(/\.(?=[ %])/, '')),
     ]);
     const times = timeTicks(from, to, Math.max(2, Math.floor((right - MARGIN.left) / 90)));
     const timeLabels = times.filter(([time]) => this.x(time) < right - 14)
@@ -106,7 +106,7 @@ export class Chart {
     ]);
     const isEmpty = lines.every((points) => points.length === 0);
     const noDataAttributes = { class: 'no-data', x: (MARGIN.left + right) / 2, y: (MARGIN.top + baseline) / 2, 'text-anchor': 'middle' };
-    const paths = isEmpty ? [svg('text', noDataAttributes, 'no samples in this time')] : lines.flatMap((points, n) => this.drawLine(points, n));
+    const paths = isEmpty ? [svg('text', noDataAttributes, 'No data')] : lines.flatMap((points, n) => this.drawLine(points, n));
     this.cursorLayer = svg('g', { class: 'cursor-layer' });
     this.plot.setAttribute('width', this.width);
     const axis = svg('line', { class: 'axis', x1: MARGIN.left, x2: right, y1: baseline, y2: baseline });

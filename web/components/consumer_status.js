@@ -3,16 +3,14 @@
 
 import { forget, sendAlertAction } from '../lib/api.js';
 import { el, setAttribute, setText, syncChildren } from '../lib/dom.js';
-import { formatTime } from '../lib/format.js';
+import { formatTime, pluralize } from '../lib/format.js';
 
-export const ALERTING_DOWN_TEXT = 'No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer';
-
-const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? '' : 's'}`;
+export const ALERTING_DOWN_TEXT = 'Alerting inactive: no consumer is running or making progress. Check the consumer’s log, or start one with: aklight consumer';
 
 /** Describes what a consumer does. */
 function describeConsumer({ id, isActive, state, receivedAt, containers, machines: hosts, rules, channels = [] }) {
-  if (!isActive) return `${id} ${state === 'ended' ? 'was stopped at' : 'has been silent since'} ${formatTime(receivedAt)} and watches nothing`;
-  return `${id} watches ${pluralize(containers ?? 0, 'container')} on ${pluralize(hosts ?? 0, 'machine')} by ${pluralize(rules ?? 0, 'rule')}; alerts go to: ${channels.join(', ')}`;
+  if (!isActive) return `Alerting inactive: ${id} ${state === 'ended' ? 'stopped at' : 'last reported at'} ${formatTime(receivedAt)}`;
+  return `Alerting active: ${id}, ${pluralize(containers ?? 0, 'container')} on ${pluralize(hosts ?? 0, 'host')}, ${pluralize(rules ?? 0, 'rule')}; channels: ${channels.join(', ')}`;
 }
 
 /** Describes the alerts that fire, or that fired within the last day. */
@@ -20,13 +18,13 @@ export function summarizeAlerts(store) {
   if (store.forbidden.has('alerts/#')) return '';
   const headline = ({ text = '', rule }) => text.split(';')[0] || rule;
   const firing = store.alertsInState('firing').filter((alert) => !store.handlingOf(alert).muted);
-  if (firing.length) return `Firing now: ${headline(firing[0])}${firing.length > 1 ? `, and ${pluralize(firing.length - 1, 'more alert')}` : ''}.`;
+  if (firing.length) return `Firing: ${headline(firing[0])}${firing.length > 1 ? `, and ${pluralize(firing.length - 1, 'more alert')}` : ''}.`;
   const [newest, ...others] = store.recentlyFired();
   if (newest) {
-    return `${pluralize(others.length + 1, 'alert')} in the last 24 hours, the newest at ${formatTime(newest.firing.since)}: ${headline(newest.firing)}.`;
+    return `${pluralize(others.length + 1, 'alert')} in the last 24 hours, most recently at ${formatTime(newest.firing.since)}: ${headline(newest.firing)}.`;
   }
   const last = Math.max(0, ...store.alertsInState('ok').filter(({ told: wasNotified }) => wasNotified).map(({ since }) => since ?? 0));
-  return last ? `No alert has fired since ${formatTime(last)}.` : 'No alert has fired so far.';
+  return last ? `No alerts since ${formatTime(last)}.` : 'No alerts have fired.';
 }
 
 export class ConsumerStatus {
@@ -37,7 +35,7 @@ export class ConsumerStatus {
     this.summary = el('p', { class: 'muted' });
     this.muteList = el('ul', { class: 'status-list' });
     this.warnings = el('ul', { class: 'status-list', 'aria-label': 'Rules that cannot fire' });
-    this.testButton = el('button', { type: 'button', onclick: () => runAction(() => sendAlertAction({ action: 'test', rule: '+', match: '#' }), 'A test message is on its way through every channel: see Messages below.') }, 'Send a test message');
+    this.testButton = el('button', { type: 'button', onclick: () => runAction(() => sendAlertAction({ action: 'test', rule: '+', match: '#' }), 'Test notification requested for all channels. See Notifications below.') }, 'Send test notification');
     this.root = el('section', { class: 'card padded', 'aria-label': 'Consumers' },
       el('div', { class: 'consumers' }, el('div', {}, this.list, this.summary), this.testButton), this.warnings, this.muteList);
   }
@@ -68,7 +66,7 @@ export class ConsumerStatus {
     if (!this.consumers.has(id)) {
       const dot = el('i', { class: 'dot', 'aria-hidden': 'true' });
       const text = el('span');
-      const forgetButton = el('button', { type: 'button', onclick: () => this.runAction(() => forget({ consumer: id })) }, 'Forget');
+      const forgetButton = el('button', { type: 'button', onclick: () => this.runAction(() => forget({ consumer: id })) }, 'Remove');
       this.consumers.set(id, { root: el('li', {}, dot, text, forgetButton), dot, text, forgetButton });
     }
     const row = this.consumers.get(id);
@@ -86,8 +84,8 @@ export class ConsumerStatus {
       this.mutes.set(key, { root: el('li', {}, el('i', { class: 'dot', 'data-kind': 'off', 'aria-hidden': 'true' }), text, unmuteButton), text });
     }
     const { root, text } = this.mutes.get(key);
-    const scope = rule === '+' ? 'every rule' : rule;
-    setText(text, `Muted until ${formatTime(until)} by ${by || 'somebody'}: ${scope} for ${match}${reason ? ` (${reason})` : ''}`);
+    const scope = rule === '+' ? 'all rules' : rule;
+    setText(text, `Muted until ${formatTime(until)} by ${by || 'unknown user'}: ${scope} for ${match}${reason ? ` (${reason})` : ''}`);
     return root;
   }
 }

@@ -158,5 +158,5 @@ export const COLUMNS = [
       (entity) => formatCount(entity.number('restarts')),
       (entity) => (entity.number('restarts') > 0 ? 'warning' : null)),
   },
-  { id: 'uptime', title: 'Up', key: uptime, createCell: () => numberCell('uptime', (entity, store) => formatDuration(uptime(entity, store))) },
+  { id: 'uptime', title: 'Uptime', key: uptime, createCell: () => numberCell('uptime', (entity, store) => formatDuration(uptime(entity, store))) },
 ];

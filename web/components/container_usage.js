@@ -10,7 +10,7 @@ import { Chart } from './chart.js';
 
 // Memory is shown in bytes, because percentages of each container's own limit cannot be added.
 const RESOURCES = {
-  cpu: { name: 'CPU', title: 'CPU, in percent of the host', format: formatPercent, minScale: 2 },
+  cpu: { name: 'CPU', title: 'CPU (% of host)', format: formatPercent, minScale: 2 },
   memory: { name: 'Memory', format: formatBytes, minScale: 1 << 20, binary: true },
   network: { name: 'Network', format: formatRate, minScale: 1000 },
   disk: { name: 'Disk', format: formatRate, minScale: 1000 },
@@ -33,7 +33,7 @@ class StackedChart extends Chart {
   legendParts(nearestPoints) {
     const [sum] = nearestPoints;
     const largest = nearestPoints.map((point, n) => point && [point[4], this.names[n]]).filter(Boolean).sort(([a], [b]) => b - a);
-    return [sum && `all ${this.format(sum[3])}`, ...largest.slice(0, 3).map(([value, name]) => `${name} ${this.format(value)}`)].filter(Boolean);
+    return [sum && `total ${this.format(sum[3])}`, ...largest.slice(0, 3).map(([value, name]) => `${name} ${this.format(value)}`)].filter(Boolean);
   }
 }
 
@@ -50,10 +50,10 @@ export class ContainerUsage {
     this.list = el('tbody');
     this.chartSlot = el('div');
     this.onHover = onHover;
-    this.root = el('section', { class: 'card container-usage', 'aria-label': 'What containers used' },
-      el('div', { class: 'toolbar' }, el('h2', {}, 'Which containers used most'), el('div', { class: 'ranges', role: 'group' }, this.buttons)),
+    this.root = el('section', { class: 'card container-usage', 'aria-label': 'Usage by container' },
+      el('div', { class: 'toolbar' }, el('h2', {}, 'Usage by container'), el('div', { class: 'ranges', role: 'group' }, this.buttons)),
       this.chartSlot,
-      el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, ['Container', 'Mean', 'Highest'].map((name) => el('th', {}, name)))), this.list)));
+      el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, ['Container', 'Mean', 'Max'].map((name) => el('th', {}, name)))), this.list)));
     this.select(resource);
   }
 

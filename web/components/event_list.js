@@ -1,4 +1,4 @@
-// The events of a container, some with the measurements of its last minute.
+// The events of a container, some with the measurements of Last minute.
 
 import { badge, el, svg } from '../lib/dom.js';
 import { formatBytes, formatPercent, formatTime } from '../lib/format.js';
@@ -8,9 +8,9 @@ const EVENT_KINDS = { die: 'warn', oom: 'bad', restart: 'warn', start: 'good', s
 /** Describes an event in words. */
 function describeEvent(event) {
   const { event: type, exit_code: code, oom_killed: oom, restarts, health } = event;
-  if (type === 'die') return `ended with code ${code ?? '?'}${oom ? ', killed for memory' : ''}`;
+  if (type === 'die') return `exited with code ${code ?? '?'}${oom ? ', OOM-killed' : ''}`;
   if (type === 'oom') return 'out of memory';
-  if (type === 'restart') return `restarted by the engine${restarts ? `, ${restarts} times so far` : ''}`;
+  if (type === 'restart') return `restarted${restarts ? ` (restart count ${restarts})` : ''}`;
   if (type === 'health') return `health: ${health ?? 'unknown'}`;
   if (type === 'destroy') return 'removed';
   return { start: 'started', stop: 'stopped' }[type] ?? String(type);
@@ -26,7 +26,7 @@ function barChart(name, values, format) {
   // The scale for percentages reaches at least 10 %, so that small values look small.
   const top = Math.max(format === formatPercent ? 10 : 1e-9, ...values);
   const bars = values.map((value, index) => svg('rect', { x: index * 4, width: 3, y: 40 - 40 * value / top, height: Math.max(1, 40 * value / top) }));
-  const caption = `${name}: highest ${format(Math.max(...values))}, last ${format(values.at(-1))}`;
+  const caption = `${name}: max ${format(Math.max(...values))}, last ${format(values.at(-1))}`;
   const attributes = { viewBox: `0 0 ${values.length * 4} 40`, preserveAspectRatio: 'none', role: 'img', 'aria-label': caption };
   return el('figure', { class: 'bar-chart' }, el('figcaption', {}, caption), svg('svg', attributes, bars));
 }
@@ -38,18 +38,18 @@ function lastMinute({ payload: event, timestamp }) {
   // The host's clock may be wrong. `timestamp` is the time of the event by the broker's clock, so the difference
   // between it and the event's own time corrects it.
   const until = event.last_ts && event.ts ? ` until ${formatTime(event.last_ts + timestamp - event.ts)}` : '';
-  return el('details', {}, el('summary', {}, `its last minute${until}`), el('div', { class: 'last-minute' }, available.map((list) => barChart(...list))));
+  return el('details', {}, el('summary', {}, `Last minute${until}`), el('div', { class: 'last-minute' }, available.map((list) => barChart(...list))));
 }
 
 /** The last log lines of a container, or the output of its failed health check. */
 function lastOutput({ payload: { last_output: logLines, health_output: check } }) {
   const lines = logLines ?? check;
-  return lines ? el('details', { open: true }, el('summary', {}, logLines ? 'its last output' : 'health check output'), el('pre', { class: 'output' }, lines)) : null;
+  return lines ? el('details', { open: true }, el('summary', {}, logLines ? 'Last log lines' : 'Health check output'), el('pre', { class: 'output' }, lines)) : null;
 }
 
 /** A list of event records, newest first. */
 export function eventList(records) {
-  if (records.length === 0) return el('p', { class: 'muted' }, 'No event was recorded in the last day. Events before AKLight watched this machine are not known.');
+  if (records.length === 0) return el('p', { class: 'muted' }, 'No events in the last 24 hours. Events from before AKLight monitored this host are not available.');
   return el('ol', { class: 'events' }, records.map((record) => el('li', {},
     el('time', { datetime: new Date(record.timestamp).toISOString() }, formatTime(record.timestamp)),
     badge(kindOf(record.payload), describeEvent(record.payload)),

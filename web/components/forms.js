@@ -20,7 +20,7 @@ export function form({ id, fields, button, submit, initialError = '' }) {
     try {
       await submit(Object.fromEntries(new FormData(root)));
     } catch (error) {
-      setText(errorLine, `This failed: ${error.message}`);
+      setText(errorLine, `Error: ${error.message}`);
     }
     submitButton.disabled = false;
   };
@@ -31,7 +31,7 @@ export function form({ id, fields, button, submit, initialError = '' }) {
 /** Creates a box that shows a key or a link, with a button that copies it. */
 export function secretBox(title, text) {
   const input = el('input', { readonly: true, value: text, 'aria-label': title, onfocus: () => input.select() });
-  const copy = el('button', { type: 'button', onclick: async () => setText(copy, await copyToClipboard(input) ? 'Copied' : 'Copy it by hand') }, 'Copy');
+  const copy = el('button', { type: 'button', onclick: async () => setText(copy, await copyToClipboard(input) ? 'Copied' : 'Copy manually') }, 'Copy');
   const hide = el('button', { type: 'button', onclick: () => root.remove() }, 'Hide');
   const root = el('div', { class: 'secret', role: 'status' }, el('p', {}, title), input, copy, hide);
   return root;

@@ -35,7 +35,7 @@ class HostCard {
     this.name = el('a', { class: 'name', href: `#/h/${encodeURIComponent(producer)}` });
     this.note = el('small');
     // The button is for a host that was decommissioned. The host is shown again if it sends again.
-    this.forgetButton = el('button', { type: 'button', hidden: true, onclick: () => this.forgetHost(producer) }, 'Forget');
+    this.forgetButton = el('button', { type: 'button', hidden: true, onclick: () => this.forgetHost(producer) }, 'Remove');
     const [cpu, memory, network] = ['CPU', 'Memory', 'Network'].map((title) => createStat(title, title.toLowerCase()));
     this.stats = { cpu, memory, network, disk: createStat('Disk') };
     this.root = el('article', { class: 'card host' },
@@ -47,8 +47,8 @@ class HostCard {
     try {
       await forget({ producer });
     } catch (error) {
-      if (error.isForbidden) setText(this.forgetButton, 'You may not forget it');
-      setAttribute(this.forgetButton, 'title', `This failed: ${error.message}`);
+      if (error.isForbidden) setText(this.forgetButton, 'Access denied');
+      setAttribute(this.forgetButton, 'title', `Error: ${error.message}`);
     }
   }
 
@@ -61,11 +61,11 @@ class HostCard {
     setAttribute(this.root, 'data-stale', isStale ? '' : null);
     this.forgetButton.hidden = !isStale;
     const agentCpu = host.number('cost');
-    const notes = [describeClockSkew(host.producer, store), `${formatCount(running)} running`, agentCpu !== undefined && `measuring takes ${formatPercent(agentCpu)}`];
+    const notes = [describeClockSkew(host.producer, store), `${formatCount(running)} running`, agentCpu !== undefined && `Agent CPU ${formatPercent(agentCpu)}`];
     const error = host.metrics.cost?.engine_error;
-    if (error && running === 0) notes.unshift(`containers are not watched: ${error}`);
-    if (host.hasDuplicateId()) notes.unshift('another producer sends under this name: start one of them with another --id');
-    setText(this.note, isStale ? `no sample for ${formatDuration(store.now() - host.lastSeen)}` : notes.filter(Boolean).join(' · '));
+    if (error && running === 0) notes.unshift(`containers are not monitored: ${error}`);
+    if (host.hasDuplicateId()) notes.unshift('duplicate producer ID: start one of the producers with a different --id');
+    setText(this.note, isStale ? `no data for ${formatDuration(store.now() - host.lastSeen)}` : notes.filter(Boolean).join(' · '));
     const cpus = host.number('cpu', 'limit_cpus') ?? host.number('cpu', 'cpus');
     // A sample's value is in percent of one CPU. A host is shown in percent of all its CPUs.
     setText(cpu.primary, formatPercent(host.number('cpu') / (cpus || 1)));
@@ -76,7 +76,7 @@ class HostCard {
     setText(network.secondary, host.number('network', 'rx_bytes_s') === undefined ? '' : `↓ ${formatRate(host.number('network', 'rx_bytes_s'))}  ↑ ${formatRate(host.number('network', 'tx_bytes_s'))}`);
     const disks = host.disks();
     const [fullest] = disks;
-    setText(disk.primary, fullest ? `${formatPercent(fullest.used)} full` : formatRate(host.number('disk')));
+    setText(disk.primary, fullest ? `${formatPercent(fullest.used)} used` : formatRate(host.number('disk')));
     setText(disk.secondary, fullest ? [disks.length > 1 && fullest.mount, formatRate(host.number('disk'))].filter(Boolean).join(' · ') : '');
     setAttribute(disk.root, 'title', disks.map(({ mount, used }) => `${mount} ${formatPercent(used)}`).join('\n') || null);
     cpu.trend.draw(host.sparklines.cpu, store.now(), 10 * (cpus || 1));

@@ -58,7 +58,7 @@ export class SeriesList {
       this.render(await get('api/last', { match: SERIES_TOPICS, search: query, limit: MAX_ROWS }));
       this.showFailures(await get('api/last', { match: TARGET_TOPICS, search: '"error":', limit: MAX_ROWS }));
     } catch (error) {
-      setText(this.note, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      setText(this.note, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
     }
     this.isLoading = false;
     const delay = query === searchText ? Math.max(POLL_INTERVAL_MS, PAUSE_FACTOR * (performance.now() - start)) : 0;
@@ -70,13 +70,13 @@ export class SeriesList {
     this.rows = new Map(all.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
     for (const series of all) {
       const { value, age } = Object.assign(this.rows.get(series.topic), { series });
-      setText(value, isNumber(series.value) ? formatValue(series.value, series.payload.unit) : series.value === 'stale' ? 'ended' : String(series.value));
+      setText(value, isNumber(series.value) ? formatValue(series.value, series.payload.unit) : String(series.value));
       setText(age, formatDuration(now - series.time));
     }
     syncChildren(this.table.body, [...this.rows.values()].map(({ root }) => root));
     this.table.root.hidden = all.length === 0;
-    const emptyText = searchText.trim() ? 'No series matches.' : 'No series has come in yet.';
-    setText(this.note, omitted ? `${formatCount(omitted)} more series match. Search for the one that you need.` : all.length ? '' : emptyText);
+    const emptyText = searchText.trim() ? 'No matching series.' : 'No series received yet.';
+    setText(this.note, omitted ? `${formatCount(omitted)} more series match. Refine the search.` : all.length ? '' : emptyText);
     const newer = all.filter(({ topic, time }) => time > selection.get(topic)?.time);
     newer.forEach((series) => selection.set(series.topic, series));
     if (newer.length) this.onChange(false);
@@ -93,7 +93,7 @@ export class SeriesList {
   }
 
   row({ topic, title, labels }) {
-    const button = el('button', { type: 'button', 'aria-pressed': String(selection.has(topic)), title: 'Show or hide its chart', onclick: () => this.toggle(topic) }, title);
+    const button = el('button', { type: 'button', 'aria-pressed': String(selection.has(topic)), title: 'Toggle chart', onclick: () => this.toggle(topic) }, title);
     const [value, age] = [el('td'), el('td', { class: 'muted' })];
     return { button, value, age, root: el('tr', {}, el('th', { scope: 'row' }, button), el('td', { class: 'labels' }, labels), value, age) };
   }

@@ -21,11 +21,11 @@ export class ThresholdEditor {
   constructor(store, topic, name) {
     Object.assign(this, { store, topic, name, highest: 0, rows: new Map() });
     this.list = el('ul', { class: 'status-list' });
-    this.operator = el('select', { 'aria-label': 'Side' }, Object.entries(OPERATOR_NAMES).map(([value, label]) => el('option', { value }, label)));
-    this.value = el('input', { type: 'number', step: 'any', required: true, 'aria-label': 'Limit' });
+    this.operator = el('select', { 'aria-label': 'Operator' }, Object.entries(OPERATOR_NAMES).map(([value, label]) => el('option', { value }, label)));
+    this.value = el('input', { type: 'number', step: 'any', required: true, 'aria-label': 'Threshold' });
     this.form = el('form', { hidden: true, onsubmit: (event) => this.add(event) },
-      'Alert me when it is ', this.operator, this.value, el('button', { type: 'submit' }, 'Save'));
-    this.addButton = el('button', { type: 'button', onclick: () => this.openForm() }, 'Alert me …');
+      'Alert when the value is ', this.operator, this.value, el('button', { type: 'submit' }, 'Save'));
+    this.addButton = el('button', { type: 'button', onclick: () => this.openForm() }, 'Add alert rule');
     this.statusLine = el('p', { class: 'muted', role: 'status', hidden: true });
     this.root = el('div', { class: 'thresholds' }, this.list, this.form, this.addButton, this.statusLine);
   }
@@ -44,7 +44,7 @@ export class ThresholdEditor {
     const key = `${rule} ${fire}`;
     if (!this.rows.has(key)) {
       const [operator, value] = fire.split(' ');
-      const text = `Alerts when ${OPERATOR_NAMES[operator] ?? operator} ${value}`;
+      const text = `Alert when ${OPERATOR_NAMES[operator] ?? operator} ${value}`;
       const remove = el('button', { type: 'button', onclick: () => this.send({ action: 'remove_rule', rule, match }) }, 'Remove');
       this.rows.set(key, el('li', {}, el('i', { class: 'dot', 'data-kind': 'good', 'aria-hidden': 'true' }), el('span', {}, text), remove));
     }
@@ -68,7 +68,7 @@ export class ThresholdEditor {
     this.form.hidden = true;
     this.addButton.hidden = false;
     this.pendingRule = `${rule} ${fire}`;
-    this.setStatus(this.store.consumerStatuses().some(({ isActive }) => isActive) ? 'Saved: the consumer applies this rule in a moment.' : `Saved. ${ALERTING_DOWN_TEXT}`);
+    this.setStatus(this.store.consumerStatuses().some(({ isActive }) => isActive) ? 'Saved. The rule takes effect in a few seconds.' : `Saved. ${ALERTING_DOWN_TEXT}`);
   }
 
   async send(action) {
@@ -77,7 +77,7 @@ export class ThresholdEditor {
       this.setStatus('');
       return true;
     } catch (error) {
-      this.setStatus(`This failed: ${error.message}`);
+      this.setStatus(`Error: ${error.message}`);
       return false;
     }
   }

@@ -28,7 +28,7 @@ export class TimeRangePicker {
     selected = parseRange(location.hash) ?? selected;
     this.buttons = RANGES.map(([last, name]) => el('button', { type: 'button', onclick: () => this.select({ last }) }, name));
     this.customRange = el('span', { class: 'custom-range' });
-    this.root = el('div', { class: 'time-range', role: 'group', 'aria-label': 'Time shown' }, this.customRange, el('div', { class: 'ranges' }, this.buttons));
+    this.root = el('div', { class: 'time-range', role: 'group', 'aria-label': 'Time range' }, this.customRange, el('div', { class: 'ranges' }, this.buttons));
     this.render();
   }
 

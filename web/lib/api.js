@@ -68,15 +68,15 @@ async function request(path, options) {
   if (response.ok && body) return body;
   const { status } = response;
   // A response that is not JSON does not come from a broker.
-  const error = new Error(body?.error ?? `a proxy answered instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
+  const error = new Error(body?.error ?? `a proxy responded instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
   if (status === 401 && body?.error && !LOGIN_PATHS.includes(path)) loggedOutListener(body.error);
   throw Object.assign(error, { status, isForbidden: status === 403 && currentUser?.unlimited === false });
 }
 
 /** Returns an error that a user understands, for a request that got no response. */
 function toUserError(error) {
-  if (error.name === 'TimeoutError') return new Error('the broker has not answered in time');
-  return error instanceof TypeError ? new Error('no connection to the broker') : error;
+  if (error.name === 'TimeoutError') return new Error('the request timed out');
+  return error instanceof TypeError ? new Error('cannot connect to the broker') : error;
 }
 
 /** Sends a GET request. Parameters without a value are omitted. */

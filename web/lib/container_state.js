@@ -12,32 +12,32 @@ export function describeClockSkew(producer, store) {
   // Differences of a minute or more are rounded to minutes, because each sample has another delay and the text would
   // change all the time.
   const skew = Math.abs(offset) < MINUTE_MS ? Math.abs(offset) : Math.round(Math.abs(offset) / MINUTE_MS) * MINUTE_MS;
-  return offset ? `clock is ${formatDuration(skew)} ${offset > 0 ? 'slow' : 'fast'}` : '';
+  return offset ? `clock ${formatDuration(skew)} ${offset > 0 ? 'behind' : 'ahead'}` : '';
 }
 
 /** Returns the most important state of a container: its kind, a text and a detail. */
 export function containerState(entity, store) {
   const { state, health, exit_code: code, oom_killed: oom, failed } = entity.metrics.state ?? {};
   if (entity.lastSeen > 0 && store.isStale(entity)) {
-    return { kind: 'off', text: 'silent', detail: `no sample for ${formatDuration(store.now() - entity.lastSeen)}` };
+    return { kind: 'off', text: 'stale', detail: `no data for ${formatDuration(store.now() - entity.lastSeen)}` };
   }
   if (state === undefined) return { kind: 'off', text: 'unknown', detail: '' };
   if (state === 'running') {
     if (health === 'unhealthy') return { kind: 'bad', text: 'unhealthy', detail: 'running' };
     if (health === 'starting') return { kind: 'busy', text: 'starting', detail: 'running' };
     const throttled = entity.number('throttling');
-    const detail = throttled >= MIN_THROTTLED_PERCENT ? `throttled ${Math.round(throttled)} %` : '';
+    const detail = throttled >= MIN_THROTTLED_PERCENT ? `throttled ${Math.round(throttled)}%` : '';
     return { kind: 'good', text: health === 'healthy' ? 'healthy' : 'running', detail };
   }
   if (state === 'restarting') return { kind: 'warn', text: 'restarting', detail: describeExit(code, oom) };
   if (state === 'paused' || state === 'created') return { kind: 'off', text: state, detail: '' };
-  if (oom) return { kind: 'bad', text: 'OOM killed', detail: describeExit(code, oom) };
+  if (oom) return { kind: 'bad', text: 'OOM-killed', detail: describeExit(code, false) };
   return { kind: failed ? 'bad' : 'off', text: state, detail: describeExit(code, oom) };
 }
 
 function describeExit(code, oom) {
   if (typeof code !== 'number') return '';
-  return oom ? `code ${code}, killed for memory` : `code ${code}`;
+  return oom ? `exit code ${code}, OOM-killed` : `exit code ${code}`;
 }
 
 // The kinds of states, the worst first.

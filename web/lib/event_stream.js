@@ -25,7 +25,7 @@ export class EventStream {
     const { signal } = this.controller;
     this.resetIdleTimer();
     await this.read(signal);
-    if (!signal.aborted) this.reconnect('no connection to the broker');
+    if (!signal.aborted) this.reconnect('cannot connect to the broker');
   }
 
   /** Dispatches events until the stream ends or `signal` aborts it. */

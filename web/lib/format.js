@@ -7,7 +7,7 @@ const isKnown = (value) => typeof value === 'number' && Number.isFinite(value);
 /** Formats a percentage, with one decimal place if it is below 100. */
 export function formatPercent(value) {
   if (!isKnown(value)) return NO_VALUE;
-  return `${value >= 100 ? Math.round(value) : value.toFixed(1)} %`;
+  return `${value >= 100 ? Math.round(value) : value.toFixed(1)}%`;
 }
 
 function formatScaled(value, step, units) {
@@ -34,6 +34,9 @@ export function formatRate(value) {
 export function formatCount(value) {
   return isKnown(value) ? Math.round(value).toLocaleString('en') : NO_VALUE;
 }
+
+/** Formats a number with a noun: 1 rule, 2 rules. */
+export const pluralize = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
 
 /** Formats a number briefly: large numbers with k, M or G, others with two decimal places or two digits. */
 export function formatCompact(value) {

@@ -13,7 +13,7 @@ const IDLE_TIMEOUT_MS = 25000;
 // How long the UI waits for the first response before it shows CONNECTING_TEXT.
 const CONNECT_NOTICE_DELAY_MS = 3000;
 const BACKOFF_MS = [500, 1000, 2000, 4000];
-const CONNECTING_TEXT = 'waiting for the broker’s answer; a browser opens at most six connections to the broker, and other tabs may be using all of them';
+const CONNECTING_TEXT = 'waiting for a response from the broker; a browser opens at most six connections to the broker, and other tabs may be using all of them';
 
 /** Connects to the worker that all tabs share, or opens a stream for this page alone if there is no worker. */
 function connect(onEvent) {

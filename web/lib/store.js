@@ -319,7 +319,7 @@ export class Store {
     const appliesToAlert = ({ rule, match }) => (rule === '+' || rule === alert.rule) && matchesTopic(match, alert.topic);
     const handling = { by: alert.acknowledged_by, until: alert.muted_until ?? 0 };
     for (const { action, ts, by, until } of this.actions.filter(appliesToAlert)) {
-      if (action === 'acknowledge' && ts >= (alert.since ?? 0)) handling.by ??= by ?? 'somebody';
+      if (action === 'acknowledge' && ts >= (alert.since ?? 0)) handling.by ??= by ?? 'unknown user';
       if (action === 'mute') handling.until = until;
       if (action === 'unmute') handling.until = 0;
     }

@@ -12,14 +12,25 @@ const POLL_INTERVAL_MS = 10000;
 // The maximum number of rows of a list. The command line shows all.
 const MAX_ROWS = 500;
 const ROOT = 'root';
-const ROLES = ['viewer', 'admin', 'producer', 'consumer'];
+const ROLES = ['viewer', 'admin', 'producer', 'consumer', 'custom'];
 
 const isAdministrator = () => currentUser.unlimited || currentUser.rights.some((permission) => /^admin( |$)/.test(permission));
 const card = (title, ...children) => el('section', { class: 'card padded access' }, el('h2', {}, title), ...children);
-const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no rights');
-const splitList = (text) => text.split(',').map((permission) => permission.trim()).filter(Boolean);
+const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no permissions');
 const newPasswordField = (label, name, required) => field(label, { name, type: 'password', autocomplete: 'new-password', minlength: 8, required });
-const permissionsField = (value) => field('Rights, with commas between them', { name: 'rights', value, list: 'roles', required: true });
+
+/** Creates the list of roles, and the field for permissions that the style sheet shows for the role `custom`. */
+const roleFields = () => [
+  el('label', { class: 'field' }, 'Role', el('select', { name: 'role' }, ROLES.map((role) => el('option', { value: role }, role)))),
+  field('Permissions (comma-separated)', { name: 'permissions', placeholder: 'write metrics/shop/#' }),
+];
+
+/** Returns the role or the permissions that were entered in `roleFields`. */
+function permissionsOf({ role, permissions }) {
+  const list = role === 'custom' ? permissions.split(',').map((permission) => permission.trim()).filter(Boolean) : [role];
+  if (list.length === 0) throw new Error('a custom role needs at least one permission');
+  return list;
+}
 
 /** Returns whether somebody is logged in as root, and the cluster has no user yet. */
 export async function needsFirstUser() {
@@ -46,12 +57,12 @@ class AccessList {
       const all = await get(this.path);
       if (this.requestToken === requestToken) this.render(all);
     } catch (error) {
-      setText(this.note, `Not up to date: ${error.message}`);
+      setText(this.note, `Update failed: ${error.message}`);
     }
   }
 
   render(all) {
-    setText(this.note, all.length > MAX_ROWS ? `${all.length - MAX_ROWS} more are not shown.` : all.length ? '' : 'There are none yet.');
+    setText(this.note, all.length > MAX_ROWS ? `${all.length - MAX_ROWS} more not shown.` : all.length ? '' : 'None yet.');
     this.table.root.hidden = all.length === 0;
     // Unchanged rows are kept, so that a button does not lose the focus.
     const json = JSON.stringify(all);
@@ -75,11 +86,11 @@ export class AccessView {
     Object.assign(this, { title: 'Access', lists: [] });
     this.root = el('div', { class: 'stack-large narrow' }, el('h1', { class: 'visually-hidden' }, 'Access'));
     if (!isAuthRequired()) {
-      this.root.append(el('p', { class: 'message' }, currentUser ? 'This broker is open, so nobody needs an account.' : 'Waiting for the broker.'));
+      this.root.append(el('p', { class: 'message' }, currentUser ? 'Authentication is disabled on this broker.' : 'Waiting for the broker.'));
       return;
     }
     this.lists = [this.sessionList(), ...(isAdministrator() ? [this.userList(), this.keyList()] : [])];
-    this.root.append(this.accountCard(), ...this.lists.map(({ root }) => root), el('datalist', { id: 'roles' }, ROLES.map((value) => el('option', { value }))));
+    this.root.append(this.accountCard(), ...this.lists.map(({ root }) => root));
     needsFirstUser().then((isNeeded) => isNeeded && this.root.prepend(this.firstUserCard()), () => {});
     this.load();
     this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
@@ -91,14 +102,14 @@ export class AccessView {
   button(text, { errorLine }, action) {
     const onclick = async () => {
       setText(errorLine, '');
-      try { await action(); } catch (error) { setText(errorLine, `This failed: ${error.message}`); }
+      try { await action(); } catch (error) { setText(errorLine, `Error: ${error.message}`); }
       this.load();
     };
     return el('button', { type: 'button', onclick }, text);
   }
 
   deleteButton(list, name) {
-    return this.button('Delete', list, () => confirm(`Delete ${name}? It loses its access at once.`) && send('DELETE', `${list.path}/${encodeURIComponent(name)}`));
+    return this.button('Delete', list, () => confirm(`Delete ${name}? Its access is revoked immediately.`) && send('DELETE', `${list.path}/${encodeURIComponent(name)}`));
   }
 
   /** Prompts root to create an administrator, and then continues as that user. */
@@ -111,15 +122,15 @@ export class AccessView {
       await send('DELETE', `auth/sessions/${encodeURIComponent(session)}`).catch(() => {});
       reloadTabs();
     };
-    const fields = [field('Your name', { name: 'username', autocomplete: 'username', required: true }), newPasswordField('Password, at least 8 characters', 'password', true)];
-    return card('Create your own account',
-      el('p', { class: 'muted' }, 'A link has logged you in as root. With an administrator’s account of your own you need no link, and the audit log shows your name.'),
+    const fields = [field('Username', { name: 'username', autocomplete: 'username', required: true }), newPasswordField('Password (at least 8 characters)', 'password', true)];
+    return card('Create an admin account',
+      el('p', { class: 'muted' }, 'You are logged in as root with a login link. With your own account, you log in with a password, and the audit log shows your name.'),
       form({ id: 'first', fields, button: 'Create and log in', submit }));
   }
 
   accountCard() {
     const errorLine = el('p', { class: 'error', role: 'alert' });
-    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'may do everything') : permissionList(currentUser.rights);
+    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'all permissions') : permissionList(currentUser.rights);
     return card('Your account', el('div', { class: 'current-user' }, el('b', {}, currentUser.name), permissions, this.button('Log out', { errorLine }, logOut)), errorLine, currentUser.name === ROOT ? null : this.passwordForm());
   }
 
@@ -134,10 +145,10 @@ export class AccessView {
     const fields = [
       // A password manager needs the name to know which of its entries changes.
       el('input', { name: 'username', autocomplete: 'username', value: username, hidden: true }),
-      field('Present password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
-      newPasswordField('New password, at least 8 characters', 'new_password', true),
+      field('Current password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
+      newPasswordField('New password (at least 8 characters)', 'new_password', true),
     ];
-    return el('details', {}, el('summary', {}, 'Change your password'),
+    return el('details', {}, el('summary', {}, 'Change password'),
       el('p', { class: 'muted' }, 'This logs you out in all other browsers. If you have no password yet, an administrator sets the first one.'),
       form({ id: 'password', fields, button: 'Change', submit }));
   }
@@ -146,50 +157,50 @@ export class AccessView {
     const cells = ({ id, name, from, since }) => [
       [name, id === currentUser.session ? el('small', {}, 'this browser') : null],
       [formatTime(since * 1000), el('small', {}, `from ${from}`)],
-      this.button('End', list, () => (id === currentUser.session ? logOut() : send('DELETE', `auth/sessions/${encodeURIComponent(id)}`))),
+      this.button('Revoke', list, () => (id === currentUser.session ? logOut() : send('DELETE', `auth/sessions/${encodeURIComponent(id)}`))),
     ];
-    const list = new AccessList({ title: 'Who is logged in', path: 'auth/sessions', headers: ['Name', 'Since'], cells });
+    const list = new AccessList({ title: 'Sessions', path: 'auth/sessions', headers: ['Name', 'Since'], cells });
     return list;
   }
 
   userList() {
     const createLink = async (username) => {
       const created = await send('POST', 'auth/links', { username });
-      list.reveal(`This link logs ${username} in. It works once, within an hour.`, created.link);
+      list.reveal(`Login link for ${username}. It can be used once, and expires in one hour.`, created.link);
     };
     const cells = ({ name, rights: permissions, has_password: hasPassword }) => [
       [name, hasPassword ? null : el('small', {}, 'no password')],
       permissionList(permissions),
-      [this.button('Link', list, () => createLink(name)), this.deleteButton(list, name)],
+      [this.button('Login link', list, () => createLink(name)), this.deleteButton(list, name)],
     ];
-    const list = new AccessList({ title: 'Users', path: 'auth/users', headers: ['Name', 'Rights'], cells });
-    const submit = async ({ username, password, rights: permissions }) => {
-      const { name } = await send('POST', 'auth/register', { username, password: password || undefined, rights: splitList(permissions) });
+    const list = new AccessList({ title: 'Users', path: 'auth/users', headers: ['Name', 'Permissions'], cells });
+    const submit = async ({ username, password, ...values }) => {
+      const { name } = await send('POST', 'auth/register', { username, password: password || undefined, rights: permissionsOf(values) });
       addForm.reset();
       list.load();
       if (!password) await createLink(name);
     };
-    const fields = [field('Name', { name: 'username', required: true }), newPasswordField('Password, or empty for a link', 'password', false), permissionsField('viewer')];
+    const fields = [field('Username', { name: 'username', required: true }), newPasswordField('Password (empty for a login link)', 'password', false), ...roleFields()];
     const addForm = form({ id: 'user', fields, button: 'Add user', submit });
     list.root.append(addForm);
     return list;
   }
 
   keyList() {
-    const reveal = ({ name, key }) => list.reveal(`This is the key ${name}. Keep it as secret as a password.`, key);
+    const reveal = ({ name, key }) => list.reveal(`Key ${name}. Treat it like a password.`, key);
     const cells = ({ name, rights: permissions, built_in: isBuiltIn }) => [
-      [name, isBuiltIn ? el('small', {}, `built-in: used by AKLight’s own ${name}`) : null],
+      [name, isBuiltIn ? el('small', {}, `built-in: used by AKLight’s ${name}`) : null],
       permissionList(permissions),
       [this.button('Show', list, async () => reveal(await get(`auth/keys/${encodeURIComponent(name)}`))), isBuiltIn ? null : this.deleteButton(list, name)],
     ];
-    const list = new AccessList({ title: 'Keys for programs', path: 'auth/keys', headers: ['Id', 'Rights'], cells });
-    const submit = async ({ key, rights: permissions }) => {
-      reveal(await send('POST', 'auth/keys', { id: key, rights: splitList(permissions) }));
+    const list = new AccessList({ title: 'API keys', path: 'auth/keys', headers: ['ID', 'Permissions'], cells });
+    const submit = async ({ key, ...values }) => {
+      reveal(await send('POST', 'auth/keys', { id: key, rights: permissionsOf(values) }));
       addForm.reset();
       list.load();
     };
-    const addForm = form({ id: 'key', fields: [field('Id', { name: 'key', required: true }), permissionsField('viewer')], button: 'Add key', submit });
-    list.root.append(addForm, el('small', {}, `A right is a role (${ROLES.join(', ')}), or a permission and a pattern, as in “write metrics/shop/#”. The key of a host’s agent needs “machine NAME”.`));
+    const addForm = form({ id: 'key', fields: [field('ID', { name: 'key', required: true }), ...roleFields()], button: 'Add key', submit });
+    list.root.append(addForm, el('small', {}, 'The key of a host’s agent needs the custom permission “machine NAME”.'));
     return list;
   }
 

@@ -21,19 +21,19 @@ export class AlertsView {
     this.consumerStatus = new ConsumerStatus(store, (action, successText) => this.runAction(action, successText));
     this.omitted = el('p', { class: 'message', role: 'status', hidden: true });
     this.lists = {
-      firing: this.section('Firing', 'No alert is firing.'),
-      pending: this.section('Pending', 'No alert is about to fire.'),
-      ok: this.section('Resolved in the last day', 'No alert has ended in the last day.'),
+      firing: this.section('Firing', 'No firing alerts.'),
+      pending: this.section('Pending', 'No pending alerts.'),
+      ok: this.section('Resolved (last 24 hours)', 'No resolved alerts.'),
     };
     this.deliveryRows = el('tbody');
     this.noDeliveries = el('p', { class: 'muted' });
-    const headers = ['When', 'What', 'Channel', 'Status'].map((title) => el('th', { scope: 'col' }, title));
+    const headers = ['Time', 'Alert', 'Channel', 'Status'].map((title) => el('th', { scope: 'col' }, title));
     this.deliveries = el('div', { class: 'scroll' }, el('table', {}, el('thead', {}, el('tr', {}, headers)), this.deliveryRows));
     this.forbidden = el('p', { class: 'message', role: 'status', hidden: true });
     this.body = el('div', { class: 'stack-large' },
       el('h1', { class: 'visually-hidden' }, 'Alerts'), this.statusLine, this.consumerStatus.root,
       Object.values(this.lists).map(({ root }) => root), this.omitted,
-      el('section', { class: 'card padded' }, el('h2', {}, 'Messages'), this.noDeliveries, this.deliveries));
+      el('section', { class: 'card padded' }, el('h2', {}, 'Notifications'), this.noDeliveries, this.deliveries));
     this.root = el('div', {}, this.forbidden, this.body);
   }
 
@@ -46,7 +46,7 @@ export class AlertsView {
 
   update() {
     const denial = this.store.forbidden.get('alerts/#');
-    setText(this.forbidden, denial ? `No alerts are shown: ${denial}` : '');
+    setText(this.forbidden, denial ? `Access denied: ${denial}` : '');
     this.forbidden.hidden = !denial;
     this.body.hidden = Boolean(denial);
     this.consumerStatus.update();
@@ -68,7 +68,7 @@ export class AlertsView {
     }
     for (const key of this.items.keys()) if (!retained.has(key)) this.items.delete(key);
     const { alerts } = this.store.omitted;
-    setText(this.omitted, `${alerts} more alerts are not shown: they are not firing, and changed longer ago than these.`);
+    setText(this.omitted, `${alerts} older alerts that are not firing are omitted.`);
     this.omitted.hidden = alerts === 0;
     this.showDeliveries();
   }
@@ -86,7 +86,7 @@ export class AlertsView {
       await action();
       setText(this.statusLine, successText);
     } catch (error) {
-      setText(this.statusLine, `This failed: ${error.message}`);
+      setText(this.statusLine, `Error: ${error.message}`);
     }
     this.statusLine.hidden = !this.statusLine.textContent;
   }
@@ -101,7 +101,7 @@ export class AlertsView {
     }
     const newest = [...latestById.values()].slice(-MAX_DELIVERIES).reverse();
     const denial = this.store.forbidden.get('deliveries/#');
-    setText(this.noDeliveries, denial ? `Not shown: ${denial}` : 'No message was sent in the last day.');
+    setText(this.noDeliveries, denial ? `Access denied: ${denial}` : 'No notifications in the last 24 hours.');
     this.noDeliveries.hidden = newest.length > 0;
     this.deliveries.hidden = newest.length === 0;
     const json = JSON.stringify(newest);
@@ -164,7 +164,7 @@ class AlertItem {
     const notes = [
       isResolved ? `from ${formatTime(start)} to ${formatTime(alert.ts ?? alert.time)}` : `for ${formatDuration(store.now() - start)}, since ${formatTime(start)}`,
       alert.late && 'reported late',
-      !isResolved && store.isOutdated(alert) && `the consumer ${decodeLevel(alert.consumer)} has stopped: this may be out of date`,
+      !isResolved && store.isOutdated(alert) && `may be stale: consumer ${decodeLevel(alert.consumer)} has stopped`,
       !isResolved && by && `acknowledged by ${by}`,
       muted && `muted until ${formatTime(until)}`,
     ];
@@ -178,6 +178,6 @@ class AlertItem {
   valueText() {
     const { value, unit, limit } = this.alert;
     if (value === undefined) return '';
-    return limit === undefined ? formatValue(value, unit) : `${formatValue(value, unit)}, limit ${typeof limit === 'number' ? formatValue(limit, unit) : limit}`;
+    return limit === undefined ? formatValue(value, unit) : `${formatValue(value, unit)}, threshold ${typeof limit === 'number' ? formatValue(limit, unit) : limit}`;
   }
 }

@@ -17,14 +17,14 @@ export class ClusterView {
     Object.assign(this, { store, title: 'Cluster', endOffsets: new Map(), rates: new Map() });
     this.totals = el('p', { class: 'totals' });
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
-    this.brokers = table(['Broker', 'State', 'Leads', 'Clients at', 'HTTP at', 'Disk']);
-    this.partitions = table(['Group', 'Leader', 'Records a second', 'Offsets', 'Lag of copies']);
+    this.brokers = table(['Broker', 'State', 'Leader of', 'Address', 'HTTP address', 'Disk']);
+    this.partitions = table(['Partition', 'Leader', 'Records/s', 'Offsets', 'Replica lag']);
     this.events = el('ol', { class: 'events' });
     this.noEvents = el('p', { class: 'muted' });
     this.root = el('div', { class: 'stack-large' }, el('h1', { class: 'visually-hidden' }, 'Cluster'), this.totals, this.statusLine,
       el('section', { class: 'card padded' }, el('h2', {}, 'Brokers'), this.brokers.root),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Groups'), this.partitions.root),
-      el('section', { class: 'card padded' }, el('h2', {}, 'Recent events of this broker'), this.noEvents, this.events));
+      el('section', { class: 'card padded' }, el('h2', {}, 'Partitions'), this.partitions.root),
+      el('section', { class: 'card padded' }, el('h2', {}, 'Recent broker events'), this.noEvents, this.events));
     this.load();
     this.timer = setInterval(() => this.load(), POLL_INTERVAL_MS);
   }
@@ -36,7 +36,7 @@ export class ClusterView {
       this.render(cluster, performance.now());
       this.showEvents(events);
     } catch (error) {
-      setText(this.statusLine, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      setText(this.statusLine, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
       this.statusLine.hidden = false;
     }
   }
@@ -49,22 +49,22 @@ export class ClusterView {
       return events;
     } catch (error) {
       if (!error.isForbidden) throw error;
-      setText(this.noEvents, `Not shown: ${error.message}`);
+      setText(this.noEvents, `Access denied: ${error.message}`);
       return [];
     }
   }
 
   render(cluster, now) {
-    const ledBy = (id) => cluster.groups.filter((group) => group.leader === id).map(({ group }) => group.replace('partition ', ''));
+    const ledBy = (id) => cluster.groups.filter((group) => group.leader === id).map(({ group }) => group);
     this.brokers.body.replaceChildren(...cluster.brokers.map((broker) => el('tr', {},
-      el('th', { scope: 'row' }, String(broker.id), broker.id === cluster.answered_by ? el('small', {}, 'this one') : null),
+      el('th', { scope: 'row' }, String(broker.id), broker.id === cluster.answered_by ? el('small', {}, 'this broker') : null),
       el('td', {}, badge(broker.fault ? 'warn' : BROKER_KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
       el('td', {}, ledBy(broker.id).join(', ') || '–'),
       el('td', {}, broker.address || '–'), el('td', {}, broker.http || '–'),
       el('td', { class: 'num' }, formatBytes(broker.disk_bytes ?? undefined)))));
     this.partitions.body.replaceChildren(...cluster.groups.map((group) => this.partitionRow(group, now)));
     const totalRate = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, rate) => sum + rate, 0);
-    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `answered by broker ${cluster.answered_by}`, `${formatCompact(Math.round(totalRate))} records a second`];
+    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `reported by broker ${cluster.answered_by}`, `${formatCompact(Math.round(totalRate))} records/s`];
     setText(this.totals, parts.join(' · '));
   }
 

@@ -12,7 +12,7 @@ import { FIELDS, loadHistory, loadMemoryHistory } from '../lib/history.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
 
 const MAX_EVENTS = 100;
-const SAMPLED_NOTICE = 'There are no rollups for this time, and too many samples to read them all: short changes may be missing.';
+const SAMPLED_NOTICE = 'This time range has no rollups and too many samples, so the data is downsampled. Short spikes may be missing.';
 // The metrics that have a special chart or none. Every other metric has a generic chart, if it is measured.
 const SPECIAL_METRICS = new Set(['cpu', 'memory', 'network', 'disk', 'throttling', 'pressure', 'restarts', 'state']);
 const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name));
@@ -44,7 +44,7 @@ export class ContainerView {
         this.timeRange.root),
       this.properties, this.statusLine,
       this.chartGrid,
-      el('section', { class: 'card padded', 'aria-label': 'Events' }, el('h2', {}, 'Events of the last day'), this.events));
+      el('section', { class: 'card padded', 'aria-label': 'Events' }, el('h2', {}, 'Events (last 24 hours)'), this.events));
     this.load();
     this.loadEvents();
     this.timer = setInterval(() => this.load(), 30000);
@@ -61,9 +61,9 @@ export class ContainerView {
     this.charts = {
       cpu: createChart(['cpu/value'], { title: 'CPU', lines: ['CPU'], format: formatPercent, minScale: 2 }),
       memory: createChart(['memory/bytes'], { title: 'Memory', lines: ['Memory'], format: formatBytes, minScale: 4096, binary: true, detail: memoryDetail }),
-      network: createChart(['network/rx_bytes_s', 'network/tx_bytes_s', 'network/value'], { title: 'Network', lines: ['↓', '↑', 'both ways'], format: formatRate, minScale: 1000 }),
-      disk: createChart(['disk/read_bytes_s', 'disk/written_bytes_s', 'disk/value'], { title: 'Disk', lines: ['read', 'written', 'both ways'], format: formatRate, minScale: 1000 }),
-      throttling: createChart(['throttling/value', 'pressure/value'], { title: 'Throttled, and pressure', lines: ['throttled', 'pressure'], format: formatPercent, minScale: 10 }),
+      network: createChart(['network/rx_bytes_s', 'network/tx_bytes_s', 'network/value'], { title: 'Network', lines: ['↓', '↑', 'total'], format: formatRate, minScale: 1000 }),
+      disk: createChart(['disk/read_bytes_s', 'disk/written_bytes_s', 'disk/value'], { title: 'Disk', lines: ['read', 'write', 'total'], format: formatRate, minScale: 1000 }),
+      throttling: createChart(['throttling/value', 'pressure/value'], { title: 'CPU throttling and pressure', lines: ['throttled', 'pressure'], format: formatPercent, minScale: 10 }),
       ...Object.fromEntries(GENERIC_METRICS.map(({ name, title, short, unit }) => [name, createChart([`${name}/value`], { title, lines: [short], format: (value) => formatValue(value, unit), minScale: MIN_SCALE[unit], binary: unit === 'bytes' })])),
     };
   }
@@ -92,7 +92,7 @@ export class ContainerView {
       setAttribute(this.chartGrid, 'data-minutes', minutes);
       this.setStatus(isSampled ? SAMPLED_NOTICE : '');
     } catch (error) {
-      this.setStatus(`No history: ${error.message}`);
+      this.setStatus(`Cannot load the history: ${error.message}`);
     }
     setAttribute(this.chartGrid, 'aria-busy', null);
     this.draw();
@@ -116,7 +116,7 @@ export class ContainerView {
       const { records } = await get('api/records', { match: `events/docker/${this.producer}/${this.container}`, limit: MAX_EVENTS });
       this.events.replaceChildren(eventList(records.map((record) => this.store.parse(record)).filter(Boolean)));
     } catch (error) {
-      this.events.replaceChildren(el('p', { class: 'muted' }, `No events: ${error.message}`));
+      this.events.replaceChildren(el('p', { class: 'muted' }, `Cannot load the events: ${error.message}`));
     }
   }
 
@@ -181,15 +181,15 @@ export class ContainerView {
     this.state.replaceChildren(el('i', { class: 'dot', 'data-kind': kind, 'aria-hidden': 'true' }), [text, detail].filter(Boolean).join(' · '));
     const labels = Object.entries(info).filter(([name]) => name.includes('.')).map(([name, value]) => [LABEL_TITLES[name] ?? name, value]);
     const properties = [
-      ['Image', info.image], ['Host', entity.host], ['Id', info.id],
+      ['Image', info.image], ['Host', entity.host], ['ID', info.id],
       ['CPU limit', info.limit_cpus > 0 ? `${info.limit_cpus} CPU` : 'none'],
       ['Memory limit', info.limit_bytes > 0 ? formatBytes(info.limit_bytes) : 'none'],
-      ['Up', entity.metrics.state?.value === 1 && info.started ? `${formatDuration(this.store.now() - started)}, since ${formatTime(started)}` : undefined],
+      ['Uptime', entity.metrics.state?.value === 1 && info.started ? `${formatDuration(this.store.now() - started)}, since ${formatTime(started)}` : undefined],
       ['Failed health check', entity.metrics.state?.health_output],
-      ['Its machine', describeClockSkew(this.producer, this.store)],
-      ['Restarts', formatValue(entity.number('restarts'))], ['Network', info.network], ['Read from', info.source],
+      ['Clock skew', describeClockSkew(this.producer, this.store)],
+      ['Restarts', formatValue(entity.number('restarts'))], ['Network', info.network], ['Source', info.source],
       // A renamed container has a link to the values that were measured under its old name.
-      ['Formerly', info.formerly && decodeLevel(info.formerly), `#/c/${encodeURIComponent(this.producer)}/${encodeURIComponent(info.formerly)}`],
+      ['Previous name', info.formerly && decodeLevel(info.formerly), `#/c/${encodeURIComponent(this.producer)}/${encodeURIComponent(info.formerly)}`],
       ...labels,
     ].filter(([, value]) => value !== undefined && value !== '');
     // The list is rewritten only if it changed, so that users can select and copy text.

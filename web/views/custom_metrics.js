@@ -22,9 +22,9 @@ function instructions() {
   const baseUrl = `${location.origin}${location.pathname}`.replace(/\/$/, '');
   const instruction = (text, ...commands) => [el('p', { class: 'muted' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
-    el('h2', {}, 'Send a number'),
-    ...(isAuthRequired() ? instruction('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
-    ...instruction('Any script can send a number. Its chart appears here a moment later.', `curl ${isAuthRequired() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${baseUrl}/metrics/shop/orders`),
+    el('h2', {}, 'Send metrics'),
+    ...(isAuthRequired() ? instruction('Clients need a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
+    ...instruction('Any script can send a value. Its chart appears here within a few seconds.', `curl ${isAuthRequired() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${baseUrl}/metrics/shop/orders`),
     ...instruction('An application that uses OpenTelemetry needs these variables:',
       `export OTEL_EXPORTER_OTLP_ENDPOINT=${baseUrl} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,
       isAuthRequired() && 'export OTEL_EXPORTER_OTLP_HEADERS="Authorization=Bearer%20$KEY"'),
@@ -36,7 +36,7 @@ export class CustomMetricsView {
     Object.assign(this, { store, title: 'Metrics', charts: new Map(), editors: new Map() });
     this.timeRange = new TimeRangePicker(store, () => this.load());
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
-    this.list = el('section', { class: 'charts', 'aria-label': 'Your metrics' });
+    this.list = el('section', { class: 'charts', 'aria-label': 'Custom metrics' });
     this.overflowList = el('ul');
     // The history of a long range changes little with one sample.
     this.series = new SeriesList(store, (isByUser) => (isByUser || (this.timeRange.isLive && !this.activeLoad)) && this.load());
@@ -67,7 +67,7 @@ export class CustomMetricsView {
       this.overflowList.replaceChildren(...numeric.slice(MAX_CHARTS).map(({ topic, time, payload }) => el('li', {}, `${topic} ${formatValue(payload.value, payload.unit)} at ${formatTime(time)}`)));
       setText(this.statusLine, '');
     } catch (error) {
-      setText(this.statusLine, `No history: ${error.message}`);
+      setText(this.statusLine, `Cannot load the history: ${error.message}`);
     }
     if (load === this.activeLoad) this.activeLoad = null;
     this.statusLine.hidden = !this.statusLine.textContent;

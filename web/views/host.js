@@ -27,7 +27,7 @@ export class HostView {
       createChart(['cpu/value'], { title: 'CPU', lines: ['CPU'], format: formatPercent, minScale: 10, detail: () => ` of ${this.cpus} CPU` }),
       createChart(['memory/value'], { title: 'Memory', lines: ['Memory'], format: formatPercent, minScale: 10, detail: memoryDetail }),
       createChart(['network/rx_bytes_s', 'network/tx_bytes_s'], { title: 'Network', lines: ['↓', '↑'], format: formatRate, minScale: 1000 }),
-      createChart(['disk/read_bytes_s', 'disk/written_bytes_s'], { title: 'Disk', lines: ['read', 'written'], format: formatRate, minScale: 1000 }),
+      createChart(['disk/read_bytes_s', 'disk/written_bytes_s'], { title: 'Disk', lines: ['read', 'write'], format: formatRate, minScale: 1000 }),
     ];
     this.usage = new ContainerUsage(store, producer, { timeRange: this.timeRange, onHover, onChange: () => this.load() });
     this.chartGrid = el('section', { class: 'charts', 'aria-label': 'Charts' }, this.charts.map(({ chart }) => chart.root));
@@ -56,7 +56,7 @@ export class HostView {
       setAttribute(this.chartGrid, 'data-minutes', minutes);
       setText(this.statusLine, '');
     } catch (error) {
-      setText(this.statusLine, `No history: ${error.message}`);
+      setText(this.statusLine, `Cannot load the history: ${error.message}`);
     }
     this.statusLine.hidden = !this.statusLine.textContent;
     setAttribute(this.chartGrid, 'aria-busy', null);

@@ -32,11 +32,11 @@ export class JobsView {
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No jobs yet'),
       el('p', { class: 'muted' },
-        'A job computes an answer from records or files, with SQL or with your own programs. A file describes it:'),
+        'A job computes a result from records or files, with SQL or with your own programs. It is defined in a file:'),
       el('pre', {}, el('code', {}, `${CLI} job run FILE.toml`)),
-      el('p', { class: 'muted' }, 'A server keeps jobs running, and shares their tasks among workers:'),
+      el('p', { class: 'muted' }, 'A server keeps jobs running, and distributes their tasks to workers:'),
       el('pre', {}, el('code', {}, 'aklight-jobs server')));
-    this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last answer', 'Error']);
+    this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last result', 'Error']);
     this.workers = table(['Worker', 'Score', 'Busy', 'Done', 'Failed']);
     [this.jobsNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
     this.server = el('p', { class: 'server' });
@@ -57,7 +57,7 @@ export class JobsView {
       this.statusLine.hidden = true;
       this.render(records.filter(({ payload }) => STATE_KINDS.has(payload?.state)), server);
     } catch (error) {
-      setText(this.statusLine, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      setText(this.statusLine, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
       this.statusLine.hidden = false;
     }
     this.isLoading = false;
@@ -70,7 +70,7 @@ export class JobsView {
       return isLive(lease, this.store.now()) ? { lease } : { isAbsent: true };
     } catch (error) {
       if (!error.isForbidden) throw error;
-      return { denial: `Not shown: ${error.message}` };
+      return { denial: `Access denied: ${error.message}` };
     }
   }
 
@@ -78,12 +78,12 @@ export class JobsView {
     this.body.hidden = jobs.length === 0 && !lease;
     this.empty.hidden = !this.body.hidden;
     fillTable(this.jobs, this.jobsNote, jobs, (job) => jobRow(job, isAbsent, this.store.now()),
-      `There is none yet. Start one with: ${CLI} job run FILE.toml`);
+      `No jobs yet. Start one with: ${CLI} job run FILE.toml`);
     this.server.hidden = !lease;
     this.server.replaceChildren(badge('good', asText(lease?.server)),
       el('span', { class: 'muted' }, ` · running queries: ${formatCount(lease?.queries)}`));
-    const emptyText = lease ? 'The server has no workers.'
-      : denial ?? 'No jobs server runs. Start one with: aklight-jobs server';
+    const emptyText = lease ? 'No workers running.'
+      : denial ?? 'No jobs server running. Start one with: aklight-jobs server';
     fillTable(this.workers, this.workersNote, asObjects(lease?.workers), workerRow, emptyText);
   }
 
@@ -117,7 +117,7 @@ function jobRow({ topic, payload }, hasNoServer, now) {
   const hint = el('small', {}, el('code', {}, SAFE_NAME.test(name) ? `${CLI} job dead ${name}` : `${CLI} job dead`));
   return el('tr', {}, el('th', { scope: 'row' }, name),
     el('td', {}, badge(isOrphan ? 'warn' : STATE_KINDS.get(state), state),
-      isOrphan ? el('small', {}, 'no server runs') : null),
+      isOrphan ? el('small', {}, 'no server running') : null),
     el('td', { class: 'progress' }, progress(stages)), countCell(runs), countCell(rows), countCell(retries),
     isNumber(dead) && dead > 0 ? el('td', {}, badge('warn', formatCount(dead)), hint) : countCell(dead),
     el('td', { class: 'num' }, isNumber(resultTime) ? `${formatDuration(now - resultTime)} ago` : NO_VALUE),

@@ -50,7 +50,7 @@ export async function logInWithLink(token, onRetry) {
       return '';
     } catch (error) {
       const isTransient = error.status === undefined || error.status === 429 || error.status >= 500;
-      if (!isTransient || attempt === MAX_LINK_ATTEMPTS) return `The link did not log you in: ${error.message}`;
+      if (!isTransient || attempt === MAX_LINK_ATTEMPTS) return `Login link failed: ${error.message}`;
       onRetry(error.message);
     }
     await sleep(LINK_RETRY_DELAY_MS);
@@ -60,7 +60,7 @@ export async function logInWithLink(token, onRetry) {
 /** Creates the login form. `reason` is shown as its error. */
 export function loginForm(reason) {
   const fields = [
-    field('Name', { name: 'username', autocomplete: 'username', required: true }),
+    field('Username', { name: 'username', autocomplete: 'username', required: true }),
     field('Password', { name: 'password', type: 'password', autocomplete: 'current-password', required: true }),
   ];
   const submit = async ({ username, password }) => {
@@ -71,6 +71,6 @@ export function loginForm(reason) {
     el('h1', {}, 'Log in'),
     form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
-    el('p', { class: 'muted' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
+    el('p', { class: 'muted' }, 'Run this command on the broker’s host to get a login link:'),
     el('pre', {}, el('code', {}, `${CLI} login-link`)));
 }

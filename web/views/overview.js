@@ -7,6 +7,7 @@ import { METRICS } from '../generated/metrics.js';
 import { get, isAuthRequired } from '../lib/api.js';
 import { STATE_KINDS, containerState } from '../lib/container_state.js';
 import { el, setText } from '../lib/dom.js';
+import { pluralize } from '../lib/format.js';
 import { DOCKER_TOPICS, compileFilter } from '../lib/topics.js';
 
 // The text of the filter. It is kept while other views are shown.
@@ -20,7 +21,7 @@ export class OverviewView {
     this.table = new ContainerTable(store);
     this.filterInput = el('input', {
       type: 'search', id: 'filter', autocomplete: 'off', spellcheck: 'false',
-      placeholder: 'Filter by a word, or by a topic: metrics/docker/+/web-#',
+      placeholder: 'Filter by text or topic pattern: metrics/docker/+/web-#',
       'aria-label': 'Filter containers', 'aria-keyshortcuts': '/',
       oninput: () => { filterText = this.filterInput.value; this.update(); },
       onkeydown: (event) => { if (event.key === 'Escape') this.clear(); },
@@ -28,7 +29,7 @@ export class OverviewView {
     this.filterInput.value = filterText;
     this.totals = el('p', { class: 'totals', role: 'status', 'aria-live': 'polite' });
     this.summary = el('a', { class: 'summary', href: '#/alerts' });
-    this.noMatches = el('p', { class: 'message', hidden: true }, 'No container matches. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
+    this.noMatches = el('p', { class: 'message', hidden: true }, 'No matching containers. ', el('button', { type: 'button', onclick: () => this.clear() }, 'Show all'));
     this.empty = el('section', { class: 'empty card', hidden: true });
     const label = el('label', { class: 'filter' }, this.filterInput, el('kbd', { 'aria-hidden': 'true' }, '/'));
     this.body = el('div', { class: 'stack-large' }, this.summary, this.hosts.root, el('div', { class: 'toolbar' }, label, this.totals), this.table.root, this.noMatches);
@@ -41,11 +42,11 @@ export class OverviewView {
     const cluster = await get('cluster').catch(() => null);
     const address = cluster?.brokers[0]?.address || `${location.hostname}:7000`;
     this.empty.replaceChildren(
-      el('h1', {}, 'No producer yet'),
-      el('p', {}, 'This broker has no samples. Start a producer on the machine that you want to see:'),
+      el('h1', {}, 'No producers yet'),
+      el('p', {}, 'This broker has no samples. Start a producer on the host that you want to monitor:'),
       el('pre', {}, el('code', {}, `aklight producer --brokers ${address}`)),
-      ...(isAuthRequired() ? [el('p', {}, 'This broker is closed, so the producer also needs a key (--key) and the cluster’s certificate (--ca).')] : []),
-      el('p', { class: 'muted' }, 'Its samples appear here after two seconds; you need not reload the page.'));
+      ...(isAuthRequired() ? [el('p', {}, 'Authentication is required, so the producer also needs a key (--key) and the cluster’s CA certificate (--ca).')] : []),
+      el('p', { class: 'muted' }, 'Samples appear here automatically within a few seconds.'));
   }
 
   clear() {
@@ -60,7 +61,7 @@ export class OverviewView {
     const all = store.visible(store.containers);
     const isEmpty = store.ready && all.length === 0 && store.visible(store.hosts).length === 0;
     const denial = store.forbidden.get(DOCKER_TOPICS);
-    setText(this.forbidden, denial ? `No containers are shown: ${denial}` : '');
+    setText(this.forbidden, denial ? `Access denied: ${denial}` : '');
     this.forbidden.hidden = !denial;
     this.empty.hidden = !isEmpty || Boolean(denial);
     this.body.hidden = isEmpty || !store.ready;
@@ -69,7 +70,7 @@ export class OverviewView {
     this.hosts.update();
     const active = store.consumerStatuses().filter(({ isActive }) => isActive);
     const maxOf = (field) => Math.max(0, ...active.map((item) => item[field] ?? 0));
-    setText(this.summary, active.length ? `${active.map(({ id }) => id).join(', ')} ${active.length > 1 ? 'watch' : 'watches'} ${maxOf('containers')} containers by ${maxOf('rules')} rules. ${summarizeAlerts(store)}` : '');
+    setText(this.summary, active.length ? `Alerting active: ${pluralize(maxOf('rules'), 'rule')}, ${pluralize(maxOf('containers'), 'container')}. ${summarizeAlerts(store)}` : '');
     this.summary.hidden = active.length === 0;
     this.table.update(matching);
     this.table.root.hidden = matching.length === 0;
@@ -81,9 +82,9 @@ export class OverviewView {
     const kinds = matching.map((entity) => containerState(entity, this.store).kind);
     const names = { bad: 'failing', warn: 'restarting', busy: 'starting', good: 'running', off: 'not running' };
     const parts = STATE_KINDS.map((kind) => [kinds.filter((item) => item === kind).length, names[kind]]).filter(([n]) => n > 0);
-    const total = matching.length === all.length ? `${all.length} containers` : `${matching.length} of ${all.length} containers`;
+    const total = matching.length === all.length ? pluralize(all.length, 'container') : `${matching.length} of ${all.length} containers`;
     const { topics } = this.store.omitted;
-    return [total, ...parts.map(([n, name]) => `${n} ${name}`), topics && `${topics} topics are not shown`].filter(Boolean).join(' · ');
+    return [total, ...parts.map(([n, name]) => `${n} ${name}`), topics && `${topics} topics omitted`].filter(Boolean).join(' · ');
   }
 
   searchTerms(entity) {

@@ -11,11 +11,11 @@ const POLL_INTERVAL_MS = 2000;
 const WORKER_TIMEOUT_MS = 20000;
 // The maximum number of rows of a table. A browser draws more than this too slowly.
 const MAX_ROWS = 500;
-const COUNT_TITLES = { waiting: 'Waiting', delayed: 'Delayed', in_hand: 'In hand', moving: 'Moving', done: 'Done', sent: 'Sent' };
+const COUNT_TITLES = { waiting: 'Ready', delayed: 'Delayed', in_hand: 'In flight', moving: 'Moving', done: 'Done', sent: 'Sent' };
 const BREAKERS = new Map([
   ['closed', ['good', '']],
-  ['half-open', ['warn', 'tries one message at a time']],
-  ['open', ['bad', 'takes no messages for a while']],
+  ['half-open', ['warn', 'probing with one message at a time']],
+  ['open', ['bad', 'paused after repeated failures']],
 ]);
 
 export class QueuesView {
@@ -24,12 +24,12 @@ export class QueuesView {
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No queues yet'),
-      el('p', { class: 'muted' }, 'A queue hands each message to one worker, and keeps it until the work is done. The first message creates the queue:'),
+      el('p', { class: 'muted' }, 'A queue delivers each message to one worker, and keeps it until it is acknowledged. The first message creates the queue:'),
       el('pre', {}, el('code', {}, `${CLI} queue send jobs 'resize 17.png'`)),
-      el('p', { class: 'muted' }, 'A worker runs a command for each message, and repeats what fails:'),
+      el('p', { class: 'muted' }, 'A worker runs a command for each message, and retries on failure:'),
       el('pre', {}, el('code', {}, `${CLI} work jobs -- cat`)));
     this.queues = table(['Queue', ...Object.values(COUNT_TITLES), 'Oldest', 'Size']);
-    this.workers = table(['Worker', 'Queue', 'Breaker', 'Running', 'Done', 'Failed', 'Last failure']);
+    this.workers = table(['Worker', 'Queue', 'Circuit breaker', 'Running', 'Done', 'Failed', 'Last failure']);
     [this.queuesNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
     this.body = el('div', { class: 'stack-large', hidden: true },
       el('section', { class: 'card padded queues' }, el('h2', {}, 'Queues'), this.queues.root, this.queuesNote),
@@ -47,7 +47,7 @@ export class QueuesView {
       this.statusLine.hidden = true;
       this.render(queues, workers);
     } catch (error) {
-      setText(this.statusLine, `${error.isForbidden ? 'Not shown' : 'Not up to date'}: ${error.message}`);
+      setText(this.statusLine, `${error.isForbidden ? 'Access denied' : 'Update failed'}: ${error.message}`);
       this.statusLine.hidden = false;
     }
     this.isLoading = false;
@@ -61,14 +61,14 @@ export class QueuesView {
       return { reports: records.map(parseRecord).filter((record) => BREAKERS.has(record?.payload.breaker) && !record.payload.ended) };
     } catch (error) {
       if (!error.isForbidden) throw error;
-      return { reports: [], denial: `Not shown: ${error.message}` };
+      return { reports: [], denial: `Access denied: ${error.message}` };
     }
   }
 
   render(queues, { reports, denial }) {
     this.body.hidden = queues.length + reports.length === 0;
     this.empty.hidden = !this.body.hidden;
-    fillTable(this.queues, this.queuesNote, queues, (queue) => queueRow(queue, this.store.now()), 'No message has been sent yet.');
+    fillTable(this.queues, this.queuesNote, queues, (queue) => queueRow(queue, this.store.now()), 'No messages sent yet.');
     fillTable(this.workers, this.workersNote, reports, workerRow, denial ?? `No workers running. Start one with: ${CLI} work QUEUE -- COMMAND`);
   }
 
@@ -81,7 +81,7 @@ export class QueuesView {
 export function fillTable({ root, body }, note, items, row, emptyText) {
   body.replaceChildren(...items.slice(0, MAX_ROWS).map(row));
   root.hidden = items.length === 0;
-  setText(note, items.length > MAX_ROWS ? `${formatCount(items.length - MAX_ROWS)} more are not shown.` : root.hidden ? emptyText : '');
+  setText(note, items.length > MAX_ROWS ? `${formatCount(items.length - MAX_ROWS)} more not shown.` : root.hidden ? emptyText : '');
 }
 
 /** Creates a cell with a number, which is dimmed if it is 0. */
@@ -90,7 +90,7 @@ export const countCell = (value) => el('td', { class: value ? 'num' : 'num muted
 function queueRow({ name, counts, bytes: size, oldest_ms: oldest }, now) {
   const hasDeadLetters = name.endsWith('.dead') && counts.waiting > 0;
   return el('tr', {},
-    el('th', { scope: 'row' }, hasDeadLetters ? [badge('warn', name), el('small', {}, 'dead letters')] : name),
+    el('th', { scope: 'row' }, hasDeadLetters ? [badge('warn', name), el('small', {}, 'dead-letter queue')] : name),
     Object.keys(COUNT_TITLES).map((state) => countCell(counts[state])),
     el('td', { class: 'num' }, typeof oldest === 'number' ? formatDuration(now - oldest) : NO_VALUE),
     el('td', { class: 'num' }, formatBytes(size)));
