@@ -46,11 +46,12 @@ function decodePathSegment(segment) {
   try { return decodeURIComponent(segment); } catch { return segment; }
 }
 
+/** @returns {[string, () => object]} The navigation entry that the URL names, and a function that creates its view. */
 function route() {
   const [path] = location.hash.split('?');
   const [name, ...rest] = path.replace(/^#\/?/, '').split('/').map(decodePathSegment);
-  if (name === 'c' && rest.length === 2) return ['overview', () => new ContainerView(store, rest)];
-  if (name === 'h' && rest.length === 1) return ['overview', () => new HostView(store, rest)];
+  if (name === 'c' && rest.length === 2) return ['overview', () => new ContainerView(store, rest[0], rest[1])];
+  if (name === 'h' && rest.length === 1) return ['overview', () => new HostView(store, rest[0])];
   if (name === 'metrics') return ['metrics', () => new CustomMetricsView(store)];
   if (name === 'alerts') return ['alerts', () => new AlertsView(store)];
   if (name === 'queues') return ['queues', () => new QueuesView(store)];
@@ -65,7 +66,7 @@ function showView() {
   view?.dispose?.();
   view = createView();
   for (const link of document.querySelectorAll('.navbar [data-view]')) {
-    setAttribute(link, 'aria-current', link.dataset.view === name ? 'page' : null);
+    setAttribute(link, 'aria-current', link.getAttribute('data-view') === name ? 'page' : null);
   }
   main.replaceChildren(view.root);
   scrollTo(0, 0);
@@ -188,7 +189,7 @@ addEventListener('hashchange', ({ oldURL }) => {
   main.focus({ preventScroll: true });
 });
 addEventListener('keydown', (event) => {
-  const isTyping = event.target.closest?.('input, textarea, select');
+  const isTyping = event.target instanceof Element && event.target.closest('input, textarea, select');
   if (!view || event.key !== '/' || isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
   event.preventDefault();
   if (!view.focusFilter) location.hash = '#/';

@@ -12,12 +12,12 @@
 
   async function showLoadError(element) {
     // The script itself may have been loaded, but not one that it imports.
-    const failed = performance.getEntriesByType('resource').find(({ responseStatus }) => responseStatus >= 400);
+    const failed = performance.getEntriesByType('resource').find((entry) => entry['responseStatus'] >= 400);
     const url = failed?.name ?? element.src ?? element.href;
     const response = await fetch(url).catch(() => null);
     const cause = response ? `status ${response.status} ${response.headers.get('Content-Type') ?? ''}` : 'no response';
     const notice = document.getElementById('notice');
-    notice.textContent = `Failed to load ${url} (${cause}). If there is a proxy between your browser and the broker, it must forward all paths under ${new URL('.', location)}. Reload the page to try again.`;
+    notice.textContent = `Failed to load ${url} (${cause}). If there is a proxy between your browser and the broker, it must forward all paths under ${new URL('.', location.href)}. Reload the page to try again.`;
     notice.hidden = false;
   }
 

@@ -21,8 +21,20 @@ export class Chart {
   /** `lines` are the names of the lines. `format` formats a value. `minScale` is the minimum for the top of the scale.
    * With `latest`, the newest value is shown regardless of its age. `onHover` is called with the time at the pointer,
    * or with null. `onSelect` is called with both ends of a time range that was selected with the pointer. */
-  constructor({ title, lines, format, minScale = 1, binary = false, latest = false, detail, onHover, onSelect }) {
-    Object.assign(this, { title, names: lines, format, minScale, binary, latest, detail, onHover, onSelect, width: 0, data: null, cursorTime: null, dragStart: null });
+  constructor({ title, lines, format, minScale = 1, binary = false, latest = false, detail = null, onHover, onSelect }) {
+    this.title = title;
+    this.names = lines;
+    this.format = format;
+    this.minScale = minScale;
+    this.binary = binary;
+    this.latest = latest;
+    this.detail = detail;
+    this.onHover = onHover;
+    this.onSelect = onSelect;
+    this.width = 0;
+    this.data = null;
+    this.cursorTime = null;
+    this.dragStart = null;
     this.legend = el('output', { class: 'legend' });
     this.plot = svg('svg', { class: 'plot', height: HEIGHT, tabindex: '0', role: 'img' });
     this.root = el('figure', { class: 'card chart' }, el('figcaption', {}, el('h3', {}, title), this.legend), this.plot);

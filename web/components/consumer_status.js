@@ -30,7 +30,10 @@ export function summarizeAlerts(store) {
 export class ConsumerStatus {
   /** `runAction` runs the action of a button, and reports an error if it fails. */
   constructor(store, runAction) {
-    Object.assign(this, { store, runAction, consumers: new Map(), mutes: new Map() });
+    this.store = store;
+    this.runAction = runAction;
+    this.consumers = new Map();
+    this.mutes = new Map();
     this.list = el('ul', { class: 'status-list' });
     this.summary = el('p', { class: 'muted' });
     this.muteList = el('ul', { class: 'status-list' });

@@ -56,7 +56,7 @@ function twoLineCell(name, upper, lower) {
   };
 }
 
-function numberCell(name, text, level = () => null) {
+function numberCell(name, text, level = (_entity) => null) {
   const cell = el('td', { class: `num ${name}` });
   return {
     cell,

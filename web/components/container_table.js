@@ -9,7 +9,12 @@ const RESORT_INTERVAL_MS = 3000;
 
 export class ContainerTable {
   constructor(store) {
-    Object.assign(this, { store, rows: new Map(), sortColumn: 'cpu', isAscending: false, isUserSorted: false, sortedAt: 0 });
+    this.store = store;
+    this.rows = new Map();
+    this.sortColumn = 'cpu';
+    this.isAscending = false;
+    this.isUserSorted = false;
+    this.sortedAt = 0;
     this.headers = COLUMNS.map((column) => el('th', { scope: 'col', class: column.id },
       el('button', { type: 'button', onclick: () => this.sortBy(column) }, column.title)));
     this.body = el('tbody');
@@ -62,8 +67,8 @@ export class ContainerTable {
     // values are sorted by name.
     const isFailing = (entity) => !this.isUserSorted && containerState(entity, this.store).kind === 'bad';
     return keyed.sort(([a, left], [b, right]) => {
-      if (isFailing(left) !== isFailing(right)) return isFailing(right) - isFailing(left);
-      if (a === undefined || b === undefined) return (a === undefined) - (b === undefined) || byName(left, right);
+      if (isFailing(left) !== isFailing(right)) return isFailing(left) ? -1 : 1;
+      if (a === undefined || b === undefined) return Number(a === undefined) - Number(b === undefined) || byName(left, right);
       return (a < b ? -sign : a > b ? sign : 0) || byName(left, right);
     }).map(([, entity]) => entity);
   }

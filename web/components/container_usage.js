@@ -23,6 +23,8 @@ const colorClass = (rank) => `series-${rank < MAX_COLORS ? rank : 'other'}`;
 
 /** Draws lines as areas on top of each other. The first line is the sum of all. */
 class StackedChart extends Chart {
+  ranks = [];
+
   drawLine(points, n) {
     return super.drawLine(points, n).filter((path) => path.classList.contains('band')).map((path) => {
       path.setAttribute('class', `stacked-area ${colorClass(this.ranks[n])}`);
@@ -44,7 +46,9 @@ export class ContainerUsage {
   /** `onHover` is called with the time at the pointer, as for every chart. `onChange` is called when the user selects a
    * resource. */
   constructor(store, producer, { timeRange, onHover, onChange }) {
-    Object.assign(this, { store, producer, timeRange });
+    this.store = store;
+    this.producer = producer;
+    this.timeRange = timeRange;
     const select = (name) => { this.select(name); onChange(); };
     this.buttons = Object.entries(RESOURCES).map(([name, item]) => el('button', { type: 'button', onclick: () => select(name) }, item.name));
     this.list = el('tbody');

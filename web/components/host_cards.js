@@ -8,7 +8,9 @@ import { sparkline } from './sparkline.js';
 
 export class HostCards {
   constructor(store) {
-    Object.assign(this, { store, cards: new Map(), root: el('section', { class: 'hosts', 'aria-label': 'Hosts' }) });
+    this.store = store;
+    this.cards = new Map();
+    this.root = el('section', { class: 'hosts', 'aria-label': 'Hosts' });
   }
 
   update() {

@@ -30,7 +30,9 @@ function parseSeries({ topic, time, payload }) {
 export class SeriesList {
   /** `onChange` is called when the selection changes, and when a selected series has a new sample. */
   constructor(store, onChange) {
-    Object.assign(this, { store, onChange, rows: new Map() });
+    this.store = store;
+    this.onChange = onChange;
+    this.rows = new Map();
     this.input = el('input', { type: 'search', value: searchText, placeholder: 'Search names and labels', 'aria-label': 'Search names and labels', spellcheck: 'false', oninput: () => this.search() });
     this.table = table(['Metric', 'Labels', 'Value', 'Age']);
     this.note = el('p', { class: 'muted', role: 'status' });

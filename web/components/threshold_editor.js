@@ -19,7 +19,11 @@ const roundToTwoDigits = (value) => Number(value.toPrecision(2));
 export class ThresholdEditor {
   /** `name` is the prefix of the rule names. */
   constructor(store, topic, name) {
-    Object.assign(this, { store, topic, name, highest: 0, rows: new Map() });
+    this.store = store;
+    this.topic = topic;
+    this.name = name;
+    this.highest = 0;
+    this.rows = new Map();
     this.list = el('ul', { class: 'status-list' });
     this.operator = el('select', { 'aria-label': 'Operator' }, Object.entries(OPERATOR_NAMES).map(([value, label]) => el('option', { value }, label)));
     this.value = el('input', { type: 'number', step: 'any', required: true, 'aria-label': 'Threshold' });

@@ -11,6 +11,7 @@ const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, 
 const MAX_LIVE_MINUTES = 15;
 
 // The selected time range. It is kept while other views are shown.
+/** @type {Record<string, any>} */
 let selected = { last: 5 };
 
 /** Returns the range that a URL names, or null. */
@@ -24,7 +25,8 @@ function parseRange(hash) {
 export class TimeRangePicker {
   /** `onChange` is called when another range is selected. */
   constructor(store, onChange) {
-    Object.assign(this, { store, onChange });
+    this.store = store;
+    this.onChange = onChange;
     selected = parseRange(location.hash) ?? selected;
     this.buttons = RANGES.map(([last, name]) => el('button', { type: 'button', onclick: () => this.select({ last }) }, name));
     this.customRange = el('span', { class: 'custom-range' });

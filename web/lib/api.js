@@ -22,7 +22,7 @@ const LOGIN_PATHS = ['auth/login', 'auth/link', 'auth/password'];
 export let currentUser = null;
 // The errors of the requests that were forbidden recently.
 const forbiddenCache = new Map();
-let loggedOutListener = () => {};
+let loggedOutListener = (_reason) => {};
 
 /** Whether the broker is known to require authentication. */
 export const isAuthRequired = () => currentUser?.open === false;
@@ -61,6 +61,7 @@ export function sessionHeaders() {
 
 async function request(path, options) {
   const headers = { ...options?.headers, ...sessionHeaders() };
+  // @ts-ignore: TypeScript 4.8 does not know `AbortSignal.timeout`.
   const response = await fetch(urlOf(path), { ...options, headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
   const text = await response.text();
   const body = text.startsWith('{') || text.startsWith('[') ? JSON.parse(text) : null;

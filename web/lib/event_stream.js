@@ -16,7 +16,11 @@ export class EventStream {
   /** `onEvent` is called with the name and the data of each event. When the stream has ended, it is called with 'down'
    * and the reason. `headers` are those of the session. */
   constructor(onEvent, headers) {
-    Object.assign(this, { onEvent, headers, failures: 0, controller: null, timer: 0 });
+    this.onEvent = onEvent;
+    this.headers = headers;
+    this.failures = 0;
+    this.controller = null;
+    this.timer = 0;
   }
 
   async open() {

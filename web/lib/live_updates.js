@@ -40,7 +40,11 @@ export class LiveUpdates {
    * list of records. `onStatus` is called with whether the connection works, why it does not, and whether the state
    * could be loaded. */
   constructor({ loadState, onRecords, onStatus }) {
-    Object.assign(this, { loadState, onRecords, onStatus, failures: 0, version: null });
+    this.loadState = loadState;
+    this.onRecords = onRecords;
+    this.onStatus = onStatus;
+    this.failures = 0;
+    this.version = null;
     this.open();
     document.addEventListener('visibilitychange', () => this.onVisibilityChange());
     addEventListener('pagehide', () => this.close());
@@ -66,7 +70,8 @@ export class LiveUpdates {
   close() {
     [this.idleTimer, this.connectTimer, this.retryTimer].forEach(clearTimeout);
     this.stream?.close();
-    Object.assign(this, { stream: null, connectionToken: null });
+    this.stream = null;
+    this.connectionToken = null;
   }
 
   /** Closes the stream permanently. */

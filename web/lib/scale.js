@@ -26,7 +26,9 @@ export function timeTicks(from, to, maxTicks) {
   const zoneOffset = new Date(from).getTimezoneOffset() * 60000;
   const ticks = [];
   for (let time = Math.ceil((from - zoneOffset) / step) * step + zoneOffset; time < to; time += step) ticks.push(time);
+  /** @type {Intl.DateTimeFormatOptions} */
   const options = { hour: '2-digit', minute: '2-digit', ...(step < 60000 && { second: '2-digit' }) };
+  /** @type {Intl.DateTimeFormatOptions} */
   const day = { day: 'numeric', month: 'short' };
   return ticks.map((time) => {
     const date = new Date(time);

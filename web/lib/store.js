@@ -41,10 +41,19 @@ class Entity {
   constructor(producer, container) {
     // A metric may have any name, even that of a built-in property, so these objects have no prototype.
     const [metrics, timestamps, sparklines] = [0, 0, 0].map(() => Object.create(null));
-    Object.assign(this, { producer, container, metrics, timestamps, sparklines, info: null, lastSeen: 0, fastestMetric: null, interval: DEFAULT_INTERVAL_MS });
-    // The producer processes that sent with this id, the newest last, and the time at which an earlier one of them sent
-    // again.
-    Object.assign(this, { instances: [], duplicateSeenAt: 0 });
+    this.producer = producer;
+    this.container = container;
+    this.metrics = metrics;
+    this.timestamps = timestamps;
+    this.sparklines = sparklines;
+    this.info = null;
+    this.lastSeen = 0;
+    this.fastestMetric = null;
+    this.interval = DEFAULT_INTERVAL_MS;
+    // The producer processes that sent with this id, the newest last.
+    this.instances = [];
+    // When an earlier one of them last sent again.
+    this.duplicateSeenAt = 0;
     this.name = decodeLevel(container ?? producer);
     this.host = decodeLevel(producer);
   }
@@ -65,7 +74,8 @@ class Entity {
     const isOld = elapsed < -MAX_MISSED_SAMPLES * interval;
     const isSlower = interval >= this.interval && elapsed <= MAX_MISSED_SAMPLES * this.interval;
     if (metric !== this.fastestMetric && (isOld || isSlower)) return;
-    Object.assign(this, { fastestMetric: metric, interval });
+    this.fastestMetric = metric;
+    this.interval = interval;
   }
 
   /** Notes which process sent a sample. If a process sends again after another one did, both use this id. */
@@ -102,11 +112,19 @@ class Entity {
 
 export class Store {
   constructor() {
-    Object.assign(this, { hosts: new Map(), containers: new Map(), removed: new Map(), alerts: new Map() });
+    this.hosts = new Map();
+    this.containers = new Map();
+    this.removed = new Map();
+    this.alerts = new Map();
     this.consumers = new Map();
     // The times at which users hid hosts that are gone, by producer.
     this.forgotten = new Map();
-    Object.assign(this, { deliveries: [], actions: [], alertHistory: new AlertHistory(), listeners: new Set(), clocks: new Map(), ready: false });
+    this.deliveries = [];
+    this.actions = [];
+    this.alertHistory = new AlertHistory();
+    this.listeners = new Set();
+    this.clocks = new Map();
+    this.ready = false;
     this.setNow(Date.now());
     // A promise that is resolved when the broker's time and the clocks of the hosts are known.
     this.clockReady = new Promise((resolve) => { this.resolveClockReady = resolve; });

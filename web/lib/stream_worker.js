@@ -30,6 +30,6 @@ function unsubscribe(tab) {
   lastStatus = null;
 }
 
-addEventListener('connect', ({ ports: [tab] }) => {
+addEventListener('connect', (/** @type {MessageEvent} */ { ports: [tab] }) => {
   tab.onmessage = ({ data }) => (data ? subscribe(tab, data) : unsubscribe(tab));
 });

@@ -26,7 +26,8 @@ const roleFields = () => [
 ];
 
 /** Returns the role or the permissions that were entered in `roleFields`. */
-function permissionsOf({ role, permissions }) {
+function permissionsOf(values) {
+  const { role, permissions } = values;
   const list = role === 'custom' ? permissions.split(',').map((permission) => permission.trim()).filter(Boolean) : [role];
   if (list.length === 0) throw new Error('a custom role needs at least one permission');
   return list;
@@ -41,7 +42,9 @@ export async function needsFirstUser() {
 class AccessList {
   /** `cells` returns the cells of one row. */
   constructor({ title, path, headers, cells }) {
-    Object.assign(this, { path, cells, table: table([...headers, '']) });
+    this.path = path;
+    this.cells = cells;
+    this.table = table([...headers, '']);
     this.note = el('p', { class: 'muted', role: 'status' });
     this.errorLine = el('p', { class: 'error', role: 'alert' });
     this.secretSlot = el('div');
@@ -83,7 +86,8 @@ class AccessList {
 
 export class AccessView {
   constructor() {
-    Object.assign(this, { title: 'Access', lists: [] });
+    this.title = 'Access';
+    this.lists = [];
     this.root = el('div', { class: 'stack-large narrow' }, el('h1', { class: 'visually-hidden' }, 'Access'));
     if (!isAuthRequired()) {
       this.root.append(el('p', { class: 'message' }, currentUser ? 'Authentication is disabled on this broker.' : 'Waiting for the broker.'));

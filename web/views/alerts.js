@@ -16,7 +16,9 @@ const DELIVERY_KINDS = { delivered: 'good', deliveryRows: 'good', queued: 'busy'
 
 export class AlertsView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Alerts', items: new Map() });
+    this.store = store;
+    this.title = 'Alerts';
+    this.items = new Map();
     this.statusLine = el('p', { class: 'message', role: 'alert', hidden: true });
     this.consumerStatus = new ConsumerStatus(store, (action, successText) => this.runAction(action, successText));
     this.omitted = el('p', { class: 'message', role: 'status', hidden: true });
@@ -150,7 +152,8 @@ class AlertItem {
   }
 
   update(alert, store) {
-    Object.assign(this, { alert, store });
+    this.alert = alert;
+    this.store = store;
     const { text, href } = describeSubject(alert.topic);
     const { by, until, muted } = store.handlingOf(alert);
     const isResolved = alert.state === 'ok';

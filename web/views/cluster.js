@@ -14,7 +14,10 @@ const LEVEL_KINDS = { ERROR: 'bad', WARN: 'warn', INFO: 'good' };
 
 export class ClusterView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Cluster', endOffsets: new Map(), rates: new Map() });
+    this.store = store;
+    this.title = 'Cluster';
+    this.endOffsets = new Map();
+    this.rates = new Map();
     this.totals = el('p', { class: 'totals' });
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.brokers = table(['Broker', 'State', 'Leader of', 'Address', 'HTTP address', 'Disk']);

@@ -28,8 +28,12 @@ function withoutTimesOf(points, others) {
 }
 
 export class ContainerView {
-  constructor(store, [producer, container]) {
-    Object.assign(this, { store, producer, container, lines: new Map(), loaded: null });
+  constructor(store, producer, container) {
+    this.store = store;
+    this.producer = producer;
+    this.container = container;
+    this.lines = new Map();
+    this.loaded = null;
     this.title = decodeLevel(container);
     this.state = el('span', { class: 'badge large' });
     this.properties = el('dl', { class: 'properties' });

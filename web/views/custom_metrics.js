@@ -33,7 +33,10 @@ function instructions() {
 
 export class CustomMetricsView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Metrics', charts: new Map(), editors: new Map() });
+    this.store = store;
+    this.title = 'Metrics';
+    this.charts = new Map();
+    this.editors = new Map();
     this.timeRange = new TimeRangePicker(store, () => this.load());
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.list = el('section', { class: 'charts', 'aria-label': 'Custom metrics' });
@@ -89,7 +92,7 @@ export class CustomMetricsView {
   }
 
   addChart({ topic, payload: { unit }, title = topic, labels, rule = topic.split('/').slice(1).join('-') }) {
-    const onHover = (index) => this.charts.forEach((chart) => chart.setCursor(index));
+    const onHover = (time) => this.charts.forEach((chart) => chart.setCursor(time));
     const onSelect = (from, to) => this.timeRange.selectRange(from, to);
     const chart = new Chart({ title, lines: [title], format: (value) => formatValue(value, unit), minScale: labels === undefined ? 1 : 0.001, latest: true, onHover, onSelect });
     const editor = new ThresholdEditor(this.store, topic, rule);

@@ -12,8 +12,11 @@ import { decodeLevel } from '../lib/topics.js';
 const POLL_INTERVAL_MS = 10000;
 
 export class HostView {
-  constructor(store, [producer]) {
-    Object.assign(this, { store, producer, cpus: 1, title: decodeLevel(producer) });
+  constructor(store, producer) {
+    this.store = store;
+    this.producer = producer;
+    this.cpus = 1;
+    this.title = decodeLevel(producer);
     this.timeRange = new TimeRangePicker(store, () => this.load());
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     const onHover = (time) => [...this.charts.map(({ chart }) => chart), this.usage.chart].forEach((chart) => chart.setCursor(time));

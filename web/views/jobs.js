@@ -27,7 +27,9 @@ const isLive = (lease, now) => [lease?.ts, lease?.valid_ms].every(isNumber)
 
 export class JobsView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Jobs', isLoading: false });
+    this.store = store;
+    this.title = 'Jobs';
+    this.isLoading = false;
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No jobs yet'),
@@ -38,7 +40,8 @@ export class JobsView {
       el('pre', {}, el('code', {}, 'aklight-jobs server')));
     this.jobs = table(['Job', 'State', 'Progress', 'Runs', 'Rows', 'Retries', 'Dead letters', 'Last result', 'Error']);
     this.workers = table(['Worker', 'Score', 'Busy', 'Done', 'Failed']);
-    [this.jobsNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
+    this.jobsNote = el('p', { class: 'muted' });
+    this.workersNote = el('p', { class: 'muted' });
     this.server = el('p', { class: 'server' });
     this.body = el('div', { class: 'stack-large', hidden: true },
       el('section', { class: 'card padded jobs' }, el('h2', {}, 'Jobs'), this.jobs.root, this.jobsNote),
@@ -74,7 +77,7 @@ export class JobsView {
     }
   }
 
-  render(jobs, { lease, isAbsent, denial }) {
+  render(jobs, { lease = null, isAbsent = false, denial = null }) {
     this.body.hidden = jobs.length === 0 && !lease;
     this.empty.hidden = !this.body.hidden;
     fillTable(this.jobs, this.jobsNote, jobs, (job) => jobRow(job, isAbsent, this.store.now()),

@@ -20,7 +20,9 @@ const BREAKERS = new Map([
 
 export class QueuesView {
   constructor(store) {
-    Object.assign(this, { store, title: 'Queues', isLoading: false });
+    this.store = store;
+    this.title = 'Queues';
+    this.isLoading = false;
     this.statusLine = el('p', { class: 'message', role: 'status', hidden: true });
     this.empty = el('section', { class: 'empty card', hidden: true },
       el('h2', {}, 'No queues yet'),
@@ -30,7 +32,8 @@ export class QueuesView {
       el('pre', {}, el('code', {}, `${CLI} work jobs -- cat`)));
     this.queues = table(['Queue', ...Object.values(COUNT_TITLES), 'Oldest', 'Size']);
     this.workers = table(['Worker', 'Queue', 'Circuit breaker', 'Running', 'Done', 'Failed', 'Last failure']);
-    [this.queuesNote, this.workersNote] = [el('p', { class: 'muted' }), el('p', { class: 'muted' })];
+    this.queuesNote = el('p', { class: 'muted' });
+    this.workersNote = el('p', { class: 'muted' });
     this.body = el('div', { class: 'stack-large', hidden: true },
       el('section', { class: 'card padded queues' }, el('h2', {}, 'Queues'), this.queues.root, this.queuesNote),
       el('section', { class: 'card padded workers' }, el('h2', {}, 'Workers'), this.workers.root, this.workersNote));
@@ -65,7 +68,7 @@ export class QueuesView {
     }
   }
 
-  render(queues, { reports, denial }) {
+  render(queues, { reports, denial = null }) {
     this.body.hidden = queues.length + reports.length === 0;
     this.empty.hidden = !this.body.hidden;
     fillTable(this.queues, this.queuesNote, queues, (queue) => queueRow(queue, this.store.now()), 'No messages sent yet.');
