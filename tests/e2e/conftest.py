@@ -12,7 +12,7 @@ import pytest
 from support import ROOT, Cluster, Processes
 from support.mqtt_client import MqttClient
 
-pytest_plugins = ["support.docker"]
+pytest_plugins = ["support.docker", "support.browser"]
 
 # The process groups of all fixtures that are in use. The report of a failure shows their logs.
 _active_processes = []

@@ -4,26 +4,45 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Error, expect, sync_playwright
 
 TIMEOUT_SECONDS = 30
 DESKTOP = {"width": 1360, "height": 860}
 TALL = {"width": 1360, "height": 940}
 PHONE = {"width": 390, "height": 844}
-# Chromium logs these while a broker is down or starting, and when a container changes the host's networks.
-RECONNECT_ERRORS = (
-    "net::ERR_CONNECTION",
-    "net::ERR_INCOMPLETE",
-    "net::ERR_EMPTY",
-    "net::ERR_SOCKET",
-    "net::ERR_NETWORK_CHANGED",
-    "status of 503",
-)
+# Without a GPU, animations would use much CPU.
+CONTEXT_OPTIONS = {"viewport": DESKTOP, "reduced_motion": "reduce"}
+# Chromium logs these while a broker is down or starting.
+RECONNECT_ERRORS = ("net::ERR_CONNECTION", "net::ERR_INCOMPLETE", "net::ERR_EMPTY", "net::ERR_SOCKET", "status of 503")
 # JavaScript expressions for the visible rows of the container table, and for their names.
 ROWS = "[...document.querySelectorAll('.containers tbody tr')].filter(r => r.offsetParent)"
 NAMES = f"{ROWS}.map(r => r.querySelector('a').textContent)"
 
 expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
+
+
+def pytest_addoption(parser):
+    parser.getgroup("aklight").addoption("--screenshots", type=Path, metavar="DIR", help="save screenshots there")
+
+
+@pytest.fixture(scope="session")
+def screenshots(pytestconfig):
+    """The directory for screenshots, or None."""
+    return pytestconfig.getoption("screenshots")
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    with launch() as context:
+        yield context.browser
+
+
+@pytest.fixture
+def context(chromium):
+    """A browser context without cookies or storage."""
+    with chromium.new_context(**CONTEXT_OPTIONS) as context:
+        yield context
 
 
 @contextmanager
@@ -35,7 +54,7 @@ def launch():
     arguments = ["--no-proxy-server", "--host-resolver-rules=MAP *.example.com 127.0.0.1"]
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=arguments)
-        yield browser.new_context(viewport=DESKTOP)
+        yield browser.new_context(**CONTEXT_OPTIONS)
         browser.close()
 
 
@@ -56,10 +75,17 @@ def open_page(context, url):
                 raise
 
 
+def go_to(page, fragment):
+    """Changes the fragment of the URL, as a user does in the address bar."""
+    page.evaluate("fragment => { location.hash = fragment }", fragment)
+
+
 def unexpected_errors(page, expected=()):
     """Returns the errors of a page so far, except those that contain one of the `expected` texts."""
     # Playwright delivers events only during a call.
     page.evaluate("0")
+    # Other tests start containers, which change the host's networks. The web UI repeats the aborted requests.
+    expected = [*expected, "net::ERR_NETWORK_CHANGED"]
     return [error for error in page.errors if not any(text in error for text in expected)]
 
 
@@ -81,7 +107,7 @@ def wait_for_js(page, expression, seconds=TIMEOUT_SECONDS):
 
 def expect_connection(page, state, seconds=TIMEOUT_SECONDS):
     """Waits until the navigation bar shows the state `live` or `reconnecting`."""
-    expect(page.locator("#link")).to_have_text(state, timeout=seconds * 1000)
+    expect(page.locator("body > header").get_by_role("status")).to_have_text(state, timeout=seconds * 1000)
 
 
 def container_table(page):

@@ -1,0 +1,592 @@
+"""The views of the web UI, in Chromium, against a real broker that receives generated records."""
+
+import json
+import re
+import time
+
+import pytest
+from playwright.sync_api import expect
+
+from support import Cluster, free_port, http, run, wait_for
+from support import sample_data as data
+from support.browser import (
+    NAMES,
+    RECONNECT_ERRORS,
+    ROWS,
+    expect_connection,
+    go_to,
+    open_page,
+    screenshot_views,
+    unexpected_errors,
+    wait_for_js,
+)
+from support.sample_data import PRODUCER, now_ms, send
+
+# Anyone who may start a container can put such text into its labels and the name of its image.
+HOSTILE = data.container("<img src=x onerror=alert(1)>", "<script>alert(2)<!-- script>", 1, 10)
+SHORT_LIVED = data.container("short-lived", "debian:bookworm-slim", 5, 20)
+TABLE_TEXT = f"{ROWS}.map(r => r.innerText).join()"
+# These tests share a broker, because its history takes long to store.
+uses_history = pytest.mark.xdist_group("ui-history")
+
+
+@pytest.fixture
+def containers(broker):
+    """The containers whose samples `broker` receives."""
+    containers = [*data.CONTAINERS, HOSTILE, SHORT_LIVED]
+    with data.live_samples(broker, containers):
+        yield containers
+
+
+def checked_page(context, broker, containers):
+    """Yields the overview, and fails if a script has thrown or the content security policy was violated."""
+    page = open_page(context, broker.url)
+    expect(page.locator(".containers tbody tr")).to_have_count(len(containers))
+    expect_connection(page, "live")
+    yield page
+    assert not unexpected_errors(page)
+
+
+@pytest.fixture
+def page(context, broker, containers):
+    yield from checked_page(context, broker, containers)
+
+
+@pytest.fixture(scope="module")
+def history_broker(module_processes, aklight):
+    broker = Cluster(module_processes, aklight).start()[1]
+    data.send_history(broker)
+    with data.live_samples(broker):
+        yield broker
+
+
+@pytest.fixture
+def history_page(context, history_broker):
+    yield from checked_page(context, history_broker, data.CONTAINERS)
+
+
+def open_view(page, name):
+    page.click(f"nav a[data-view={name}]")
+
+
+def chart(page, title):
+    return page.locator(".chart", has=page.get_by_role("heading", name=title, exact=True))
+
+
+def expect_at_least(locator, count):
+    expect(locator.nth(count - 1)).to_be_attached()
+
+
+def expect_firing(page, count):
+    expect(page).to_have_title(re.compile(rf"^\({count}\)"))
+
+
+def select_range(page, label, minutes):
+    """Selects a time range, and returns the charts when it is loaded."""
+    page.get_by_role("button", name=label, exact=True).click()
+    charts = page.locator(f'.charts[data-minutes="{minutes}"]:not([aria-busy])')
+    expect(charts).to_be_visible()
+    return charts
+
+
+def last_action(broker):
+    [record] = broker.http("/api/last?match=actions/alerts").json()["records"]
+    return record["payload"]
+
+
+def send_series(broker):
+    points = [
+        dict(timeUnixNano=time.time_ns(), asDouble=value, attributes=[{"key": "town", "value": {"stringValue": town}}])
+        for town, value in (("Ipoh", 0.004), ("<b>Kuching", 3))
+    ]
+    metric = {"name": "queue.wait", "unit": "s", "gauge": {"dataPoints": points}}
+    broker.http("/v1/metrics", json={"resourceMetrics": [{"scopeMetrics": [{"metrics": [metric]}]}]})
+
+
+def send_queue_and_workers(broker):
+    report = dict(ts=now_ms(), breaker="open", jobs=4, running=1, done=7, failed=5, reason="<b>no disk", ended=False)
+    workers = {"web": report, "gone": report | {"ended": True}, "malformed": {"breaker": [1]}}
+    messages = [("$queue/jobs", "", n) for n in range(3)]
+    send(broker, messages, [(f"workers/jobs/{name}", "", payload) for name, payload in workers.items()])
+
+
+def test_a_new_broker_says_what_to_start(context, broker):
+    page = open_page(context, broker.url)
+    warning = page.locator("#alerting-warning")
+    expect(warning).to_contain_text("Alerting inactive: no consumer is running")
+    expect(page.locator(".empty")).to_contain_text("aklight producer --brokers")
+    with data.live_samples(broker):
+        expect(page.locator(".summary")).to_have_text(re.compile(r"^Alerting active: 12 rules, 12 containers\."))
+        expect(warning).to_be_hidden()
+    assert not unexpected_errors(page)
+
+
+def test_the_overview_shows_containers_and_their_alerts(page):
+    for element in ("#account", "#logout", "#first-user", "#insecure"):
+        expect(page.locator(element)).to_have_attribute("hidden", "")
+    expect_at_least(page.locator(".containers .sparkline-line[d]"), 10)
+    marked = page.locator(".name-row:has(.firing-count:visible) .name")
+    wait_for(lambda: sorted(marked.all_inner_texts()) == ["mailer", "report", "worker"])
+    expect(page.locator(".host header")).to_contain_text("Agent CPU 0.6%")
+    assert HOSTILE["name"] in page.evaluate(NAMES)
+    expect(page.locator("main img, main script")).to_have_count(0)
+
+
+@pytest.mark.exclusive
+def test_a_sample_is_shown_within_two_seconds(page, broker):
+    key = f"{PRODUCER}/short-lived"
+    for pids in (4711, 4712, 4713):
+        start = time.monotonic()
+        send(broker, [(f"metrics/docker/{key}/pids", key, {"ts": now_ms() + 1500, "value": pids, "unit": "count"})])
+        wait_for_js(page, f"document.querySelector('.containers').innerText.includes('{pids:,}')")
+        assert time.monotonic() - start < 2
+
+
+def test_the_table_can_be_sorted(page):
+    # Containers without a value come last in both orders.
+    for order, first in (("descending", "postgres"), ("ascending", "idle")):
+        page.click(".containers th.memory button")
+        expect(page.locator(".containers th.memory")).to_have_attribute("aria-sort", order)
+        expect(page.locator(".name-row .name").first).to_have_text(first)
+    page.click(".containers th.name button")
+    expect(page.locator(".name-row .name")).to_have_text(sorted(page.evaluate(NAMES)))
+
+
+def test_the_table_can_be_filtered(page, containers):
+    page.keyboard.press("/")
+    expect(page.locator("#filter")).to_be_focused()
+    page.keyboard.insert_text("metrics/docker/+/web-#")
+    wait_for(lambda: sorted(page.evaluate(NAMES)) == ["web-1", "web-2"])
+    page.keyboard.press("Escape")
+    expect(page.locator(".containers tbody tr:visible")).to_have_count(len(containers))
+    page.keyboard.insert_text("unhealthy")
+    expect(page.locator(".name-row .name")).to_have_text(["mailer"])
+
+
+@uses_history
+def test_a_container_has_charts_with_limits_and_a_cursor(history_page):
+    page = history_page
+    page.evaluate("scrollTo(0, 300)")
+    # A real click would scroll the link into view.
+    page.get_by_role("link", name="worker", exact=True).dispatch_event("click")
+    expect(page.locator(".plot:visible")).to_have_count(6)
+    expect_at_least(page.locator(".plot path.line"), 6)
+    navbar = page.locator(".navbar").bounding_box()
+    assert page.locator("h1").bounding_box()["y"] >= navbar["y"] + navbar["height"]
+    expect(chart(page, "CPU").locator(".limit-label")).to_have_text("limit 0.5 CPU")
+    expect(chart(page, "Memory").locator(".legend")).to_have_text(re.compile(r"^2\d\d MiB · \d+\.\d% of 256 MiB$"))
+
+    cursors = page.locator(".plot:visible .cursor")
+    page.locator(".plot").first.hover()
+    expect(cursors).to_have_count(6)
+    page.mouse.move(2, 2)
+    expect(page.locator(".cursor")).to_have_count(0)
+    page.locator(".plot").first.press("ArrowLeft")
+    expect(cursors).to_have_count(6)
+    expect(page.locator(".legend").first).to_have_text(re.compile(r"^\d+:\d+:\d+"))
+
+
+@uses_history
+def test_each_time_range_of_a_container_has_a_line_for_each_direction(history_page):
+    page = history_page
+    go_to(page, f"#/c/{PRODUCER}/worker")
+    for label, minutes in (("5 min", 5), ("15 min", 15), ("1 h", 60), ("6 h", 360), ("24 h", 1440)):
+        expect_at_least(select_range(page, label, minutes).locator(".plot path.line"), 4)
+        for title in ("Network", "Disk"):
+            expect_at_least(chart(page, title).locator("path.line.line-0"), 1)
+            expect_at_least(chart(page, title).locator("path.line.line-1"), 1)
+            expect(chart(page, title).locator("path.line-2")).to_have_count(0)
+
+
+def test_the_exit_of_a_container_is_listed_with_its_last_minute(page):
+    go_to(page, f"#/c/{PRODUCER}/report")
+    expect(page.locator(".events")).to_contain_text("exited with code 137, OOM-killed")
+    page.locator(".events summary").first.click()
+    expect_at_least(page.locator(".bar-chart rect:visible"), 60)
+
+
+def test_a_tiny_memory_use_fills_its_chart(page, broker):
+    """772 KiB are 0.00% of a large host, so the chart must use the bytes."""
+    key, payload = "large/small", data.percent(0, bytes=772 * 1024, limit_bytes=24 << 30)
+    send(
+        broker, [(f"metrics/docker/{key}/memory", key, {"ts": now_ms() - age, **payload}) for age in (120000, 60000, 0)]
+    )
+    go_to(page, f"#/c/{key}")
+    for label, minutes in (("1 h", 60), ("5 min", 5)):
+        expect(page.locator("h1")).to_have_text("small")
+        select_range(page, label, minutes)
+        expect(chart(page, "Memory").locator(".legend")).to_have_text("772 KiB")
+        expect(chart(page, "Memory").locator(".tick", has_text="768 KiB")).to_be_visible()
+
+
+@uses_history
+def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
+    page, lines = history_page, history_page.locator(".plot path.line")
+    # The host uses about 186% of one CPU, and has eight.
+    assert 10 < float(page.inner_text(".host .stat.cpu b").rstrip("%")) < 40
+    page.click(f".host a[href='#/h/{PRODUCER}']")
+    expect(chart(page, "CPU").locator(".legend")).to_have_text(re.compile(r"^[123]\d\.\d% of 8 CPU$"))
+    expect_at_least(lines, 4)
+    expect_at_least(page.locator(".plot path.stacked-area"), 3)
+    means = [float(text.rstrip("%")) for text in page.locator(".container-usage td:nth-child(2)").all_inner_texts()]
+    assert len(means) > 3 and means[0] > 0 and means == sorted(means, reverse=True)
+
+    box = page.locator(".plot").first.bounding_box()
+    page.mouse.move(box["x"] + box["width"] * 0.6, box["y"] + 60)
+    page.mouse.down()
+    page.mouse.move(box["x"] + box["width"] * 0.9, box["y"] + 60)
+    page.mouse.up()
+    expect(page.locator(".custom-range")).not_to_be_empty()
+    selected = page.inner_text(".custom-range")
+    page.reload()
+    expect(page.locator(".custom-range")).to_have_text(selected)
+    expect_at_least(lines, 4)
+
+    select_range(page, "30 d", 43200)
+    assert max(lines.evaluate_all("all => all.map(p => p.getBBox().width / p.closest('svg').clientWidth)")) > 0.8
+
+
+@uses_history
+def test_every_view_opens(history_page, history_broker, screenshots):
+    send(history_broker, data.custom_metrics(minutes=6))
+    for name in ("Alerts", "Metrics", "Queues", "Jobs", "Cluster", "Overview"):
+        open_view(history_page, name.lower())
+        expect(history_page).to_have_title(re.compile(f"{name} · AKLight"))
+        expect_at_least(history_page.locator("main .card:visible"), 1)
+    if screenshots:
+        view = f"#/c/{PRODUCER}/api"
+        screenshot_views(history_page.context, f"{history_broker.url}/", screenshots, view, has_history=True)
+
+
+def test_the_alerts_view_shows_consumers_mutes_and_notifications(page):
+    open_view(page, "alerts")
+    status = "Alerting active: alerts, 12 containers on 1 host, 12 rules; channels: console, webhook"
+    expect(page.locator(".consumers")).to_contain_text(status)
+    expect(page.locator(".status-list li", has_text="by anna: all rules").locator("button")).to_have_text("Unmute")
+    expect(page.locator("main")).to_contain_text("ntfy returned 502")
+    page.get_by_role("button", name="Send test notification").click()
+    expect(page.locator("main")).to_contain_text("Test notification requested")
+
+
+def test_an_alert_can_be_acknowledged_and_muted(page, broker):
+    open_view(page, "alerts")
+    expect(page.locator(".alerts").first.locator("li")).to_have_count(3)
+    expect_firing(page, 3)
+    alert = page.locator(".alerts li", has_text="container-oom")
+    expect(alert.locator(".alert-text")).to_have_text(re.compile("^report on "))
+    alert.get_by_role("button", name="Acknowledge").click()
+    expect(alert).to_contain_text("acknowledged by page")
+    action = {"action": "acknowledge", "rule": "container-oom", "match": f"metrics/docker/{PRODUCER}/report/state"}
+    assert action.items() <= last_action(broker).items()
+    alert.get_by_role("button", name="Mute for 1 h").click()
+    expect(alert).to_contain_text("muted until")
+    expect_firing(page, 2)
+
+
+def test_firing_alerts_are_shown_among_too_many_resolved_ones(page, broker):
+    resolved = {"ts": now_ms(), "state": "ok", "rule": "many"}
+    send(broker, [(f"alerts/many/t/{n}", "t", resolved | {"topic": f"t/{n}"}) for n in range(2000)])
+    open_view(page, "alerts")
+    for _ in ("live", "reloaded"):
+        expect(page.locator("main")).to_contain_text(re.compile(r"[1-9]\d* older alerts that are not firing are omit"))
+        expect(page.locator(".alerts").first.locator("li")).to_have_count(3)
+        page.reload()
+
+
+def add_rule(page):
+    page.get_by_role("button", name="Add alert rule").click()
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator(".chart .thresholds")).to_contain_text("Saved")
+
+
+def test_a_custom_metric_gets_a_chart_and_a_rule(page, broker):
+    broker.http("/metrics/shop/orders", b"41")
+    open_view(page, "metrics")
+    expect_at_least(chart(page, "metrics/shop/orders").locator(".plot circle"), 1)
+    # The metrics of containers have no chart here.
+    expect(page.locator(".chart")).to_have_count(1)
+    add_rule(page)
+    action = dict(action="add_rule", rule="shop-orders-above", match="metrics/shop/orders", fire="> 62", by="page")
+    assert action.items() <= last_action(broker).items()
+
+
+def test_a_series_is_found_by_a_label_and_gets_a_chart_and_a_rule(page, broker):
+    send_series(broker)
+    open_view(page, "metrics")
+    rows = page.locator(".series tbody tr")
+    expect(rows).to_have_count(2)
+    expect(rows.filter(has_text="<b>Kuching")).to_be_visible()
+    page.fill(".series input", "ipoh WAIT")
+    expect(rows).to_have_text([re.compile(r"0\.004 seconds")])
+    rows.locator("button").click()
+    expect(page.locator(".chart")).to_contain_text('town="Ipoh"')
+    expect_at_least(page.locator(".chart .plot circle"), 1)
+    add_rule(page)
+    action = last_action(broker)
+    assert action["fire"] == "> 0.006" and action["match"].startswith("metrics/series/-/-/queue_wait_seconds/")
+
+
+def test_the_cluster_view_shows_brokers_partitions_and_throughput(page):
+    open_view(page, "cluster")
+    for text in ("alive", "partition 1", "Replica lag", re.compile(r"[1-9]\d* records/s")):
+        expect(page.locator("main")).to_contain_text(text)
+
+
+def test_the_queues_view_shows_counts_and_running_workers(page, broker):
+    open_view(page, "queues")
+    expect(page.locator(".empty:visible")).to_contain_text("aklight queue send")
+    send_queue_and_workers(broker)
+    expect(page.locator(".queues tbody tr > :nth-child(-n+7)")).to_have_text(["jobs", "3", "0", "0", "0", "0", "3"])
+    worker = ["web", "jobs", re.compile("^open"), "1 of 4", "7", "5", "<b>no disk"]
+    expect(page.locator(".workers tbody tr > *")).to_have_text(worker)
+
+
+def test_a_container_becomes_stale_and_disappears_when_it_is_removed(page, broker, containers):
+    row = page.locator(".containers tbody tr", has_text="short-lived")
+    containers.remove(SHORT_LIVED)
+    expect(row).to_contain_text("stale")
+    send(broker, [data.info(SHORT_LIVED, value=0, ts=now_ms() + 5000)])
+    expect(row).to_have_count(0)
+
+
+def test_a_stale_host_can_be_removed_until_it_reports_again(page, broker):
+    card, topic = page.locator(".host", has_text="retired"), "metrics/docker/retired/cpu"
+
+    def report(alert_state):
+        alert = {"ts": now_ms(), "state": alert_state, "rule": "hot", "topic": topic, "severity": "warning"}
+        send(broker, [(f"alerts/hot/{topic}", "hot", alert), (topic, "retired", data.percent(200, ts=now_ms()))])
+
+    report("firing")
+    expect_firing(page, 4)
+    card.get_by_role("button", name="Remove").click()
+    for _ in ("live", "reloaded"):
+        expect_connection(page, "live")
+        expect(card).to_have_count(0)
+        expect_firing(page, 3)
+        page.reload()
+    report("ok")
+    expect(card).to_be_visible()
+    cost = {"ts": now_ms(), "value": 1, "engine_error": "permission denied"}
+    send(broker, [("metrics/docker/retired/cost", "retired", cost)])
+    expect(card).to_contain_text("not monitored: permission denied")
+
+
+def test_the_page_reloads_if_a_script_fails_to_load(page, containers):
+    page.route("**/page/lib/store.js", lambda route: route.abort(), times=1)
+    page.reload()
+    expect_connection(page, "live")
+    expect(page.locator(".containers tbody tr")).to_have_count(len(containers))
+    assert page.errors and not unexpected_errors(page, ["net::ERR_FAILED"])
+    page.errors.clear()
+
+
+def test_a_failed_request_is_retried(page):
+    page.route("**/api/history*", lambda route: route.abort())
+    with page.expect_event("requestfailed"):
+        go_to(page, f"#/c/{PRODUCER}/api")
+    page.unroute("**/api/history*")
+    # The next periodic load would come only after 30 seconds.
+    expect(page.locator(".plot path.line").nth(5)).to_be_attached(timeout=10000)
+    assert page.errors and not unexpected_errors(page, ["net::ERR_FAILED"])
+    page.errors.clear()
+
+
+def test_the_page_reconnects_after_a_crash_of_the_broker(page, broker):
+    broker.kill()
+    expect_connection(page, "reconnecting")
+    expect(page.locator("#notice")).to_be_visible()
+    broker.start()
+    expect_connection(page, "live")
+    expect(page.locator("#notice")).to_be_hidden()
+    wait_for_js(page, f"{TABLE_TEXT} !== {json.dumps(page.evaluate(TABLE_TEXT))}")
+    assert not unexpected_errors(page, RECONNECT_ERRORS)
+    page.errors.clear()
+
+
+def test_more_tabs_than_connections_are_live(page, broker):
+    """A browser opens at most six connections to a broker, so all tabs share one stream."""
+
+    def set_visibility(state):
+        # Playwright keeps all pages visible.
+        page.evaluate(f"Object.defineProperty(document, 'visibilityState', {{value: '{state}', configurable: true}})")
+        page.evaluate("document.dispatchEvent(new Event('visibilitychange', {bubbles: true}))")
+
+    set_visibility("hidden")
+    for _ in range(7):
+        expect_connection(open_page(page.context, broker.url), "live")
+    set_visibility("visible")
+    wait_for_js(page, f"{TABLE_TEXT} !== {json.dumps(page.evaluate(TABLE_TEXT))}")
+    expect_connection(page, "live")
+
+
+def test_hosts_with_clock_skew_are_not_stale(page, broker):
+    skews = {"slow": -180_000, "fast": 7_200_000, "exact": 0}
+    container = data.container("timed", "clock:1", 5, 10)
+
+    def send_and_check(check):
+        send(broker, *(data.records_at(now_ms() + skew, [container], host) for host, skew in skews.items()))
+        return check()
+
+    def cards():
+        return {host: "".join(page.locator(".host", has_text=host).all_inner_texts()) for host in skews}
+
+    wait_for(lambda: send_and_check(lambda: "clock 3 min behind" in cards()["slow"]), interval=0.5)
+    wait_for(lambda: send_and_check(lambda: "clock 2 h ahead" in cards()["fast"]), interval=0.5)
+    assert all(text and "no data" not in text for text in cards().values())
+    lines = page.locator('.charts[data-minutes="5"] .plot path.line')
+    for host in skews:
+        go_to(page, f"#/c/{host}/timed")
+        page.reload()
+        wait_for(lambda: send_and_check(lambda: lines.count() >= 4), interval=0.5)
+        # All samples are less than two minutes old, so the line begins in the right half.
+        assert lines.first.evaluate("p => p.getBBox().x > p.closest('svg').clientWidth / 2")
+        assert "stale" not in page.inner_text("main")
+
+
+def malformed_records():
+    """Yields each kind of record with values of every wrong type in each field, and with payloads that are not JSON.
+
+    The last record of a topic is malformed too, so that a new page receives it.
+    """
+    values = [None, True, "text", "", -1, 0, 1e300, -1e300, 2**64 - 1, [], {}, [[1]], [None], {"a": {"b": 1}}]
+    values += ["\0\n<b>", "x" * 5000]
+    texts = [b"", b"null", b"5", b'"text"', b"[]", b"[1,{}]", b"{", b"NaN", b'{"ts":1e999}', b'{"value":1e999,"ts":1}']
+    texts += [b'{"state":"\\ud800"}', b'{"state":"firing","state":"ok"}', b"\xff\xfe", b'{"value":"\xff"}', b"\0"]
+    texts += [b"[" * 100000 + b"]" * 100000, b'{"a":' * 50000 + b"1" + b"}" * 50000]
+    texts += [b'{"__proto__":{"value":1},"value":1}']
+    now, container = now_ms(), data.container("thing", "odd:1", 5, 10)
+    event = dict(ts=now, value=1, event="die", exit_code=1, oom_killed=1, failed=1, restarts=1, last_ts=now)
+    valid = [
+        *data.records_at(now, [container], "odd"),
+        data.info(container, "odd"),
+        ("metrics/docker/odd/__proto__", "", {"ts": now, "value": 1}),
+        ("events/docker/odd/thing", "", event | dict(last_cpu=[1, 2], last_memory=[1, 2], last_memory_bytes=[1, 2])),
+        *data.alerts("odd"),
+        ("actions/alerts", "", dict(ts=now, action="mute", rule="odd", match="odd/#", by="odd", until=now + 1000)),
+        ("consumers/odd", "", {"ts": now, "until": now}),
+    ]
+    for topic, _, payload in valid:
+        # Alerts get a topic for each case, so that each of these records is the newest of its topic.
+        is_alert = topic.startswith("alerts/")
+        for name in payload:
+            yield from ((topic, "k", payload | {name: value}) for value in values)
+            yield f"{topic}-{name}" if is_alert else topic, "k", payload | {name: 5}
+        yield from ((f"{topic}{n}" if is_alert else topic, "k", text) for n, text in enumerate(texts))
+    yield "alerts/x", "k", {"state": "firing", "rule": "r", "topic": 5, "ts": 1}
+    # A matcher that backtracks would never finish with this topic and this pattern.
+    yield "alerts/long", "k", {"ts": now, "state": "firing", "rule": "long", "topic": "a" * 3000}
+    yield "actions/alerts", "k", dict(ts=now, action="mute", rule="+", match="+a" * 30 + "b", until=now + data.HOUR)
+
+
+def test_malformed_records_do_not_affect_valid_ones(page, broker):
+    has_all = f"{json.dumps([spec['name'] for spec in data.CONTAINERS])}.every(name => {NAMES}.includes(name))"
+    send(broker, malformed_records())
+    page.reload()
+    expect_connection(page, "live")
+    wait_for_js(page, has_all)
+    for column in ("name", "state", "memory", "network", "disk", "pids", "restarts", "uptime", "cpu"):
+        page.click(f".containers th.{column} button")
+    send(broker, malformed_records())
+    go_to(page, "#/c/odd/thing")
+    expect(page.locator(".events")).to_be_visible()
+    go_to(page, "#/alerts")
+    for text in ("container-oom", "ntfy returned 502"):
+        expect(page.locator("main")).to_contain_text(text)
+    go_to(page, "#/")
+    wait_for_js(page, has_all)
+    # A truncated URL.
+    go_to(page, "#/c/%E0%A4%A/x")
+    expect(page.locator(".back")).to_contain_text("Overview")
+    # The view is redrawn twice in this time, which must not throw.
+    page.wait_for_timeout(1000)
+
+
+@pytest.mark.parametrize(
+    ("names", "metric"), [("otel", "container_cpu_usage{"), ("cadvisor", "container_cpu_usage_seconds_total{")]
+)
+def test_promtool_accepts_the_metrics_of_all_these_records(start_cluster, names, metric):
+    broker = start_cluster(1, f"--metric-names={names}")[1]
+    with data.live_samples(broker, [*data.CONTAINERS, HOSTILE]):
+        send(broker, malformed_records(), data.custom_metrics(minutes=1))
+        send_series(broker)
+        send_queue_and_workers(broker)
+        wait_for(lambda: metric in broker.http("/metrics").text)
+        # promtool reports warnings on standard error.
+        assert run("sh", "-c", "promtool check metrics 2>&1", input=broker.http("/metrics").text) == ""
+
+
+FORWARD = "location / { proxy_pass BROKER; }"
+KEEP_HOST = "location / { proxy_pass BROKER; proxy_set_header Host $http_host; }"
+
+
+@pytest.fixture
+def open_through_proxy(context, broker, containers, processes, tmp_path):
+    """Returns a function that starts nginx with the given locations, and opens a path through it."""
+
+    def start(locations, path="/", host="127.0.0.1"):
+        port, config = free_port(), tmp_path / "nginx.conf"
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        config.write_text(f"""
+            daemon off; master_process off; pid {tmp_path}/nginx.pid; error_log stderr; events {{}}
+            http {{
+                access_log off; {"".join(f"{kind}_temp_path {tmp_path}/{kind};" for kind in kinds)}
+                server {{ listen 127.0.0.1:{port}; {locations.replace("BROKER", broker.url)} }}
+            }}""")
+        processes.start("nginx", "/usr/sbin/nginx", "-c", config, "-e", "stderr")
+        wait_for(lambda: http(f"http://127.0.0.1:{port}{path}"))
+        return open_page(context, f"http://{host}:{port}{path}")
+
+    return start
+
+
+def mute_first_alert(page):
+    open_view(page, "alerts")
+    page.get_by_role("button", name="Mute for 1 h").first.click()
+
+
+@pytest.mark.parametrize(
+    ("locations", "path"),
+    [(FORWARD, "/"), (KEEP_HOST, "/"), ("location /mon/ { proxy_pass BROKER/; }", "/mon/")],
+    ids=["plain", "host-header-kept", "path-prefix"],
+)
+def test_the_ui_works_behind_a_proxy(open_through_proxy, locations, path):
+    page = open_through_proxy(locations, path)
+    expect_connection(page, "live")
+    expect_at_least(page.locator(".containers tbody tr:visible"), 1)
+    mute_first_alert(page)
+    expect(page.locator(".alerts").first).to_contain_text("muted until")
+    page.locator(".alerts").get_by_role("button", name="Unmute").click()
+    expect(page.locator(".alerts").first).not_to_contain_text("muted until")
+
+
+def test_an_unknown_host_name_is_reported_with_the_flag_that_allows_it(open_through_proxy):
+    page = open_through_proxy(KEEP_HOST, host="mon.example.com")
+    expect(page.locator("#notice")).to_contain_text("--http-hosts mon.example.com")
+
+
+def test_an_unknown_origin_can_read_and_its_rejected_action_is_explained(open_through_proxy):
+    page = open_through_proxy(FORWARD, host="mon.example.com")
+    expect_connection(page, "live")
+    mute_first_alert(page)
+    expect(page.locator("main")).to_contain_text("--http-hosts mon.example.com")
+
+
+def test_a_proxy_that_requires_a_login_is_reported(open_through_proxy):
+    page = open_through_proxy(FORWARD + "location /api/ { default_type text/html; return 401 '<h1>Log in</h1>'; }")
+    expect(page.locator("#notice")).to_contain_text("status 401")
+
+
+def test_a_script_that_never_loads_is_reported_and_reloading_stops(open_through_proxy):
+    page = open_through_proxy(FORWARD + "location /page/lib/store.js { return 502; }")
+    expect(page.locator("#notice")).to_contain_text(re.compile(r"Failed to load \S+/store\.js"), timeout=40000)
+    page.evaluate("window.isSamePage = true")
+    # This is longer than the longest delay before a reload.
+    page.wait_for_timeout(5000)
+    assert page.evaluate("window.isSamePage")
+
+
+def test_a_proxy_that_buffers_the_stream_is_reported_unless_the_stream_works(open_through_proxy):
+    page = open_through_proxy("location / { proxy_pass BROKER; proxy_ignore_headers X-Accel-Buffering; }")
+    status = page.locator("#connection:text-is('live'), #notice:has-text('must not buffer')")
+    expect(status).to_be_visible(timeout=40000)
+    expect_at_least(page.locator(".containers tbody tr:visible"), 1)

@@ -1,0 +1,209 @@
+"""Logins, sessions, accounts and permissions in the web UI."""
+
+import json
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from support import sample_data as data
+from support import wait_for
+from support.browser import DESKTOP, PHONE, expect_connection, go_to, open_page, unexpected_errors
+
+PASSWORD, NEW_PASSWORD = "correct horse", "battery staple"
+# A pattern may contain almost any character.
+HOSTILE_PERMISSION = "read <img src=x onerror=alert(1)>"
+
+
+@pytest.fixture
+def broker(start_cluster):
+    return start_cluster(auth=True)[1]
+
+
+@pytest.fixture
+def root_link(broker):
+    """The fragment of the login link that a new broker prints."""
+    return wait_for(lambda: re.search(r"#login=[\w.-]+", broker.process.output()))[0]
+
+
+@pytest.fixture
+def page(context, broker):
+    page = open_page(context, f"{broker.url}/#/cluster")
+    yield page
+    # Chromium logs each rejected request as an error.
+    assert not unexpected_errors(page, ["status of 401", "status of 403"])
+
+
+@pytest.fixture
+def admin_page(page, root_link, screenshot):
+    """The access view, after root has created the administrator `ada` and the browser has logged in as her."""
+    go_to(page, root_link)
+    expect(page.locator("#first-user")).to_be_visible()
+    screenshot(page, "first-user-prompt")
+    page.click("#first-user a")
+    expect(page.locator("#first")).to_be_visible()
+    screenshot(page, "first-user-form")
+    submit(page, "first", username="ada", password=PASSWORD)
+    expect_logged_in(page, "ada")
+    return page
+
+
+@pytest.fixture
+def screenshot(screenshots):
+    """Returns a function that saves a page in light, dark and narrow, if screenshots were requested."""
+
+    def save(page, name):
+        for variant, size in (("narrow", PHONE), ("dark", DESKTOP), ("light", DESKTOP)) if screenshots else ():
+            page.emulate_media(color_scheme="dark" if variant == "dark" else "light")
+            page.set_viewport_size(size)
+            page.evaluate("scrollTo(0, 0)")
+            page.screenshot(path=screenshots / f"{name}-{variant}.png", full_page=True)
+
+    return save
+
+
+def expect_logged_in(page, name):
+    expect(page.locator("#account span")).to_have_text(name)
+    expect_connection(page, "live")
+
+
+def row(page, kind, name):
+    return page.locator(f"[data-list='auth/{kind}'] tbody tr", has=page.locator("th", has_text=re.compile(f"^{name}")))
+
+
+def secret(page, kind):
+    return page.input_value(f"[data-list='auth/{kind}'] .secret input")
+
+
+def submit(page, form, role=None, **values):
+    if role:
+        page.select_option(f"#{form} [name=role]", role)
+    for name, value in values.items():
+        page.fill(f"#{form} [name={name}]", value)
+    page.keyboard.press("Enter")
+
+
+def status_without_session_header(page, path):
+    return page.evaluate("path => fetch(path).then(response => response.status)", path)
+
+
+def test_without_a_session_there_is_only_the_login_form(page, screenshot):
+    expect(page.locator("#login")).to_be_visible()
+    expect(page.locator("nav")).to_be_hidden()
+    expect(page.locator(".login")).to_contain_text(re.compile("aklight .*login-link"))
+    assert status_without_session_header(page, "api/last?match=%23") == 401
+    screenshot(page, "login")
+
+
+def test_a_link_logs_in_once(page, root_link):
+    expect(page.locator("#login")).to_be_visible()
+    go_to(page, root_link)
+    expect_logged_in(page, "root")
+    expect(page).to_have_url(re.compile("#/cluster$"))
+    history = page.context.new_cdp_session(page).send("Page.getNavigationHistory")
+    assert "login=" not in json.dumps([entry["url"] for entry in history["entries"]])
+    [cookie] = page.context.cookies()
+    assert cookie["httpOnly"] and cookie["sameSite"] == "Strict" and not page.evaluate("document.cookie")
+    assert status_without_session_header(page, "auth/keys/producer") == 401
+
+    # A used link does not end the session.
+    view = page.query_selector("main > *")
+    go_to(page, root_link)
+    view.wait_for_element_state("hidden")
+    expect_logged_in(page, "root")
+
+    with page.expect_event("load"):
+        page.click("#logout")
+    expect(page.locator("#login")).to_be_visible()
+    assert not page.context.cookies()
+    go_to(page, root_link)
+    expect(page.locator("#login")).to_contain_text("already used")
+
+
+def test_the_first_administrator_replaces_the_session_of_root(admin_page):
+    expect(row(admin_page, "sessions", "ada")).to_be_visible()
+    expect(row(admin_page, "sessions", "root")).to_have_count(0)
+
+
+def test_a_key_is_created_and_deleted_and_a_revoked_session_loses_its_data(admin_page, broker, screenshot):
+    page = admin_page
+    submit(page, "key", role="producer", key="web")
+    key = secret(page, "keys")
+    page.get_by_role("button", name="Copy").click()
+    expect(page.locator(".secret")).to_contain_text("Copied")
+    expect(row(page, "keys", "web")).to_be_visible()
+    screenshot(page, "access")
+    container = data.container("confidential", "debian:bookworm-slim", 5, 20)
+    data.send(broker, data.records_at(data.now_ms(), [container]), key=key)
+    page.once("dialog", lambda dialog: dialog.accept())
+    row(page, "keys", "web").get_by_role("button", name="Delete").click()
+    expect(row(page, "keys", "web")).to_have_count(0)
+
+    page.click("nav a[data-view=overview]")
+    expect(page.locator(".name-row .name")).to_have_text(["confidential"])
+    for session in broker.http("/auth/sessions").json():
+        broker.http(f"/auth/sessions/{session['id']}", method="DELETE")
+    expect(page.locator("#login")).to_contain_text("You were logged out")
+    assert "confidential" not in page.content()
+
+
+def test_a_password_logs_in_and_can_be_changed(admin_page, broker, screenshot):
+    page = admin_page
+    with page.expect_event("load"):
+        page.click("#logout")
+    submit(page, "login", username="ada", password="wrong horse")
+    expect(page.locator("#login")).to_contain_text("wrong name or password")
+    screenshot(page, "login-failed")
+    submit(page, "login", password=PASSWORD)
+    expect_logged_in(page, "ada")
+    expect(page).to_have_url(re.compile("#/access$"))
+
+    page.click(".access summary")
+    with page.expect_event("load"):
+        submit(page, "password", password=PASSWORD, new_password=NEW_PASSWORD)
+    expect_logged_in(page, "ada")
+    page.evaluate("import('./page/lib/api.js').then(m => m.sendAlertAction({action: 'test', rule: '+', match: '#'}))")
+    login = broker.http("/auth/login", json={"username": "ada", "password": NEW_PASSWORD}, key=None).json()
+    [action] = broker.http("/api/last?match=actions/alerts", key=login["access_token"]).json()["records"]
+    assert action["payload"]["by"] == "ada"
+
+
+def test_a_user_with_custom_permissions_sees_only_what_they_allow(admin_page, broker, screenshot):
+    page = admin_page
+    broker.http("/metrics/shop/orders", b"41")
+    expect(page.locator("#user [name=permissions]")).to_be_hidden()
+    submit(page, "user", role="custom", username="bob")
+    expect(page.locator("#user .error")).to_contain_text("at least one permission")
+    submit(page, "user", permissions=f"read metrics/shop/#, {HOSTILE_PERMISSION}")
+    link = secret(page, "users")
+    expect(row(page, "users", "bob").locator("code")).to_contain_text([HOSTILE_PERMISSION])
+    expect(page.locator("main img")).to_have_count(0)
+
+    with page.expect_event("load"):
+        page.click("#logout")
+    page.goto("about:blank")
+    page.goto(link)
+    expect(page.locator("#account span")).to_have_text("bob")
+    expect(page).to_have_url(f"{broker.url}/")
+    expect(page.locator("main")).to_contain_text("Access denied: bob may not read")
+    expect(page.locator(".notice:visible")).to_have_count(0)
+    screenshot(page, "forbidden")
+    page.click("nav a[data-view=metrics]")
+    expect(page.locator(".chart")).to_contain_text("metrics/shop/orders")
+    page.click("#account")
+    expect(row(page, "sessions", "bob")).to_be_visible()
+    expect(page.locator("[data-list]")).to_have_count(1)
+
+    # Swagger UI uses the session.
+    operation = open_page(page.context, f"{broker.url}/docs").locator("[id$=get_auth_me]")
+    for button in (".opblock-summary-control", ".try-out__btn", ".execute"):
+        operation.locator(button).click()
+    expect(operation.locator(".live-responses-table")).to_contain_text("bob")
+
+
+def test_an_insecure_broker_needs_no_login_and_shows_a_warning(context, start_cluster, screenshot):
+    page = open_page(context, start_cluster(1, "--insecure")[1].url)
+    expect_connection(page, "live")
+    expect(page.locator("#insecure")).to_be_visible()
+    expect(page.locator("#account")).to_be_hidden()
+    screenshot(page, "insecure")
