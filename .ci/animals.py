@@ -1,4 +1,4 @@
-"""Checks that the page, `top` and the consumer show the containers of deploy/docker/zoo.yml correctly. They run beside
+"""Checks that the page, `top` and the consumer show the containers of deploy/docker/sample-containers.yml correctly. They run beside
 those of docker-compose.yml, and each has a different problem, or none.
 
 The table `ANIMALS` holds the expected state of each container. The values that the page and `top` show are
@@ -63,7 +63,7 @@ QUIET = ["idle", "healthy", "done"]
 
 
 class Zoo:
-    """The containers of deploy/docker/zoo.yml, the deployment that watches them, a browser tab with broker1's page,
+    """The containers of deploy/docker/sample-containers.yml, the deployment that watches them, a browser tab with broker1's page,
     and the `aklight` whose `top` is tested."""
 
     def __init__(self, deployment, project, binary=None):
@@ -71,7 +71,7 @@ class Zoo:
         self.key_file = tempfile.NamedTemporaryFile("w", prefix="aklight-zoo-")
 
     def compose(self, *arguments, **options):
-        return run(*self.d.compose_command, "-f", "deploy/docker/zoo.yml", "-p", self.project, *arguments, **options)
+        return run(*self.d.compose_command, "-f", "deploy/docker/sample-containers.yml", "-p", self.project, *arguments, **options)
 
     def start(self):
         self.remove()
