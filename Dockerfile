@@ -1,14 +1,25 @@
 # Builds AKLight's images. Each component is a target of this file.
 #
-#   docker build -t aklight .                        everything for one machine: deploy/single.yml
+#   docker build -t aklight .                        everything for one host: deploy/single.yml
 #   docker build --target broker -t aklight-broker .
 #
 # Targets: broker, producer, consumer, stress, command, aklight. All images contain the same program. The file works
 # with the classic builder and with BuildKit.
 
-# ---- dependencies: a layer that does not change with AKLight's own code -------------------
-# The tag must match rust-toolchain.toml (.ci/run compares them). That file is not copied into the image,
-# because rustup would then download clippy and rustfmt.
+# ---- the workspace without its code --------------------------------------------------------
+# Keeps the manifests, and a stub of each file that can be the root of a target. The result does not change when code is
+# edited, so the layer that builds the dependencies from it stays in the cache.
+FROM debian:bookworm-slim AS manifests
+COPY . /src
+RUN cd /src \
+ && find . -type f ! -name Cargo.toml ! -name Cargo.lock ! -path './.cargo/*' ! -name '*.rs' -delete \
+ && find . -path '*/src/*.rs' ! -name lib.rs ! -name main.rs ! -path '*/src/bin/*' -delete \
+ && find . -type d -empty -delete \
+ && for file in $(find . -name '*.rs'); do echo 'fn main() {}' >"$file"; done
+
+# ---- the programs -------------------------------------------------------------------------
+# The tag must match rust-toolchain.toml. That file is not copied into the image, because rustup would then download
+# clippy and rustfmt.
 FROM rust:1.95-slim-bookworm AS build
 # aws-lc-rs, which rustls uses, needs gcc and the headers of libc. The slim image has them today. They are
 # installed explicitly in case that changes.
@@ -16,54 +27,22 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-# The level of optimization, which cargo reads from its environment. The tests of the containers use level 0,
-# which is built sooner.
-ARG CARGO_PROFILE_RELEASE_OPT_LEVEL=3
-ARG CARGO_PROFILE_RELEASE_LTO=thin
 # Without debug information, the program has a fifth of the size.
 ENV CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=true
-COPY Cargo.toml Cargo.lock ./
-COPY .cargo .cargo
-COPY common/Cargo.toml common/
-COPY crates/auth/Cargo.toml auth/
-COPY crates/queue/Cargo.toml queue/
-COPY crates/promql/Cargo.toml promql/
-COPY crates/log/Cargo.toml log/
-COPY crates/store/Cargo.toml store/
-COPY broker/Cargo.toml broker/
-COPY producer/Cargo.toml producer/
-COPY consumer/Cargo.toml consumer/
-COPY stress/Cargo.toml stress/
-COPY crates/cli/Cargo.toml cli/
-COPY tests/oracle/Cargo.toml oracle/
-COPY tests/sim/Cargo.toml sim/
-# A replacement for a crate that openraft depends on.
-COPY stand-ins stand-ins
-# Empty crates take the place of AKLight's own ones, so that cargo builds only the dependencies. The command is
-# the same as the one below, because other flags would build other features.
-RUN for crate in common auth log queue promql store broker producer consumer stress cli oracle sim; do \
-      mkdir -p "$crate/src" && : > "$crate/src/lib.rs" && echo 'fn main() {}' > "$crate/src/main.rs"; \
-    done \
- && rm common/src/main.rs crates/auth/src/main.rs crates/log/src/main.rs crates/queue/src/main.rs crates/promql/src/main.rs \
-       crates/store/src/main.rs tests/oracle/src/main.rs \
- && cargo build --release --locked \
-      -p aklight -p aklight-stress
-
-# ---- AKLight's own code -------------------------------------------------------------------
-# .dockerignore selects the files. They are copied in one step, because the classic builder may take half a minute
-# for each step after the dependencies.
+COPY --from=manifests /src .
+# Both cargo commands must be the same, because other flags would select other features.
+RUN cargo build --release --locked -p aklight -p aklight-stress
 COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
-# than the build of the empty crates, so the files are touched.
-RUN find ./*/src -name '*.rs' -exec touch {} + \
- && cargo build --release --locked \
-      -p aklight -p aklight-stress
+# than the build of the stubs, so the files are touched.
+RUN find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
+ && cargo build --release --locked -p aklight -p aklight-stress
 
 # ---- the base of all images ---------------------------------------------------------------
 FROM debian:bookworm-slim AS runtime
 # ca-certificates: the consumer calls Twilio over TLS, and uses the system's certificates.
 # procps: `docker-compose exec producer1 ps aux` shows the producer's four processes.
-# The folders for the spool and the data are writable for their group. A producer that is root, to open an
+# The directories for the spool and the data are writable for their group. A producer that is root, to open an
 # engine's socket, but has none of root's capabilities, can write to them only as a member of the group.
 # It reads its key in the same way.
 RUN apt-get update \
@@ -77,11 +56,11 @@ RUN apt-get update \
  && chmod g+w /app/spool /app/data /app/keys/jobs-server
 COPY --from=build /src/target/release/aklight /usr/local/bin/
 COPY deploy/docker/health /usr/local/bin/aklight-health
-# The licence of Swagger UI, which the program contains, requires this notice.
+# The license of Swagger UI, which the program contains, requires this notice.
 COPY LICENSE /usr/share/doc/aklight/
 WORKDIR /app
 # The user is a number, so that an orchestrator can see that it is not root. A new named volume gets the
-# owner of the folder on which it is mounted.
+# owner of the directory on which it is mounted.
 USER 10001:10001
 STOPSIGNAL SIGTERM
 
@@ -132,7 +111,7 @@ COPY examples/word-count/word-count.toml examples/word-count/
 ENV AKLIGHT_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070
-# Docker takes about 35 ms of processor time to start a check. That is as much as AKLight takes in four seconds.
+# Docker takes about 35 ms of CPU time to start a check. That is as much as AKLight takes in four seconds.
 HEALTHCHECK --interval=60s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
 # The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
 LABEL aklight.alert.health=off

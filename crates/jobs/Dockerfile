@@ -9,11 +9,11 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-# The crate `common` takes its settings from the main workspace.
+# The libraries that this crate uses take their settings from the main workspace.
 COPY Cargo.toml ./
 COPY common common
-COPY jobs jobs
-RUN cargo install --locked --path jobs --root /src --target-dir /tmp/target && rm -r /tmp/target
+COPY crates crates
+RUN cargo install --locked --path crates/jobs --root /src --target-dir /tmp/target && rm -r /tmp/target
 
 FROM debian:bookworm-slim AS runtime
 # python3 and awk are for the programs of jobs. Build an image from this one if yours need more.
