@@ -10,7 +10,7 @@
 #   docker-compose exec stress1 ./stress cpu 30        load in that container
 #   docker-compose --profile jobs up --scale worker=5  also a jobs server and five workers (docs/jobs.md)
 #
-# producer1 also measures every container of this machine's engine, including these.
+# producer1 also measures every container of this host's engine, including these.
 #
 # The file follows the Compose specification. It works with docker-compose 1.29 and with `docker compose`.
 # It has no `version:` on purpose: the first does not need it, and the second warns about it.
@@ -22,7 +22,7 @@ x-service: &service
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Longer than the broker's own limit for an orderly shutdown.
+  # Longer than the broker's own limit for a graceful shutdown.
   stop_grace_period: 20s
   logging: { driver: json-file, options: { max-size: 10m, max-file: "3" } }
 
@@ -73,16 +73,16 @@ x-command: &command
   <<: *service
   build: { context: ., target: command }
   restart: "no"
-  # producer1 does not watch them, so the page does not list them.
+  # producer1 does not watch them, so the web UI does not list them.
   labels: { aklight.enable: "false" }
 
-# The jobs server and its workers. They talk to each other without a login, on ports that are not published.
+# The jobs server and its workers. They connect to each other without authentication, on ports that are not published.
 x-jobs: &jobs
   <<: *service
   build: { context: ., dockerfile: crates/jobs/Dockerfile }
   profiles: [jobs]
   depends_on: [jobs-keys]
-  # Programs may leave processes behind, which the first process of a container must collect.
+  # Programs may leave processes behind, which the first process of a container must reap.
   init: true
 
 x-jobs-environment: &jobs-environment
@@ -94,7 +94,7 @@ x-jobs-environment: &jobs-environment
 x-programs: &programs "${AKLIGHT_PROGRAMS:-./examples/word-count}:/app/programs:ro"
 
 services:
-  # Runs at each `up`, and ends. It creates the cluster's secret if there is none, and derives the clients' keys from
+  # Runs at each `up`, and exits. It creates the cluster's secret if there is none, and derives the clients' keys from
   # it. Producers and the consumer have separate volumes, so neither can read the other's key or the secret.
   # docs/cluster.md says how to replace a key or the secret.
   keys:
@@ -116,11 +116,11 @@ services:
     environment:
       AKLIGHT_BROKERS: *brokers
       AKLIGHT_CLUSTER_SECRET_FILE: *secret
-      AKLIGHT_PUBLIC_URL: &page "http://localhost:${BROKER1_HTTP_PORT:-7070}"
+      AKLIGHT_PUBLIC_URL: &public-url "http://localhost:${BROKER1_HTTP_PORT:-7070}"
     volumes: ["cluster-secret:/app/secret:ro"]
 
-  # Every client needs a key or a login. The ports are published to this machine only all the same, because ports
-  # that an engine publishes bypass the host's firewall. For other machines, replace 127.0.0.1 by this machine's
+  # Every client needs a key or a login. The ports are nevertheless published only on loopback, because ports
+  # that an engine publishes bypass the host's firewall. For other hosts, replace 127.0.0.1 by this host's
   # address, here and in AKLIGHT_KAFKA_ADVERTISE, and also `localhost` in AKLIGHT_PUBLIC_URL, which is the address in
   # login links. If a port is taken, choose another one, as in `BROKER1_MQTT_PORT=11883 docker-compose up`.
   broker1:
@@ -132,10 +132,10 @@ services:
       # This broker writes the keys `producer` and `consumer` into their volumes when they are renewed.
       AKLIGHT_CLIENT_KEYS_DIR: /app/keys
       AKLIGHT_KAFKA_ADVERTISE: "broker1:9092,127.0.0.1:${BROKER1_KAFKA_PORT:-9092}"
-      AKLIGHT_PUBLIC_URL: *page
+      AKLIGHT_PUBLIC_URL: *public-url
     ports:
       - "127.0.0.1:${BROKER1_PORT:-7000}:7000" # the line protocol: nc localhost 7000
-      - "127.0.0.1:${BROKER1_HTTP_PORT:-7070}:7070" # the page, /metrics, /cluster
+      - "127.0.0.1:${BROKER1_HTTP_PORT:-7070}:7070" # the web UI, /metrics, /cluster
       - "127.0.0.1:${BROKER1_KAFKA_PORT:-9092}:19092" # Kafka
       - "127.0.0.1:${BROKER1_MQTT_PORT:-1883}:1883" # MQTT
     volumes:
@@ -176,9 +176,9 @@ services:
 
   producer1:
     <<: *producer
-    # The engine's socket belongs to root and to the group docker, whose number differs from machine to
-    # machine. So this container runs as root, without any capabilities, and in the group of the spool. A
-    # process that can open the socket can control the whole machine, because `:ro` protects the file, not the
+    # The engine's socket belongs to root and to the group docker, whose number differs from host to
+    # host. So this container runs as root, without any capabilities, and in the group of the spool. A
+    # process that can open the socket can control the whole host, because `:ro` protects the file, not the
     # engine. The producer can send only GET requests. If that is not safe enough, put a proxy in between that
     # accepts only GET requests: remove the socket below, and name the proxy in the environment,
     # DOCKER_HOST: "tcp://docker-proxy:2375".
@@ -186,7 +186,7 @@ services:
     environment:
       <<: *producer-environment
       AKLIGHT_ID: producer1
-      # The resource use of containers is read from the machine's own files, which are mounted below.
+      # The resource use of containers is read from the host's own files, which are mounted below.
       AKLIGHT_HOST_ROOT: /host
     volumes:
       - "producer1-spool:/app/spool"
@@ -197,7 +197,7 @@ services:
       - "/proc:/host/proc:ro"
       - "/sys/fs/cgroup:/host/sys/fs/cgroup:ro"
 
-  # It runs on the same machine as producer1, which measures the containers, so it does not measure them too.
+  # It runs on the same host as producer1, which measures the containers, so it does not measure them too.
   producer2:
     <<: *producer
     environment: { <<: *producer-environment, AKLIGHT_ID: producer2, AKLIGHT_DOCKER: "off" }
@@ -217,7 +217,7 @@ services:
       AKLIGHT_RULES: "${AKLIGHT_RULES-/etc/aklight/demo.toml}"
       # Whether every sample is logged, or only alerts.
       AKLIGHT_SAMPLES: "${AKLIGHT_SAMPLES:-true}"
-      AKLIGHT_PUBLIC_URL: *page
+      AKLIGHT_PUBLIC_URL: *public-url
       # Alerts are sent by WhatsApp if these are set in the shell or in a file .env beside this one.
       TWILIO_ACCOUNT_SID: "${TWILIO_ACCOUNT_SID:-}"
       TWILIO_AUTH_TOKEN: "${TWILIO_AUTH_TOKEN:-}"

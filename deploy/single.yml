@@ -29,7 +29,7 @@ services:
       AKLIGHT_KAFKA_LISTEN: "${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}"
       AKLIGHT_MQTT_LISTEN: "${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}"
     ports:
-      # Every client needs a key or a login. Only this host can connect all the same, because ports that an engine
+      # Every client needs a key or a login. Nevertheless only this host can connect, because ports that an engine
       # publishes bypass the host's firewall. For your phone, and for agents on other hosts, set AKLIGHT_ADDRESS to this
       # host's address. If another program has the port of Kafka or MQTT, set AKLIGHT_KAFKA_PORT or AKLIGHT_MQTT_PORT.
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:7070:7070"
@@ -38,7 +38,7 @@ services:
       - "${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}:1883"
     volumes: ["data:/app/data"]
 
-  # Creates the key of the jobs server, and ends. It is root because the cluster's secret belongs to root.
+  # Creates the key of the jobs server, and exits. It is root because the cluster's secret belongs to root.
   jobs-keys:
     profiles: [jobs]
     build: { context: .., target: command }
@@ -51,7 +51,7 @@ services:
     environment: { AKLIGHT_BROKERS: "aklight:7000", AKLIGHT_CLUSTER_SECRET_FILE: /app/data/data/cluster.secret }
     volumes: ["data:/app/data:ro", "jobs-key:/app/keys/jobs-server"]
 
-  # Answers `aklight sql` and runs jobs. It has no workers, so it opens no port.
+  # Serves `aklight sql` and runs jobs. It has no workers, so it opens no port.
   jobs:
     profiles: [jobs]
     build: { context: .., dockerfile: crates/jobs/Dockerfile }
