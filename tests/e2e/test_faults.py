@@ -1,6 +1,6 @@
 """Breaks deploy/single.yml in five ways, one after another, and checks the notifications that reach a webhook.
 
-It uses the default timeouts, so it takes about twenty minutes, and is not a step of `.ci/run`. It needs root, a loop
+It uses the default timeouts, so it takes about twenty minutes, and runs only in the full tier. It needs root, a loop
 device, strace and iptables. With `pytest -s`, it prints every fault and every notification with its time.
 """
 
@@ -15,9 +15,11 @@ import pytest
 
 from support import run, wait_for
 
+pytestmark = [pytest.mark.full, pytest.mark.exclusive]
+
 # The longest time from a fault to its notification, as docs/alerts.md promises.
 NOTIFICATION_TIMEOUT = 180
-# The load and the other containers of the machine that runs this test are not faults of AKLight.
+# The load and the other containers of the host that runs this test are not faults of AKLight.
 RULES = '[[rule]]\nname = "cpu-high"\nenabled = false\n'
 
 
@@ -46,7 +48,9 @@ def pids(role):
 
 
 def is_ready():
-    return subprocess.run(["docker", "exec", "aklight", "aklight-health", "broker"], capture_output=True).returncode == 0
+    return (
+        subprocess.run(["docker", "exec", "aklight", "aklight-health", "broker"], capture_output=True).returncode == 0
+    )
 
 
 @pytest.fixture(scope="class")
@@ -70,8 +74,6 @@ def notifications(disk, server, receiver, compose):
     for request in receiver.requests:
         if request.path == "/faults":
             report(request.text.replace("\n", " "), request.time)
-    run("docker", "rm", "--force", "aklight")
-    run("docker", "volume", "rm", "aklight-data")
 
 
 @contextlib.contextmanager

@@ -1,7 +1,7 @@
 """Runs the shell blocks of README.md in order, and checks the result of each as its text describes it.
 
 The tests of a class depend on the earlier ones. Blocks run as written, with three exceptions: the placeholders in the
-fixture `readme`; the images contain debug programs (conftest.py); and `cargo test` is a step of `.ci/run` instead.
+fixture `readme`; the programs in the images (support/docker.py); and `cargo test` is left to `.ci/run`.
 """
 
 import json
@@ -12,18 +12,21 @@ import signal
 import socket
 import subprocess
 import urllib.parse
-import urllib.request
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from support import ROOT, run, wait_for
+from support import ROOT, browser, http, run, wait_for
+from support.compose import FIRING, HOST_TOPICS, RESOLVED, ClusterProject, Project
+from support.twilio import FakeTwilio
 
-METRICS = ("cpu", "memory", "disk", "network")
-HOST_TOPICS = {f"metrics/docker/producer{n}/{metric}" for n in (1, 2) for metric in METRICS}
-FIRING, RESOLVED = "*** THRESHOLD EXCEEDED ***", "--- RESOLVED ---"
-# The timeout of the web UI's checks, in milliseconds.
-expect.set_options(timeout=90_000)
+# The README's commands use fixed ports and names.
+pytestmark = pytest.mark.exclusive
+
+# The blocks that `TestJobs` runs, because they need aklight-jobs.
+JOBS_BLOCKS = ("COMPOSE_PROFILES=jobs", "aklight sql", "job run")
+# How long the web UI may take to show something after a container has started, in milliseconds.
+UI_TIMEOUT = 90_000
 
 
 class Readme:
@@ -37,6 +40,10 @@ class Readme:
         self.position = 0
         self.skipped = []
 
+    def find(self, marker):
+        """Returns the first block that contains `marker`, without advancing."""
+        return next(block for block in self.blocks if marker in block)
+
     def next(self, marker):
         """Returns the next block that contains `marker`."""
         found = [n for n in range(self.position, len(self.blocks)) if marker in self.blocks[n]]
@@ -48,7 +55,7 @@ class Readme:
 
 @pytest.fixture(scope="module")
 def exporter_port(host_address):
-    """Starts a node_exporter on this machine."""
+    """Starts a node_exporter on this host."""
     with socket.socket() as probe:
         probe.bind((host_address, 0))
         port = probe.getsockname()[1]
@@ -73,32 +80,9 @@ def readme(compose, host_address, receiver, exporter_port):
 
 
 @pytest.fixture(scope="class")
-def page():
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
-        yield browser.new_page()
-        browser.close()
-
-
-def open_page(page, url):
-    """Opens a URL. Chromium aborts its requests whenever a container changes the machine's networks."""
-
-    def load():
-        page.goto("about:blank")
-        try:
-            return page.goto(url)
-        except Exception as error:
-            raise AssertionError(error) from error
-
-    wait_for(load)
-
-
-def http_get(url):
-    try:
-        with urllib.request.urlopen(url, timeout=10) as response:
-            return response.read().decode()
-    except OSError as error:
-        raise AssertionError(f"{url}: {error}") from error
+def context():
+    with browser.launch() as context:
+        yield context
 
 
 def query(shell, promql):
@@ -109,22 +93,28 @@ def query(shell, promql):
 
 
 class TestFromSource:
-    def test_the_first_command_shows_this_machine(self, readme, tmp_path, exporter_port, host_address):
+    def test_the_first_command_shows_this_host(self, readme, tmp_path, exporter_port, host_address):
         scrape = f"node=http://{host_address}:{exporter_port}"
         environment = os.environ | {"AKLIGHT_UP_DIR": str(tmp_path / "up"), "AKLIGHT_SCRAPE": scrape}
         command, log = readme.next("cargo run"), tmp_path / "log"
         with log.open("w") as output:
             up = subprocess.Popen(
-                f"exec {command}", shell=True, cwd=ROOT, env=environment, stdout=output, stderr=output, start_new_session=True
+                f"exec {command}",
+                shell=True,
+                cwd=ROOT,
+                env=environment,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
             )
         try:
             wait_for(lambda: "Running" in log.read_text() or up.poll() is not None, timeout=1200)
 
             def last(pattern):
-                return json.loads(http_get(f"http://localhost:7070/api/last?match={urllib.parse.quote(pattern)}"))["records"]
+                return http(f"http://localhost:7070/api/last?match={urllib.parse.quote(pattern)}").json()["records"]
 
             wait_for(lambda: HOST_TOPICS <= {record["topic"] for record in last("metrics/docker/#")})
-            assert len(json.loads(http_get("http://localhost:7070/cluster"))["brokers"]) == 3
+            assert len(http("http://localhost:7070/cluster").json()["brokers"]) == 3
             # A target adds neither a host, nor a second scraper.
             wait_for(lambda: last("metrics/series/node/+/node_load1/+"))
             assert len(last("metrics/docker/+/cpu")) == 2
@@ -140,88 +130,81 @@ class TestFromSource:
 
 
 @pytest.fixture(scope="class")
-def cluster(new_checkout, compose, receiver):
+def twilio(host_address):
+    with FakeTwilio(host_address) as server:
+        yield server
+
+
+@pytest.fixture(scope="class")
+def shell(new_shell, twilio):
     """A shell in a checkout for docker-compose.yml, with the settings for WhatsApp."""
-    shell = new_checkout()
-    twilio = {"ACCOUNT_SID": "AC1", "AUTH_TOKEN": "t", "FROM_NUMBER": "+14155238886", "TO_NUMBER": "+34600000001"}
-    lines = [f"TWILIO_{name}={value}\n" for name, value in (twilio | {"BASE_URL": receiver.url}).items()]
-    (shell.directory / ".env").write_text("".join(lines))
-    yield shell
-    print(run(*compose.split(), "logs", "--tail=20", cwd=shell.directory, check=False))
-    run(*compose.split(), "--profile", "stress", "down", "--volumes", cwd=shell.directory, check=False)
+    shell = new_shell()
+    (shell.directory / ".env").write_text("".join(f"{name}={value}\n" for name, value in twilio.env.items()))
+    return shell
 
 
-def container(service):
-    labels = ["label=com.docker.compose.project=aklight-e2e", f"label=com.docker.compose.service={service}"]
-    return run("docker", "ps", "-q", "-f", labels[0], "-f", labels[1]).strip()
+@pytest.fixture(scope="class")
+def project(shell, compose):
+    """The project that the README's commands start in `shell`."""
+    with ClusterProject(compose, shell.directory, shell.directory.name) as project:
+        yield project
 
 
-def consumer_log():
-    return run("docker", "logs", container("consumer1"))
+def wait_for_new_samples(project):
+    before = len(project.consumed())
+    wait_for(lambda: HOST_TOPICS <= {topic for _, _, topic in project.consumed()[before:]})
 
 
-def samples():
-    """Returns the topic, the partition and the offset of each sample in the consumer's log."""
-    return re.findall(r"(metrics/docker/\S+) .*\(p(\d+)@(\d+)\)", consumer_log())
-
-
-def count_alerts(mark, subject):
-    return sum(mark in line and subject in line for line in consumer_log().splitlines())
-
-
-def wait_for_new_samples():
-    before = len(samples())
-    wait_for(lambda: HOST_TOPICS <= {topic for topic, _, _ in samples()[before:]})
-
-
+@pytest.mark.usefixtures("project")
 class TestCluster:
     """The ten acceptance tests of AKLight's specification, which are named by their numbers there."""
 
-    def test_it_starts_and_prints_a_login_link(self, readme, cluster, page):
-        link = re.search(r"http://localhost:7070/#login=\S+", cluster.run(readme.next("up --build -d"), timeout=900))
-        open_page(page, link[0])
-        expect(page.locator("main")).to_contain_text("producer1")
+    def test_it_starts_and_prints_a_login_link(self, readme, shell, context):
+        link = re.search(r"http://localhost:7070/#login=\S+", shell.run(readme.next("up --build -d"), timeout=900))
+        page = browser.open_page(context, link[0])
+        expect(page.locator("main")).to_contain_text("producer1", timeout=UI_TIMEOUT)
 
-    def test_1_and_3_the_wildcard_delivers_the_samples_of_both_producers(self, readme, cluster):
-        wait_for_new_samples()
-        assert "metrics/docker/producer" in cluster.run(readme.next("logs consumer1"))
+    def test_1_and_3_the_wildcard_delivers_the_samples_of_both_producers(self, readme, shell, project):
+        wait_for_new_samples(project)
+        assert "metrics/docker/producer" in shell.run(readme.next("logs consumer1"))
 
-    def test_2_5_and_6_offsets_partitions_and_forked_collectors(self, readme, cluster):
+    def test_2_5_and_6_offsets_partitions_and_forked_collectors(self, readme, shell):
         block = readme.next("consumer1.offsets")
-        output = wait_for(lambda: (text := cluster.run(block)) and all(topic in text for topic in HOST_TOPICS) and text)
+        output = wait_for(lambda: (text := shell.run(block)) and all(topic in text for topic in HOST_TOPICS) and text)
         for word in ("partition_0.log", "partition_1.log", "aklight producer", "cpu_collector", "mem_collector"):
             assert word in output
 
-    def test_7_load_exceeds_a_threshold(self, readme, cluster):
-        cluster.run(readme.next("--profile stress up"))
-        wait_for(lambda: count_alerts(FIRING, "stress1: CPU"))
-        wait_for(lambda: count_alerts(RESOLVED, "stress1: CPU"))
-        output = cluster.run(readme.next("THRESHOLD EXCEEDED"))
+    def test_7_load_exceeds_a_threshold(self, readme, shell, project):
+        shell.run(readme.next("--profile stress up"))
+        wait_for(lambda: project.alerts(FIRING, "stress1: CPU"))
+        wait_for(lambda: project.alerts(RESOLVED, "stress1: CPU"))
+        output = shell.run(readme.next("THRESHOLD EXCEEDED"))
         assert FIRING in output and RESOLVED in output
 
-    def test_8_every_mode_of_stress_raises_its_alert(self, readme, cluster):
-        cluster.run(readme.next("./stress cpu"))
-        assert count_alerts(FIRING, "stress1: CPU") > 1
-        assert count_alerts(FIRING, "stress1: memory")
+    def test_8_every_mode_of_stress_raises_its_alert(self, readme, shell, project):
+        shell.run(readme.next("./stress cpu"))
+        assert len(project.alerts(FIRING, "stress1: CPU")) > 1
+        assert project.alerts(FIRING, "stress1: memory")
 
-    def test_10_the_alerts_reach_whatsapp(self, receiver):
-        messages = wait_for(lambda: [urllib.parse.parse_qs(text) for text in receiver.texts("/Accounts/AC1/Messages.json")])
-        assert any(form.get("To") == ["whatsapp:+34600000001"] and "stress1" in form["Body"][0] for form in messages)
+    def test_10_the_alerts_reach_whatsapp(self, twilio):
+        messages = wait_for(twilio.accepted)
+        assert any(form["To"] == "whatsapp:+34600000001" and "stress1" in form["Body"] for form in messages)
+        assert {post.path for post in twilio.posts} == {"/2010-04-01/Accounts/ACfake/Messages.json"}
 
-    def test_4_and_9_restarts_repeat_nothing_and_clients_reconnect(self, readme, cluster):
-        cluster.run(readme.next("restart consumer1"))
-        wait_for_new_samples()
-        processed = samples()
+    def test_4_and_9_restarts_repeat_nothing_and_clients_reconnect(self, readme, shell, project):
+        shell.run(readme.next("restart consumer1"))
+        wait_for_new_samples(project)
+        processed = project.consumed()
         assert len(processed) == len(set(processed))
 
-    def test_the_consumer_follows_a_renewed_key(self, cluster):
-        run("docker", "exec", container("broker1"), "aklight", "keys", "renew", "consumer")
-        run("docker", "restart", container("consumer1"))
-        wait_for_new_samples()
+    def test_the_consumer_follows_a_renewed_key(self, project):
+        project.exec("broker1", "aklight", "keys", "renew", "consumer")
+        project.docker("restart", "consumer1")
+        wait_for_new_samples(project)
 
-    def test_it_is_removed(self, readme, cluster):
-        cluster.run(readme.next("down -v"))
-        assert "aklight-e2e" not in run("docker", "volume", "ls", "-q")
+    def test_it_is_removed(self, readme, shell):
+        shell.run(readme.next("down -v"))
+        assert "aklight-e2e_" not in run("docker", "volume", "ls", "-q")
 
 
 OTLP_APPLICATION = """
@@ -255,16 +238,16 @@ EXPORTER = {
 
 
 class TestDailyUse:
-    def test_it_starts_and_requires_a_login(self, readme, server, page):
+    def test_it_starts_and_requires_a_login(self, readme, server, context):
         server.run(readme.next("deploy/single.yml up"), timeout=900)
         link = server.run(readme.next("login-link")).strip()
         assert link.startswith("http://localhost:7070/#login=")
-        open_page(page, "http://localhost:7070/")
+        page = browser.open_page(context, "http://localhost:7070/")
         command = page.locator(".login code")
         expect(command).to_contain_text("login-link")
         assert "#login=" in server.run(command.inner_text())
-        open_page(page, link)
-        expect(page.locator("main")).to_contain_text("aklight")
+        page = browser.open_page(context, link)
+        expect(page.locator("main")).to_contain_text("aklight", timeout=UI_TIMEOUT)
 
     def test_a_notification_arrives(self, readme, server, receiver):
         server.run(readme.next("alerts test"))
@@ -280,8 +263,8 @@ class TestDailyUse:
         assert query(server, 'aklight_value{topic="metrics/shop/orders"}') == ["42"]
         assert query(server, "sales_total") == ["7"]
 
-    def test_the_commands_of_the_web_ui_work(self, server, page):
-        open_page(page, "http://localhost:7070/#/metrics")
+    def test_the_commands_of_the_web_ui_work(self, server, context):
+        page = browser.open_page(context, "http://localhost:7070/#/metrics")
         commands = page.locator("main pre code")
         expect(commands).to_have_count(4)
         # In a subshell, because they set the same variables as the README.
@@ -289,21 +272,27 @@ class TestDailyUse:
         server.run(f"(set -e\n{script}\nOTEL_SERVICE_NAME=ui python -c '{OTLP_APPLICATION}')")
         assert query(server, 'sales_total{job="ui"}') == ["7"]
 
-    def test_a_target_in_another_network_is_reported_with_a_fix_that_works(self, server, page, receiver, compose, tmp_path):
+    def test_a_target_in_another_network_is_reported_with_a_fix_that_works(
+        self, server, context, receiver, compose, tmp_path
+    ):
         # The name of this project sorts before `aklight`, so its network is the first one of the container.
-        project, file = [*compose.split(), "-p", "a-shop", "-f", tmp_path / "shop.yml"], tmp_path / "shop.yml"
+        file = tmp_path / "shop.yml"
         file.write_text(json.dumps({"services": {"exporter": EXPORTER}}))
-        try:
-            run(*project, "up", "-d")
-            open_page(page, "http://localhost:7070/#/metrics")
-            expect(page.locator(".scrape-failures")).to_contain_text(re.compile("exporter at .*timed out.*external network"))
-            wait_for(lambda: any("target-down" in text and "external network" in text for text in receiver.texts("/my-topic")), 150)
+        with Project(compose, tmp_path, "a-shop", file) as shop:
+            shop.start()
+            page = browser.open_page(context, "http://localhost:7070/#/metrics")
+            hint = re.compile("exporter at .*timed out.*external network")
+            expect(page.locator(".scrape-failures")).to_contain_text(hint, timeout=UI_TIMEOUT)
+            wait_for(
+                lambda: any(
+                    "target-down" in text and "external network" in text for text in receiver.texts("/my-topic")
+                ),
+                150,
+            )
             services = {"exporter": EXPORTER | {"networks": ["default", "aklight"]}}
             file.write_text(json.dumps({"services": services, "networks": {"aklight": {"external": True}}}))
-            run(*project, "up", "-d")
+            shop.compose("up", "--detach")
             wait_for(lambda: query(server, "other_project") == ["13"])
-        finally:
-            run(*project, "down")
 
     def test_queues_work_with_the_cli_curl_and_boto3(self, readme, server):
         assert "resize 17.png" in server.run(readme.next("queue send"))
@@ -315,18 +304,9 @@ class TestDailyUse:
         assert temperature == "21.5"
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
 
-    def test_sql_and_jobs_work_with_the_profile(self, readme, server, pytestconfig):
-        start, sql, job = (readme.next(marker) for marker in ("COMPOSE_PROFILES=jobs", "aklight sql", "job run"))
-        if not pytestconfig.getoption("jobs_program").exists():
-            pytest.skip("aklight-jobs is not built: run `.ci/run jobs readme`")
-        server.run(start, timeout=900)
-        wait_for(lambda: "\naklight," in server.run(sql))
-        expected = server.run("(cd examples/word-count && ./map.py < ../../README.md | LC_ALL=C sort | ./reduce.awk)")
-        assert server.run(job) == expected
-
-    def test_a_second_host_reports_and_loopback_stays_published(self, readme, server, new_checkout, compose, host_address):
+    def test_a_second_host_reports_and_loopback_stays_published(self, readme, server, new_shell, host_address):
         server.run(readme.next("AKLIGHT_ADDRESS"))
-        second = new_checkout()
+        second = new_shell()
         for name in ("host2.key", "ca.pem"):
             shutil.copy(server.directory / name, second.directory)
         try:
@@ -336,7 +316,7 @@ class TestDailyUse:
         finally:
             run("docker", "rm", "--force", "--volumes", "aklight-agent", check=False)
             run("docker", "volume", "rm", "aklight-spool", check=False)
-        assert http_get(f"http://{host_address}:7070/livez")
+        assert http(f"http://{host_address}:7070/livez").body
         assert server.run("aklight login-link").startswith(f"http://{host_address}:7070/#login=")
 
     def test_every_setting_works_from_the_env_file(self, server, compose):
@@ -346,5 +326,19 @@ class TestDailyUse:
         wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/nas/cpu"}'))
 
 
+@pytest.mark.jobs
+class TestJobs:
+    def test_sql_and_jobs_work_with_the_profile(self, readme, server, jobs_image):
+        server.run(readme.find("deploy/single.yml up"), timeout=900)
+        server.run("aklight login-link --wait")
+        # The section on jobs must undo the variables that the section on queues exports.
+        server.run(readme.find("queue send") + readme.find("export AWS_ENDPOINT_URL"))
+        start, sql, job = map(readme.find, JOBS_BLOCKS)
+        server.run(start, timeout=900)
+        wait_for(lambda: "\naklight," in server.run(sql))
+        expected = server.run("(cd examples/word-count && ./map.py < ../../README.md | LC_ALL=C sort | ./reduce.awk)")
+        assert server.run(job) == expected
+
+
 def test_every_block_was_run(readme):
-    assert readme.skipped + readme.blocks[readme.position :] == []
+    assert readme.skipped + readme.blocks[readme.position :] == [readme.find(marker) for marker in JOBS_BLOCKS]

@@ -1,4 +1,9 @@
-"""Fixtures of the tests that need Docker."""
+"""Fixtures of the tests that need Docker.
+
+The first stages of the Dockerfiles are built once a session: from the programs under test, or with `--build-images`
+from the sources. Each test builds the later stages with Compose, as a user does, and they share Docker's layer cache.
+The images `aklight-e2e*` stay as that cache until a session has other programs.
+"""
 
 import ipaddress
 import json
@@ -9,23 +14,45 @@ import subprocess
 import pytest
 
 from support import ROOT, run
+from support.compose import Project, active_projects
 from support.receiver import Receiver
 from support.shell import Shell
 
-# Holds the programs at the paths where the first stages of the Dockerfiles leave them.
-PROGRAMS_IMAGE = "aklight-e2e-programs"
+# For each Dockerfile, the image that takes the place of its stage `build`.
+BUILD_IMAGES = {"Dockerfile": "aklight-e2e-build", "crates/jobs/Dockerfile": "aklight-e2e-jobs-build"}
+
+
+def pytest_addoption(parser):
+    option = parser.getgroup("aklight").addoption
+    option("--build-images", action="store_true", help="compile the programs in the images (70 CPU minutes)")
+    option("--chaos-minutes", type=float, default=2, metavar="N", help="the duration of test_compose_chaos.py")
+    option("--chaos-seed", type=int, metavar="N", help="the seed of test_compose_chaos.py (default: random)")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        report.sections += [(f"logs of {project.name}", project.log_tails()) for project in active_projects]
+    return report
 
 
 @pytest.fixture(scope="session")
 def compose():
-    """The Compose command of this machine."""
+    """The newest Compose command of this host."""
     has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True).returncode == 0
     return "docker compose" if has_plugin else "docker-compose"
 
 
 @pytest.fixture(scope="session")
+def oldest_compose(compose):
+    """The oldest Compose command of this host. The files must also work with 1.29, which Debian 12 has."""
+    return "docker-compose" if shutil.which("docker-compose") else compose
+
+
+@pytest.fixture(scope="session")
 def host_address():
-    """An address of this machine that containers can reach, and other machines cannot."""
+    """An address of this host that containers can reach, and other hosts cannot."""
     config = json.loads(run("docker", "network", "inspect", "bridge"))[0]["IPAM"]["Config"][0]
     # After its first start, Docker 20.10 does not report the gateway, which is then the first address.
     return config.get("Gateway") or str(ipaddress.ip_network(config["Subnet"])[1])
@@ -39,41 +66,63 @@ def receiver(host_address):
 
 
 @pytest.fixture(scope="session")
-def programs_image(tmp_path_factory, programs, pytestconfig):
-    """Replaces the optimized builds of the two Dockerfiles, which take 70 CPU minutes, by the debug programs."""
-    context = tmp_path_factory.mktemp("programs")
-    jobs = pytestconfig.getoption("jobs_program").resolve()
-    layout = {"target/release": [programs / "aklight", programs / "stress"], "bin": [jobs] if jobs.exists() else []}
-    for directory, files in layout.items():
-        (context / "src" / directory).mkdir(parents=True)
-        for program in files:
-            run("strip", "-o", context / "src" / directory / program.name, program)
-    (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
-    run("docker", "build", "-t", PROGRAMS_IMAGE, context)
-    shutil.rmtree(context)
-    yield PROGRAMS_IMAGE
-    # The images are removed only now, because each installation reuses the layers of the one before.
-    images = run("docker", "images", "--format={{.Repository}}", "aklight-e2e*").split()
-    run("docker", "rmi", "aklight", "aklight-jobs", "deploy-jobs-keys", "deploy_jobs-keys", *images, check=False)
+def build_stage(pytestconfig, tmp_path_factory):
+    """Returns a function that builds the stage `build` of a Dockerfile, which leaves `programs` in `directory`."""
+
+    def build(dockerfile, directory, *programs):
+        image = BUILD_IMAGES[dockerfile]
+        previous = run("docker", "images", "--quiet", image).split()
+        if pytestconfig.getoption("build_images"):
+            run("docker", "build", "-t", image, "-f", ROOT / dockerfile, "--target=build", ROOT, timeout=3 * 3600)
+        else:
+            context = tmp_path_factory.mktemp("programs")
+            (context / directory).mkdir(parents=True)
+            for program in programs:
+                run("strip", "-o", context / directory / program.name, program)
+            (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
+            run("docker", "build", "-t", image, context)
+            shutil.rmtree(context)
+        if previous and previous != run("docker", "images", "--quiet", image).split():
+            derived = run("docker", "images", "--format={{.Repository}}", f"{image.removesuffix('-build')}*").split()
+            run("docker", "rmi", *previous, *(set(derived) - set(BUILD_IMAGES.values())), check=False)
+
+    return build
 
 
 @pytest.fixture(scope="session")
-def new_checkout(tmp_path_factory, programs_image):
-    """Returns a function that copies the deployment files into a new directory, and opens a shell there."""
-    shells = []
+def jobs_image(build_stage, jobs_program):
+    """Allows a checkout to start the Compose profile `jobs`."""
+    build_stage("crates/jobs/Dockerfile", "src/bin", jobs_program)
+
+
+@pytest.fixture(scope="session")
+def new_checkout(tmp_path_factory, build_stage, programs):
+    """Returns a function that copies the deployment files into a new directory, and returns that directory."""
+    build_stage("Dockerfile", "src/target/release", programs / "aklight", programs / "stress")
 
     def create():
         directory = tmp_path_factory.mktemp("checkout") / "aklight-e2e"
-        for name in ("config", "deploy", "docker", "examples"):
+        for name in ("config", "deploy", "examples"):
             shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns(".env"))
         for name in (".dockerignore", "LICENSE", "README.md", "docker-compose.yml"):
             shutil.copy(ROOT / name, directory)
-        (directory / "jobs").mkdir()
-        for name in ("Dockerfile", "crates/jobs/Dockerfile"):
-            first_stage = r"(?ms)^FROM \S+ AS build$.*?(?=^FROM )"
-            text = re.sub(first_stage, f"FROM {programs_image} AS build\n", (ROOT / name).read_text())
-            (directory / name).write_text(text)
-        shells.append(Shell(directory, tmp_path_factory.mktemp("shell")))
+        (directory / "crates/jobs").mkdir(parents=True)
+        for name, image in BUILD_IMAGES.items():
+            later_stages = re.search(r"(?ms)^FROM \S+ AS runtime$.*", (ROOT / name).read_text())[0]
+            (directory / name).write_text(f"FROM {image} AS build\n{later_stages}")
+        return directory
+
+    return create
+
+
+@pytest.fixture(scope="class")
+def new_shell(new_checkout):
+    """Returns a function that opens a `Shell` in a new checkout."""
+    shells = []
+
+    def create():
+        directory = new_checkout()
+        shells.append(Shell(directory, directory.parent))
         return shells[-1]
 
     yield create
@@ -82,13 +131,13 @@ def new_checkout(tmp_path_factory, programs_image):
 
 
 @pytest.fixture(scope="class")
-def server(new_checkout, compose):
+def server(new_shell, compose):
     """A shell in a checkout for deploy/single.yml. Removes the installation and its data at the end."""
     existing = {"aklight-data", "aklight-spool"} & set(run("docker", "volume", "ls", "-q").split())
     assert not existing, f"this test would delete the volumes {existing} of the AKLight that is installed here"
-    shell = new_checkout()
-    yield shell
-    (shell.directory / "deploy/.env").touch()
-    print(run("docker", "logs", "--tail=60", "aklight", check=False))
-    down = ["-f", "deploy/single.yml", "--profile", "jobs", "down", "--volumes"]
-    run(*compose.split(), *down, cwd=shell.directory, check=False)
+    shell = new_shell()
+    with Project(compose, shell.directory, "deploy", "deploy/single.yml"):
+        yield shell
+        (shell.directory / "deploy/.env").touch()
+    run("docker", "tag", "aklight", "aklight-e2e-single", check=False)
+    run("docker", "rmi", "aklight", "aklight-jobs", "deploy-jobs-keys", "deploy_jobs-keys", check=False)
