@@ -1,35 +1,40 @@
 //! A read-only client for the HTTP API of a container engine.
 //!
-//! The client can only send GET requests. An error elsewhere in this program therefore cannot start, stop or remove a
-//! container.
+//! The client wraps bollard and offers only calls that read, and its transport refuses every method but GET. An error
+//! elsewhere in this program therefore cannot start, stop or remove a container.
 //!
 //! An engine supports several versions of its API and refuses requests for older or newer ones. The client therefore
 //! first queries which versions the engine supports (`/version`, a request that needs no API version). It then uses the
 //! newest version that both the engine and the client support.
 //!
-//! Each request has its own connection and a time limit. `hyper` reads the replies, and their size is limited. TLS and
-//! ssh are not supported, but a proxy or a tunnel can provide them. Named pipes are not supported either.
-//! [`super::api_types`] defines only the parts of the engine's replies that are needed.
+//! Each call has a time limit, and the size of its response is limited. TLS and ssh are not supported, but a proxy or
+//! a tunnel can provide them. Named pipes are not supported either.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::HOST;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use bollard::errors::Error;
+use bollard::models::{
+    ContainerInspectResponse, ContainerStateStatusEnum, ContainerStatsResponse, ContainerSummary,
+    ContainerSummaryHealthStatusEnum, ContainerSummaryStateEnum, EventMessage, HealthStatusEnum,
+    HostConfigIsolationEnum, RestartPolicyNameEnum,
+};
+use bollard::query_parameters::{EventsOptions, ListContainersOptions, LogsOptions, StatsOptions};
+use bollard::{ClientVersion, Docker};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use serde_json::Value;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::api_types::{EngineVersion, ErrorResponse, EventMessage};
+use super::events::EVENT_ACTIONS;
 use super::logs::{LOG_LINES_MAX, last_lines};
+use super::transport::Transport;
 
 /// The newest version of the container engine's API that was tested. Docker 29 supports it.
 const API_NEWEST: ApiVersion = ApiVersion(1, 52);
@@ -43,6 +48,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The maximum size of an event, in bytes. A limit is needed because an event contains the container's
 /// labels, which can have any size.
 const EVENT_BYTES_MAX: usize = 1 << 20;
+
+const EVENTS_PATH: &str = "/events";
 
 /// The default TCP port of a container engine without TLS.
 const TCP_PORT: u16 = 2375;
@@ -110,7 +117,7 @@ impl fmt::Display for EngineAddress {
 
 /// A version of the container engine's API, such as `1.41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ApiVersion(u32, u32);
+struct ApiVersion(usize, usize);
 
 impl ApiVersion {
     fn parse(text: &str) -> Option<Self> {
@@ -132,7 +139,7 @@ pub enum EngineError {
     },
     /// The connection broke.
     #[error("the connection broke: {0}")]
-    Broken(#[from] hyper::Error),
+    Broken(Box<Error>),
     /// No reply came within the time limit.
     #[error("no response to {0} within {RESPONSE_TIMEOUT:?}")]
     Timeout(String),
@@ -142,7 +149,7 @@ pub enum EngineError {
         /// The requested path.
         path: String,
         /// The HTTP status.
-        status: StatusCode,
+        status: u16,
         /// The container engine's error message.
         message: String,
     },
@@ -157,6 +164,30 @@ pub enum EngineError {
     /// The container engine closed the stream of events, because it stops or restarts.
     #[error("the engine ended the stream of events")]
     EventStreamClosed,
+}
+
+impl EngineError {
+    fn new(error: Error, path: &str, transport: &Transport) -> Self {
+        let path = path.to_owned();
+        match error {
+            _ if transport.is_over_limit() => Self::invalid(&path, "it is too long"),
+            Error::RequestTimeoutError => Self::Timeout(path),
+            Error::DockerResponseServerError { status_code, message } => {
+                Self::ErrorStatus { path, status: status_code, message: message.trim().to_owned() }
+            }
+            Error::JsonDataError { .. } | Error::JsonSerdeError { .. } => {
+                Self::invalid(&path, error)
+            }
+            Error::IOError { err } => {
+                err.downcast().unwrap_or_else(|err: io::Error| Self::Broken(Box::new(err.into())))
+            }
+            error => Self::Broken(Box::new(error)),
+        }
+    }
+
+    fn invalid(path: &str, reason: impl fmt::Display) -> Self {
+        Self::InvalidResponse { path: path.to_owned(), reason: reason.to_string() }
+    }
 }
 
 fn hint(source: &io::Error) -> &'static str {
@@ -184,20 +215,29 @@ impl DockerClient {
     /// # Errors
     /// When the engine does not reply, or the reply is not valid.
     pub async fn connect(address: &EngineAddress) -> Result<Self, EngineError> {
-        let path = "/version";
-        let info: EngineVersion = require_present(path, get(address, path).await?)?;
-        let version =
-            ApiVersion::parse(&info.api_version).ok_or_else(|| EngineError::InvalidResponse {
-                path: path.to_owned(),
-                reason: format!("'{}' is not a version", info.api_version),
-            })?;
-        let oldest = ApiVersion::parse(&info.min_api_version).unwrap_or(version);
-        Ok(Self {
+        let mut client = Self {
             address: address.clone(),
-            version: version.min(API_NEWEST).max(oldest),
-            product: info.description(),
-            is_podman: info.is_podman(),
-        })
+            version: API_NEWEST,
+            product: String::new(),
+            is_podman: false,
+        };
+        let path = "/version";
+        let versioned = format!("/v{}.{}/", API_NEWEST.0, API_NEWEST.1);
+        let info = client
+            .call(path, |docker| async move {
+                rewrite_uri(docker, versioned, "/".to_owned()).version().await
+            })
+            .await?;
+        let newest = info.api_version.unwrap_or_default();
+        let newest = ApiVersion::parse(&newest)
+            .ok_or_else(|| EngineError::invalid(path, format!("'{newest}' is not a version")))?;
+        let oldest = info.min_api_version.as_deref().and_then(ApiVersion::parse).unwrap_or(newest);
+        client.version = newest.min(API_NEWEST).max(oldest);
+        // Docker names its component "Engine", Podman "Podman Engine".
+        client.is_podman = info.components.iter().flatten().any(|it| it.name.contains("Podman"));
+        let name = if client.is_podman { "Podman" } else { "Docker" };
+        client.product = format!("{name} {}", info.version.unwrap_or_default());
+        Ok(client)
     }
 
     /// Returns the container engine's name, address and API version, for the log.
@@ -207,25 +247,66 @@ impl DockerClient {
         format!("{} at {}, API {major}.{minor}", self.product, self.address)
     }
 
-    /// Sends a GET request. Returns `None` if the requested object does not exist.
+    /// Lists all containers, the newest first.
     ///
     /// # Errors
     /// When there is no reply, or the reply is not valid.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, EngineError> {
-        get(&self.address, &self.versioned(path)).await
+    pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
+        let options = ListContainersOptions { all: true, ..Default::default() };
+        self.call("/containers/json", |docker| async move {
+            parse_again(docker.list_containers(Some(options)).await, |list| {
+                for container in list.as_array_mut().into_iter().flatten() {
+                    clear_unknown::<ContainerSummaryStateEnum>(container, "/State");
+                    clear_unknown::<ContainerSummaryHealthStatusEnum>(container, "/Health/Status");
+                }
+            })
+        })
+        .await
+    }
+
+    /// Returns the details of a container, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// When there is no reply, or the reply is not valid.
+    pub async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, EngineError> {
+        let inspect = |docker: Docker| async move {
+            parse_again(docker.inspect_container(id, None).await, |container| {
+                clear_unknown::<ContainerStateStatusEnum>(container, "/State/Status");
+                clear_unknown::<HealthStatusEnum>(container, "/State/Health/Status");
+                clear_unknown::<HostConfigIsolationEnum>(container, "/HostConfig/Isolation");
+                clear_unknown::<RestartPolicyNameEnum>(container, "/HostConfig/RestartPolicy/Name");
+            })
+        };
+        none_if_not_found(self.call(&format!("/containers/{id}/json"), inspect).await.map(Some))
+    }
+
+    /// Returns the measurements of a container, or `None` if it does not exist. Podman also sends none for a container
+    /// that has just ended.
+    ///
+    /// # Errors
+    /// When there is no reply, or the reply is not valid.
+    pub async fn stats(&self, id: &str) -> Result<Option<ContainerStatsResponse>, EngineError> {
+        let options = StatsOptions { stream: false, one_shot: true };
+        let stats =
+            |docker: Docker| async move { docker.stats(id, Some(options)).try_next().await };
+        none_if_not_found(self.call(&format!("/containers/{id}/stats"), stats).await)
     }
 
     /// Returns the last lines that a container printed between `since_ms` and `until_ms`. The result is
     /// empty if the container engine does not provide the output, as with some logging drivers.
     pub async fn last_logs(&self, id: &str, since_ms: Option<u64>, until_ms: u64) -> String {
         let timestamp = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
+        // bollard offers only whole seconds, which would include the output of the runs before and after a restart.
         let since = since_ms.map_or_else(String::new, |ms| format!("&since={}", timestamp(ms)));
-        let until = timestamp(until_ms);
-        let path = format!(
-            "/containers/{id}/logs?stdout=true&stderr=true&tail={LOG_LINES_MAX}{since}&until={until}999999"
-        );
-        match get_bytes(&self.address, &self.versioned(&path)).await {
-            Ok(response) => last_lines(&response.unwrap_or_default()),
+        let range = format!("{since}&until={}999999", timestamp(until_ms));
+        let tail = LOG_LINES_MAX.to_string();
+        let options = LogsOptions { stdout: true, stderr: true, tail, ..Default::default() };
+        let logs = |docker| async move {
+            let docker = rewrite_uri(docker, "&since=0&until=0".to_owned(), range);
+            docker.logs(id, Some(options)).map_ok(|it| it.as_ref().to_vec()).try_concat().await
+        };
+        match self.call(&format!("/containers/{id}/logs"), logs).await {
+            Ok(output) => last_lines(&output),
             Err(error) => {
                 debug!("the last output of a container cannot be read: {error}");
                 String::new()
@@ -241,32 +322,67 @@ impl DockerClient {
     /// When there is no reply.
     pub async fn events(
         &self,
-        filters: &str,
         since: Option<u64>,
         until: Option<u64>,
     ) -> Result<EventStream, EngineError> {
-        let mut path = format!("/events?filters={}", percent_encode(filters));
-        for (name, nanos) in [("since", since), ("until", until)] {
-            if let Some(nanos) = nanos {
-                let (seconds, rest) = (nanos / 1_000_000_000, nanos % 1_000_000_000);
-                path.push_str(&format!("&{name}={seconds}.{rest:09}"));
-            }
-        }
-        let response = send_get(&self.address, &self.versioned(&path)).await?;
-        Ok(EventStream { body: response.into_body(), rest: Vec::new() })
+        let timestamp =
+            |nanos: u64| format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
+        let filters = HashMap::from([
+            ("type".to_owned(), vec!["container".to_owned()]),
+            ("event".to_owned(), EVENT_ACTIONS.map(str::to_owned).to_vec()),
+        ]);
+        let (since, until) = (since.map(timestamp), until.map(timestamp));
+        let options = EventsOptions { since, until, filters: Some(filters) };
+        let transport = Transport::new(&self.address, EVENT_BYTES_MAX);
+        let accepted = &transport.accepted;
+        let events = self.call_over(&transport, EVENTS_PATH, |docker| async move {
+            // bollard sends the request when the stream is first polled. The caller must not miss the events that occur
+            // before it does that, so the stream is polled here until the engine has accepted the request.
+            let mut events = docker.events(Some(options));
+            let first = tokio::select! {
+                () = accepted.notified() => None,
+                first = events.try_next() => first?,
+            };
+            Ok(stream::iter(first.map(Ok)).chain(events).boxed())
+        });
+        Ok(EventStream { events: events.await?, transport })
     }
 
-    fn versioned(&self, path: &str) -> String {
-        let ApiVersion(major, minor) = self.version;
-        format!("/v{major}.{minor}{path}")
+    async fn call<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        path: &str,
+        request: impl FnOnce(Docker) -> F,
+    ) -> Result<T, EngineError> {
+        self.call_over(&Transport::new(&self.address, RESPONSE_BYTES_MAX), path, request).await
+    }
+
+    /// Runs `request` within the time limit. `path` names the request in errors.
+    async fn call_over<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        transport: &Arc<Transport>,
+        path: &str,
+        request: impl FnOnce(Docker) -> F,
+    ) -> Result<T, EngineError> {
+        let ApiVersion(major_version, minor_version) = self.version;
+        let sender = transport.clone();
+        let docker = Docker::connect_with_custom_transport(
+            move |request| sender.clone().send(request),
+            Some("http://engine"),
+            RESPONSE_TIMEOUT.as_secs(),
+            &ClientVersion { major_version, minor_version },
+        );
+        let to_engine_error = |error| EngineError::new(error, path, transport);
+        // bollard's own time limit ends when the header of the response has arrived.
+        let response =
+            timeout(RESPONSE_TIMEOUT, Box::pin(request(docker.map_err(to_engine_error)?)));
+        response.await.unwrap_or(Err(Error::RequestTimeoutError)).map_err(to_engine_error)
     }
 }
 
 /// A stream of events from the container engine.
-#[derive(Debug)]
 pub struct EventStream {
-    body: Incoming,
-    rest: Vec<u8>,
+    events: BoxStream<'static, Result<EventMessage, Error>>,
+    transport: Arc<Transport>,
 }
 
 impl EventStream {
@@ -276,119 +392,52 @@ impl EventStream {
     /// # Errors
     /// When the stream ends or breaks, or contains something that is not an event.
     pub async fn next(&mut self) -> Result<EventMessage, EngineError> {
-        let invalid = |reason| EngineError::InvalidResponse { path: "/events".to_owned(), reason };
-        loop {
-            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=end).collect();
-                if line.trim_ascii().is_empty() {
-                    continue;
-                }
-                return serde_json::from_slice(&line).map_err(|error| invalid(error.to_string()));
-            }
-            if self.rest.len() > EVENT_BYTES_MAX {
-                return Err(invalid("an event is too long".to_owned()));
-            }
-            let frame = self.body.frame().await.ok_or(EngineError::EventStreamClosed)??;
-            if let Some(bytes) = frame.data_ref() {
-                self.rest.extend_from_slice(bytes);
-            }
-        }
+        let event = self.events.next().await.ok_or(EngineError::EventStreamClosed)?;
+        let event = event.map_err(|error| EngineError::new(error, EVENTS_PATH, &self.transport))?;
+        self.transport.reset_limit();
+        Ok(event)
     }
 }
 
-async fn get<T: DeserializeOwned>(
-    address: &EngineAddress,
-    path: &str,
-) -> Result<Option<T>, EngineError> {
-    let Some(bytes) = get_bytes(address, path).await? else { return Ok(None) };
-    let invalid = |reason| EngineError::InvalidResponse { path: path.to_owned(), reason };
-    serde_json::from_slice(&bytes).map(Some).map_err(|error| invalid(error.to_string()))
-}
-
-/// Returns the body of the reply, or `None` if the requested object does not exist or the body is empty.
-async fn get_bytes(address: &EngineAddress, path: &str) -> Result<Option<Bytes>, EngineError> {
-    let response = match send_get(address, path).await {
-        Err(EngineError::ErrorStatus { status: StatusCode::NOT_FOUND, .. }) => return Ok(None),
-        response => response?,
-    };
-    let invalid = |reason| EngineError::InvalidResponse { path: path.to_owned(), reason };
-    let bytes = with_timeout(path, read_body(response)).await?.map_err(invalid)?;
-    // Podman sends an empty reply for the measurements of a container that has just ended.
-    Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
-}
-
-/// Reads the whole body of a reply.
-async fn read_body(response: Response<Incoming>) -> Result<Bytes, String> {
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    body.map(http_body_util::Collected::to_bytes).map_err(|error| error.to_string())
-}
-
-/// Sends the request. Returns when the header of a successful reply has arrived.
-async fn send_get(address: &EngineAddress, path: &str) -> Result<Response<Incoming>, EngineError> {
-    let mut connection = with_timeout(path, connect(address)).await??;
-    let request =
-        Request::get(path).header(HOST, "engine").body(Empty::<Bytes>::new()).map_err(|error| {
-            EngineError::InvalidResponse { path: path.to_owned(), reason: error.to_string() }
-        })?;
-    let response = with_timeout(path, connection.send_request(request)).await??;
-    let status = response.status();
-    if status == StatusCode::OK {
-        return Ok(response);
-    }
-    let body = with_timeout(path, read_body(response)).await?.unwrap_or_default();
-    let message = match serde_json::from_slice(&body) {
-        Ok(ErrorResponse { message }) => message,
-        Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
-    };
-    Err(EngineError::ErrorStatus { path: path.to_owned(), status, message })
-}
-
-async fn with_timeout<T>(path: &str, response: impl Future<Output = T>) -> Result<T, EngineError> {
-    timeout(RESPONSE_TIMEOUT, response).await.map_err(|_| EngineError::Timeout(path.to_owned()))
-}
-
-async fn connect(address: &EngineAddress) -> Result<SendRequest<Empty<Bytes>>, EngineError> {
-    let unreachable = |source| EngineError::Unreachable { address: address.clone(), source };
-    match address {
-        EngineAddress::Unix(path) => {
-            handshake(UnixStream::connect(path).await.map_err(unreachable)?).await
+/// Replaces a part of each request's URI, for what bollard's options cannot express.
+fn rewrite_uri(docker: Docker, from: String, to: String) -> Docker {
+    docker.with_request_modifier(move |mut request| {
+        if let Ok(uri) = request.uri().to_string().replacen(&from, &to, 1).parse() {
+            *request.uri_mut() = uri;
         }
-        EngineAddress::Tcp(host_port) => {
-            handshake(TcpStream::connect(host_port).await.map_err(unreachable)?).await
-        }
-    }
+        request
+    })
 }
 
-async fn handshake(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<SendRequest<Empty<Bytes>>, EngineError> {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // This task ends when the reply is complete. Its result is ignored, because the code that reads the reply gets the
-    // same errors.
-    tokio::spawn(connection);
-    Ok(sender)
-}
-
-/// Escapes a text for a query (RFC 3986). Every byte except letters and digits becomes `%` and two hexadecimal digits.
-fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() * 3);
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
-}
-
-/// Returns the container engine's reply to a request for an object that must exist.
+/// If bollard rejected a response, applies `repair` to it and parses it again.
 ///
-/// # Errors
-/// When the engine reports that the object does not exist.
-pub fn require_present<T>(path: &str, response: Option<T>) -> Result<T, EngineError> {
-    let reason = "the object does not exist".to_owned();
-    response.ok_or_else(|| EngineError::InvalidResponse { path: path.to_owned(), reason })
+/// bollard rejects a whole response for one value that its enums lack, and engines send such values: Docker returns
+/// `--isolation Default` as it was typed, and Podman has states of its own. One container must not hide all others.
+fn parse_again<T: DeserializeOwned>(
+    response: Result<T, Error>,
+    repair: impl FnOnce(&mut Value),
+) -> Result<T, Error> {
+    let Err(Error::JsonDataError { contents, .. }) = &response else { return response };
+    let mut json = serde_json::from_str(contents)?;
+    repair(&mut json);
+    Ok(serde_json::from_value(json)?)
+}
+
+/// Sets the field at a JSON pointer to null unless it is a variant of the enum `E`.
+fn clear_unknown<E: DeserializeOwned>(json: &mut Value, pointer: &str) {
+    if let Some(field) = json.pointer_mut(pointer).filter(|field| E::deserialize(&**field).is_err())
+    {
+        *field = Value::Null;
+    }
+}
+
+fn none_if_not_found<T>(
+    response: Result<Option<T>, EngineError>,
+) -> Result<Option<T>, EngineError> {
+    match response {
+        Err(EngineError::ErrorStatus { status: 404, .. }) => Ok(None),
+        response => response,
+    }
 }
 
 #[cfg(test)]
@@ -427,8 +476,15 @@ mod tests {
         assert_eq!(ApiVersion::parse("one"), None);
     }
 
-    #[test]
-    fn a_query_is_percent_encoded() {
-        assert_eq!(percent_encode("{\"a\":[1]}"), "%7B%22a%22%3A%5B1%5D%7D");
+    #[tokio::test]
+    async fn a_call_that_changes_a_container_is_not_sent() {
+        let address = EngineAddress::Unix(PathBuf::from("/nonexistent"));
+        let client =
+            DockerClient { address, version: API_NEWEST, product: String::new(), is_podman: false };
+        let kill = |docker: Docker| async move { docker.kill_container("web", None).await };
+        let error = client.call("kill", kill).await.expect_err("a POST request").to_string();
+        assert!(error.contains("only GET requests are allowed"), "{error}");
+        let error = client.list().await.expect_err("no socket").to_string();
+        assert!(error.starts_with("unix:///nonexistent cannot be reached"), "{error}");
     }
 }

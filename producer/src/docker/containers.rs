@@ -19,10 +19,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use bollard::models::ContainerStatsResponse;
 use tracing::warn;
 
 use super::DockerConfig;
-use super::api_types::ContainerStats;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
 use super::details::{ContainerDetails, presence};
@@ -56,7 +56,7 @@ pub enum DockerUpdate {
     /// The ids of all existing containers.
     Listed(HashSet<String>),
     /// A container's id, its measurements from the container engine, and the time at which they arrived.
-    Stats(String, Box<ContainerStats>, ClockReading),
+    Stats(String, Box<ContainerStatsResponse>, ClockReading),
     /// The container engine is not available. The string gives the reason.
     Disconnected(String),
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use aklight_common::text::shorten;
+use bollard::models::{ContainerInspectResponse, HostConfig};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use super::api_types::{ContainerInspect, Health, HostConfig};
 use super::logs::last_lines;
 use crate::sample::Sample;
 
@@ -104,54 +104,49 @@ pub struct ContainerDetails {
 impl ContainerDetails {
     /// Converts the container engine's reply.
     #[must_use]
-    pub fn new(inspected: ContainerInspect) -> Self {
-        let ContainerInspect {
-            id,
-            name,
-            created,
-            restart_count,
-            state,
-            config,
-            host_config,
-            network_settings,
-        } = inspected;
-        let networks = network_settings.networks.values();
-        let address = match host_config.network_mode.as_str() {
-            "host" => Some(Ipv4Addr::LOCALHOST.into()),
+    pub fn new(inspected: ContainerInspectResponse) -> Self {
+        let state = inspected.state.unwrap_or_default();
+        let config = inspected.config.unwrap_or_default();
+        let host_config = inspected.host_config.unwrap_or_default();
+        let networks = inspected.network_settings.and_then(|it| it.networks).unwrap_or_default();
+        let address = match host_config.network_mode.as_deref() {
+            Some("host") => Some(Ipv4Addr::LOCALHOST.into()),
             _ => nearest_address(
-                networks.filter_map(|network| network.address.parse().ok()).collect(),
+                networks.into_values().filter_map(|it| it.ip_address?.parse().ok()).collect(),
             ),
         };
+        let status = state_name(state.status);
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
-        let checked = state.health.filter(|_| state.status == RUNNING);
-        let Health { status: health, log } = checked.unwrap_or_default();
-        let failed_check = log.last().filter(|_| health == "unhealthy");
-        let output = failed_check.map(|it| last_lines(it.output.as_bytes())).unwrap_or_default();
-        let is_stopping = state.status == STOPPING;
+        let checked = state.health.filter(|_| status == RUNNING).unwrap_or_default();
+        let health = checked.status.map(|status| status.to_string()).unwrap_or_default();
+        let failed_check = checked.log.unwrap_or_default().pop().filter(|_| health == "unhealthy");
+        let output =
+            last_lines(failed_check.and_then(|it| it.output).unwrap_or_default().as_bytes());
+        let is_stopping = status == STOPPING;
         Self {
-            name: name.trim_start_matches('/').to_owned(),
-            image: config.image,
-            labels: config.labels,
-            created_ms: unix_ms(&created).unwrap_or(0),
-            started_ms: unix_ms(&state.started_at),
-            finished_ms: unix_ms(&state.finished_at),
-            pid: Some(state.pid).filter(|pid| *pid > 0),
+            id: inspected.id.unwrap_or_default(),
+            name: inspected.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+            image: config.image.unwrap_or_default(),
+            labels: config.labels.into_iter().flatten().collect(),
+            created_ms: unix_ms(inspected.created).unwrap_or(0),
+            started_ms: unix_ms(state.started_at),
+            finished_ms: unix_ms(state.finished_at),
+            pid: state.pid.and_then(|pid| pid.try_into().ok()).filter(|pid| *pid > 0),
             stop_requested: is_stopping.then_some(true),
-            is_interactive: config.tty && config.attach_stdin,
-            stop_signal: signal_number(&config.stop_signal),
-            state: if is_stopping { RUNNING.to_owned() } else { state.status },
+            is_interactive: config.tty == Some(true) && config.attach_stdin == Some(true),
+            stop_signal: signal_number(&config.stop_signal.unwrap_or_default()),
+            state: if is_stopping { RUNNING.to_owned() } else { status },
             health: if health.is_empty() { "none".to_owned() } else { health },
             health_output: shorten(&output, HEALTH_OUTPUT_CHARS_MAX, |_| 1).into_owned(),
             previous_exit: None,
-            exit_code: state.exit_code,
-            oom_killed: state.oom_killed,
-            restarts: restart_count,
+            exit_code: state.exit_code.unwrap_or(0),
+            oom_killed: state.oom_killed.unwrap_or(false),
+            restarts: u64::try_from(inspected.restart_count.unwrap_or(0)).unwrap_or(0),
             limit_cpus: limit_cpus(&host_config),
-            limit_bytes: u64::try_from(host_config.memory).unwrap_or(0),
-            network_mode: host_config.network_mode,
+            limit_bytes: u64::try_from(host_config.memory.unwrap_or(0)).unwrap_or(0),
+            network_mode: host_config.network_mode.unwrap_or_default(),
             address,
             last_logs: String::new(),
-            id,
         }
     }
 
@@ -269,6 +264,12 @@ pub fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
     Sample::new(wall_ms, present, "present").with("id", id)
 }
 
+/// Returns the container engine's name for a state, or `unknown` if bollard does not know the state.
+#[must_use]
+pub fn state_name(state: Option<impl ToString>) -> String {
+    state.map_or_else(|| "unknown".to_owned(), |state| state.to_string())
+}
+
 /// Parses a signal into its number. Docker gives a signal as a name, or leaves it empty. Podman gives it
 /// as a number.
 fn signal_number(signal: &str) -> i64 {
@@ -288,19 +289,19 @@ fn limit_cpus(host: &HostConfig) -> f64 {
         let in_thousandths = part.saturating_mul(1000) / whole;
         u32::try_from(in_thousandths).map_or(0.0, |n| f64::from(n) / 1000.0)
     };
-    if host.nano_cpus > 0 {
-        shares(host.nano_cpus, 1_000_000_000)
-    } else if host.cpu_quota > 0 {
-        let period = if host.cpu_period > 0 { host.cpu_period } else { CPU_PERIOD_US };
-        shares(host.cpu_quota, period)
+    let positive = |value: Option<i64>| value.filter(|value| *value > 0);
+    if let Some(nano_cpus) = positive(host.nano_cpus) {
+        shares(nano_cpus, 1_000_000_000)
+    } else if let Some(quota) = positive(host.cpu_quota) {
+        shares(quota, positive(host.cpu_period).unwrap_or(CPU_PERIOD_US))
     } else {
         0.0
     }
 }
 
 /// Parses a time into Unix milliseconds. Returns `None` for an invalid time, and for the year 1, which means "never".
-fn unix_ms(text: &str) -> Option<u64> {
-    let time: Timestamp = text.parse().ok()?;
+fn unix_ms(text: Option<String>) -> Option<u64> {
+    let time: Timestamp = text?.parse().ok()?;
     u64::try_from(time.as_millisecond()).ok().filter(|ms| *ms > 0)
 }
 
@@ -314,7 +315,8 @@ fn nearest_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
         let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else { return None };
         Some((local.to_bits() ^ address.to_bits()).checked_ilog2().unwrap_or(0))
     };
-    let nearest = addresses.into_iter().min_by_key(|it| differing_bits(it).unwrap_or(u32::MAX));
+    let nearest =
+        addresses.into_iter().min_by_key(|it| (differing_bits(it).unwrap_or(u32::MAX), *it));
     nearest.map(IpAddr::V4)
 }
 
@@ -338,7 +340,7 @@ pub(super) mod tests {
         assert_eq!((docker.name.as_str(), docker.health.as_str()), ("web", "none"));
         assert_eq!(docker.started_ms, Some(1_795_656_036_466));
         assert_eq!(docker.pid, Some(42));
-        let podman: ContainerInspect = serde_json::from_value(serde_json::json!({
+        let podman = serde_json::from_value(serde_json::json!({
             "Id": "cd", "Name": "db", "Created": "2026-11-26T02:20:36.1+01:00",
             "State": {"Status": "exited", "Pid": 0, "ExitCode": 137, "OOMKilled": true,
                 "StartedAt": "0001-01-01T00:00:00Z", "Health": {"Status": ""}},
@@ -351,6 +353,14 @@ pub(super) mod tests {
         assert_eq!(podman.health, "none");
         assert_eq!(podman.limit_cpus, 1.5);
         assert!(podman.is_failed() && podman.network_mode == "host");
+    }
+
+    #[test]
+    fn missing_and_null_fields_are_defaults() {
+        let inspected = serde_json::json!({"Id": "ab", "Name": "/web", "HostConfig": null,
+            "State": {"Status": "running", "Health": null}, "Config": {"Labels": null}});
+        let details = ContainerDetails::new(serde_json::from_value(inspected).expect("a response"));
+        assert_eq!((details.labels.len(), details.limit_bytes), (0, 0));
     }
 
     #[test]

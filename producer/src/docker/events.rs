@@ -3,7 +3,8 @@
 
 use std::collections::VecDeque;
 
-use super::api_types::EventMessage;
+use bollard::models::EventMessage;
+
 use super::details::ContainerDetails;
 use crate::sample::{FieldValue, Sample};
 
@@ -13,10 +14,26 @@ const RECENT_SAMPLES_MAX: usize = 60;
 /// The maximum age of the recent samples that are included in the record of a container's event.
 const RECENT_MS_MAX: u64 = 61_000;
 
-/// The filter that selects the container engine's events. It lists each event under both its Docker name and its Podman
-/// name. Docker treats `health_status` as a prefix, which matches all events whose names begin with it. The main
-/// purpose of the filter is to exclude `exec_…` events, because every health check causes three of them.
-pub const EVENT_FILTERS: &str = r#"{"type":["container"],"event":["create","start","kill","stop","die","died","oom","restart","destroy","remove","rename","update","pause","unpause","health_status"]}"#;
+/// The actions of the events that are requested from the container engine, under both their Docker and their Podman
+/// names. Docker treats `health_status` as a prefix, which matches all events whose names begin with it. The main
+/// purpose of the list is to exclude `exec_…` events, because every health check causes three of them.
+pub const EVENT_ACTIONS: [&str; 15] = [
+    "create",
+    "start",
+    "kill",
+    "stop",
+    "die",
+    "died",
+    "oom",
+    "restart",
+    "destroy",
+    "remove",
+    "rename",
+    "update",
+    "pause",
+    "unpause",
+    "health_status",
+];
 
 /// The kind of a container's event.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,9 +71,9 @@ impl ContainerEvent {
     /// Converts an event of the container engine.
     #[must_use]
     pub fn new(event: &EventMessage) -> Self {
-        let attribute = |name| event.actor.attributes.get(name);
+        let attribute = |name| event.actor.as_ref()?.attributes.as_ref()?.get(name);
         let number = |name| attribute(name)?.parse().ok();
-        let action = match event.action.as_str() {
+        let action = match event.action.as_deref().unwrap_or_default() {
             "start" => EventAction::Start,
             "kill" => EventAction::Kill(number("signal")),
             "stop" => EventAction::Stop,
@@ -73,16 +90,22 @@ impl ContainerEvent {
                 None => EventAction::Change,
             },
         };
-        Self { action, ts_ms: event.nanos() / 1_000_000 }
+        Self { action, ts_ms: event_nanos(event) / 1_000_000 }
     }
 }
 
-impl EventMessage {
-    /// Returns the time of the event in nanoseconds. It is a whole second if the container engine gives no exact time.
-    #[must_use]
-    pub fn nanos(&self) -> u64 {
-        if self.time_nano > 0 { self.time_nano } else { self.time.saturating_mul(1_000_000_000) }
-    }
+/// Returns the Unix time of an event in nanoseconds. It is a whole second if the container engine gives no exact time.
+#[must_use]
+pub fn event_nanos(event: &EventMessage) -> u64 {
+    let whole_second = || event.time.unwrap_or(0).saturating_mul(1_000_000_000);
+    u64::try_from(event.time_nano.filter(|nanos| *nanos > 0).unwrap_or_else(whole_second))
+        .unwrap_or(0)
+}
+
+/// Returns the id of the container that an event concerns.
+#[must_use]
+pub fn container_id(event: &EventMessage) -> &str {
+    event.actor.as_ref().and_then(|actor| actor.id.as_deref()).unwrap_or_default()
 }
 
 /// The kinds of event that the producer reports on a container's `events` topic.
@@ -233,11 +256,6 @@ mod tests {
 
     fn killed() -> ContainerDetails {
         running("ab", "web").as_exited(137, true, Some(false))
-    }
-
-    #[test]
-    fn the_filters_are_json() {
-        assert!(serde_json::from_str::<serde_json::Value>(EVENT_FILTERS).is_ok());
     }
 
     #[test]

@@ -21,7 +21,6 @@
 //! Invariants: the engine is never changed ([`client`] can send only GET requests); a measurement never waits for a
 //! reply; when the engine is not available, measurements continue and the collector tries to connect again.
 
-pub mod api_types;
 pub mod cgroup;
 pub mod client;
 pub mod container;
@@ -36,6 +35,7 @@ pub mod request;
 pub mod state_file;
 pub mod stop_reason;
 pub mod topics;
+mod transport;
 pub mod watcher;
 
 use std::convert::Infallible;

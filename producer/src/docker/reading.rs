@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use aklight_common::metrics::Metric;
+use bollard::models::{ContainerNetworkStats, ContainerStatsResponse};
 
-use super::api_types::{ContainerStats, CpuStats, InterfaceStats};
 use crate::host::counters::DeviceCounters;
 use crate::host::cpu::{CpuCounter, CpuTimes};
 use crate::host::disk::{self, DeviceBytes, READ, WRITTEN};
@@ -86,70 +86,81 @@ impl ThrottlingCounters {
 impl ContainerReading {
     /// Converts the container engine's reply to `/containers/ID/stats`.
     #[must_use]
-    pub fn from_stats(stats: ContainerStats, time: ClockReading, limit_cpus: Option<f64>) -> Self {
-        let ContainerStats { cpu_stats, memory_stats, pids_stats, blkio_stats, networks } = stats;
-        let stat = |name| memory_stats.stats.get(name).copied();
+    pub fn from_stats(
+        stats: ContainerStatsResponse,
+        time: ClockReading,
+        limit_cpus: Option<f64>,
+    ) -> Self {
+        let cpu_stats = stats.cpu_stats.unwrap_or_default();
+        let memory_stats = stats.memory_stats.unwrap_or_default();
+        let pids_stats = stats.pids_stats.unwrap_or_default();
+        let limit_bytes = memory_stats.limit.unwrap_or(0);
+        let stat = |name| memory_stats.stats.as_ref()?.get(name).copied();
         let memory = memory_stats.usage.map(|usage| MemoryUsage {
             bytes: working_set(
                 usage,
                 stat("total_inactive_file").or_else(|| stat("inactive_file")),
             ),
-            limit_bytes: memory_stats.limit,
+            limit_bytes,
             rss_bytes: stat("total_rss").or_else(|| stat("anon")),
         });
         let mut devices = DeviceBytes::new();
-        for entry in blkio_stats.io_service_bytes_recursive {
-            let counter = match entry.op.to_ascii_lowercase().as_str() {
+        for entry in
+            stats.blkio_stats.and_then(|it| it.io_service_bytes_recursive).unwrap_or_default()
+        {
+            let counter = match entry.op.unwrap_or_default().to_ascii_lowercase().as_str() {
                 "read" => READ,
                 "write" => WRITTEN,
                 _ => continue,
             };
-            let device = format!("{}:{}", entry.major, entry.minor);
+            let device = format!("{}:{}", entry.major.unwrap_or(0), entry.minor.unwrap_or(0));
             let counted = &mut devices.entry(device).or_default()[counter];
-            *counted = counted.wrapping_add(entry.value);
+            *counted = counted.wrapping_add(entry.value.unwrap_or(0));
         }
-        let CpuStats { cpu_usage, online_cpus, throttling_data } = cpu_stats;
+        let cpu_usage = cpu_stats.cpu_usage.unwrap_or_default();
         // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
-        let listed = u32::try_from(cpu_usage.percpu_usage.len()).unwrap_or_default();
-        let cpus = if online_cpus > 0 { online_cpus } else { listed.max(1) };
+        let listed =
+            u32::try_from(cpu_usage.percpu_usage.unwrap_or_default().len()).unwrap_or_default();
+        let cpus = cpu_stats.online_cpus.filter(|cpus| *cpus > 0).unwrap_or(listed.max(1));
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
         // time of all control groups.
         let elapsed_ns = time.monotonic_us * 1000;
         let times = CpuTimes {
-            used: cpu_usage.total_usage,
+            used: cpu_usage.total_usage.unwrap_or(0),
             total: elapsed_ns.wrapping_mul(u64::from(cpus)),
             cpus,
         };
         // Podman sets the throttling counters to 0, whether or not the container has a CPU quota. So counters with 0
         // periods are treated as missing.
-        let throttling_data = throttling_data.filter(|data| data.periods > 0);
+        let throttling_data = cpu_stats.throttling_data.filter(|data| data.periods > Some(0));
         let throttled = throttling_data.map(|data| ThrottlingCounters {
-            periods: data.periods,
-            throttled: data.throttled_periods,
-            throttled_us: data.throttled_time / 1000,
+            periods: data.periods.unwrap_or(0),
+            throttled: data.throttled_periods.unwrap_or(0),
+            throttled_us: data.throttled_time.unwrap_or(0) / 1000,
         });
-        let pids = Some(pids_stats.limit).filter(|limit| !matches!(limit, 0 | &u64::MAX));
+        let pids = pids_stats.limit.filter(|limit| !matches!(limit, 0 | &u64::MAX));
         Self {
             time,
             // Every running container has used some CPU time, so 0 means that the value is missing.
             cpu: Some(times).filter(|times| times.used > 0),
-            limits: ContainerLimits { cpus: limit_cpus, bytes: memory_stats.limit, pids },
+            limits: ContainerLimits { cpus: limit_cpus, bytes: limit_bytes, pids },
             memory,
             disk: Some(devices),
-            network: networks.map(interfaces),
+            network: stats.networks.map(interfaces),
             pids: pids_stats.current,
             throttled,
             pressure: [None; 3],
             // The container engine reports the swap use only with version 1 of control groups.
-            swap: memory_stats.stats.get("total_swap").copied(),
+            swap: stat("total_swap"),
             oom_kills: None,
         }
     }
 }
 
-fn interfaces(stats: HashMap<String, InterfaceStats>) -> InterfaceCounters {
-    let in_order = |s: InterfaceStats| {
+fn interfaces(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
+    let in_order = |s: ContainerNetworkStats| {
         [s.rx_bytes, s.tx_bytes, s.rx_errors, s.tx_errors, s.rx_dropped, s.tx_dropped]
+            .map(Option::unwrap_or_default)
     };
     stats.into_iter().map(|(name, stats)| (name, in_order(stats))).collect()
 }
@@ -214,7 +225,7 @@ mod tests {
     }
 
     /// Returns a response of Docker on a host with version 1 or version 2 of control groups.
-    fn stats(v1: bool, cpu_s: u64) -> ContainerStats {
+    fn stats(v1: bool, cpu_s: u64) -> ContainerStatsResponse {
         let (inactive, rss, read) = if v1 {
             ("total_inactive_file", "total_rss", "Read")
         } else {
@@ -277,7 +288,7 @@ mod tests {
                 "blkio_stats": {"io_service_bytes_recursive": null},
                 "networks": null,
             });
-            serde_json::from_value::<ContainerStats>(stats).expect("stats")
+            serde_json::from_value::<ContainerStatsResponse>(stats).expect("stats")
         };
         for cpus in [serde_json::json!(4), serde_json::json!(0), serde_json::Value::Null] {
             let mut sampler = ContainerSampler::default();
@@ -293,6 +304,17 @@ mod tests {
                 assert!(!samples.contains_key(&unknown), "{}", unknown.name());
             }
         }
+    }
+
+    #[test]
+    fn missing_and_null_stats_are_not_measurements() {
+        let stats = serde_json::json!({"networks": null, "blkio_stats": {"io_service_bytes_recursive": null}});
+        let reading = ContainerReading::from_stats(
+            serde_json::from_value(stats).expect("stats"),
+            at(1),
+            None,
+        );
+        assert!(reading.memory.is_none() && reading.cpu.is_none() && reading.network.is_none());
     }
 
     #[test]

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bollard::models::ContainerStatsResponse;
 use tokio::time::timeout;
 
-use super::api_types::{ContainerInspect, ContainerStats};
 use super::client::{DockerClient, EngineError};
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL};
-use super::events::{ContainerEvent, EVENT_FILTERS, EventAction};
+use super::events::{ContainerEvent, EventAction, container_id};
 use super::stop_reason::StopRequests;
 
 /// The timeout for each event while the container engine replays past events. If no event arrives in
@@ -47,7 +47,7 @@ pub enum ContainerReply {
     /// The container's details.
     Details(Option<Box<ContainerDetails>>),
     /// The container's measurements.
-    Stats(Option<Box<ContainerStats>>),
+    Stats(Option<Box<ContainerStatsResponse>>),
 }
 
 /// The result of a request for information about a container.
@@ -76,8 +76,7 @@ impl DockerRequest {
         let reply = match &self {
             Self::Inspect(cause) => inspect(&client, &id, cause.as_ref(), with_logs).await,
             Self::Stats => {
-                let path = format!("/containers/{id}/stats?stream=false&one-shot=true");
-                let stats = client.get::<ContainerStats>(&path).await;
+                let stats = client.stats(&id).await;
                 stats.map(|stats| ContainerReply::Stats(stats.map(Box::new)))
             }
         };
@@ -91,7 +90,7 @@ async fn inspect(
     cause: Option<&ContainerEvent>,
     with_logs: bool,
 ) -> Result<ContainerReply, EngineError> {
-    let inspected = client.get::<ContainerInspect>(&format!("/containers/{id}/json")).await?;
+    let inspected = client.inspect(id).await?;
     let mut details = inspected.map(|inspected| Box::new(ContainerDetails::new(inspected)));
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
     // event (`end`), the earlier events have already been received. Otherwise they may have to be fetched from the
@@ -163,11 +162,11 @@ async fn past_events(
 ) -> Result<Vec<ContainerEvent>, EngineError> {
     let since = since_ms.saturating_mul(NANOS_PER_MS);
     let until = until_ms.map(|ms| ms.saturating_mul(NANOS_PER_MS));
-    let mut events = client.events(EVENT_FILTERS, Some(since), until).await?;
+    let mut events = client.events(Some(since), until).await?;
     let mut past = Vec::new();
     for _ in 0..PAST_EVENTS_MAX {
         let Ok(Ok(event)) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else { break };
-        if event.actor.id == id {
+        if container_id(&event) == id {
             past.push(ContainerEvent::new(&event));
         }
     }

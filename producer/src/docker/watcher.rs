@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use bollard::models::{ContainerSummary, EventMessage};
 use nix::unistd::getuid;
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
@@ -41,11 +42,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
 use super::DockerConfig;
-use super::api_types::{ContainerSummary, EventMessage};
-use super::client::{DockerClient, EngineAddress, EngineError, EventStream, require_present};
+use super::client::{DockerClient, EngineAddress, EngineError, EventStream};
 use super::containers::{CONTAINERS_MAX, DockerUpdate};
-use super::details::RUNNING;
-use super::events::{ContainerEvent, EVENT_FILTERS, EventAction};
+use super::details::{RUNNING, state_name};
+use super::events::{ContainerEvent, EventAction, container_id, event_nanos};
+use super::filter::ContainerFilter;
 use super::request::{
     ContainerReply, DockerRequest, DockerResponse, PAST_EVENTS_MAX, REPLAY_IDLE_TIMEOUT,
 };
@@ -85,8 +86,6 @@ const BACKGROUND_REQUESTS_MAX: usize = 8;
 
 /// The maximum number of characters in the message that explains why the container engine cannot be queried.
 const ERROR_CHARS_MAX: usize = 300;
-
-const LIST_PATH: &str = "/containers/json?all=1";
 
 /// The ids of the containers that the container engine must measure, because their cgroup files are not visible to this
 /// process.
@@ -211,7 +210,7 @@ impl<'a> EngineWatcher<'a> {
     /// Watches one container engine until the connection fails.
     async fn watch_engine(&mut self, address: &EngineAddress) -> Result<Infallible, EngineError> {
         let client = Arc::new(DockerClient::connect(address).await?);
-        let mut events = client.events(EVENT_FILTERS, self.newest_event, None).await?;
+        let mut events = client.events(self.newest_event, None).await?;
         if self.newest_event.is_some() {
             self.replay_missed_events(&client, &mut events).await?;
         }
@@ -249,7 +248,7 @@ impl<'a> EngineWatcher<'a> {
             // A reopened event stream repeats the last handled event, so events up to its time (`newest`) are skipped.
             // Live events are not filtered like this, because the container engine reports simultaneous events in any
             // order, and its clock may be set back.
-            if Some(event.nanos()) > newest {
+            if Some(event_nanos(&event)) > newest {
                 self.on_message(client, &event).await?;
             }
         }
@@ -261,8 +260,8 @@ impl<'a> EngineWatcher<'a> {
         client: &Arc<DockerClient>,
         event: &EventMessage,
     ) -> Result<(), EngineError> {
-        self.newest_event = self.newest_event.max(Some(event.nanos()));
-        self.on_event(client, &event.actor.id, ContainerEvent::new(event)).await
+        self.newest_event = self.newest_event.max(Some(event_nanos(event)));
+        self.on_event(client, container_id(event), ContainerEvent::new(event)).await
     }
 
     async fn on_event(
@@ -399,12 +398,15 @@ impl<'a> EngineWatcher<'a> {
     /// Requests the list of containers, and the details of those that are new or have changed. Returns the number of
     /// containers to watch.
     async fn list(&mut self, client: &Arc<DockerClient>) -> Result<usize, EngineError> {
-        let mut listed: Vec<ContainerSummary> =
-            require_present(LIST_PATH, client.get(LIST_PATH).await?)?;
-        listed.retain(|summary| {
-            self.states.contains_key(&summary.id) || summary.may_match(&self.config.filter)
-        });
-        let mut ids: HashSet<String> = listed.iter().map(|summary| summary.id.clone()).collect();
+        let mut listed = Vec::new();
+        for mut summary in client.list().await? {
+            let id = summary.id.take().unwrap_or_default();
+            let state = state_name(summary.state);
+            if self.states.contains_key(&id) || may_match(summary, &self.config.filter) {
+                listed.push((id, state));
+            }
+        }
+        let mut ids: HashSet<String> = listed.iter().map(|(id, _)| id.clone()).collect();
         self.states.retain(|id, _| ids.contains(id));
         self.skipped.retain(|id| ids.contains(id));
         // `deferred` holds the containers for which a request to the container engine is still pending. They are added
@@ -414,20 +416,20 @@ impl<'a> EngineWatcher<'a> {
         // because a new container may reuse the name of a removed one.
         self.send_update(DockerUpdate::Listed(ids)).await;
         // If there are too many containers, running ones have priority over those that have ended but were not removed.
-        let running = listed.iter().filter(|summary| summary.state == RUNNING).count();
+        let running = listed.iter().filter(|(_, state)| state == RUNNING).count();
         let mut capacity = (CONTAINERS_MAX + 1).saturating_sub(running);
-        listed.retain(|summary| {
-            let fits = summary.state == RUNNING || capacity > 0;
-            capacity -= usize::from(fits && summary.state != RUNNING);
+        listed.retain(|(_, state)| {
+            let fits = state == RUNNING || capacity > 0;
+            capacity -= usize::from(fits && state != RUNNING);
             fits
         });
         listed.truncate(CONTAINERS_MAX + 1);
         // `listed` begins with the newest container. It is reversed, so that the oldest container is described first.
         // An older container may have been renamed, and the producer must learn this before it can report a newer
         // container under the old name.
-        for summary in listed.iter().rev() {
-            if self.states.get(&summary.id) != Some(&summary.state) {
-                self.send_request(client, &summary.id, DockerRequest::Inspect(None)).await?;
+        for (id, state) in listed.iter().rev() {
+            if self.states.get(id) != Some(state) {
+                self.send_request(client, id, DockerRequest::Inspect(None)).await?;
             }
         }
         Ok(listed.len())
@@ -446,4 +448,15 @@ impl<'a> EngineWatcher<'a> {
         // Sending fails only if the receiver is closed, which happens only when this process ends.
         let _ = self.updates.send(update).await;
     }
+}
+
+/// Returns whether a listed container may match the filter, so that its details are worth requesting. The result is
+/// always true if the container's image is given only by id, because the filter cannot be applied without the
+/// image's name. Aliases from Docker's `--link`, such as `/db/web`, do not count as the container's name.
+fn may_match(summary: ContainerSummary, filter: &ContainerFilter) -> bool {
+    let mut names = summary.names.iter().flatten().map(|name| name.trim_start_matches('/'));
+    let name = names.find(|name| !name.contains('/')).unwrap_or_default();
+    let image = summary.image.unwrap_or_default();
+    let labels = summary.labels.into_iter().flatten().collect();
+    image.starts_with("sha256:") || filter.matches(name, &image, &labels)
 }

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, wait_until};
+use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, frames, wait_until};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
@@ -17,7 +17,7 @@ fn docker_29() -> Value {
 
 fn podman() -> Value {
     json!({"Version": "4.9.3", "ApiVersion": "1.41", "MinAPIVersion": "1.24", "Components":
-        [{"Name": "Podman Engine", "Version": "4.9.3"}, {"Name": "Conmon"}]})
+        [{"Name": "Podman Engine", "Version": "4.9.3"}, {"Name": "Conmon", "Version": "2.1.6"}]})
 }
 
 /// A container engine, a broker, and a directory for the producer that connects to both.
@@ -130,15 +130,64 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
     fixture.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
     let nanos = 4_000_000_000_000_000_000;
-    fixture.engine.set_response(&format!("/containers/{ID}/logs"), json!("no such file"));
+    fixture.engine.set_logs(ID, frames(&["no such file"]));
     fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
     let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
-    assert_eq!(die["last_output"], "\"no such file\"");
+    assert_eq!(die["last_output"], "no such file");
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
     fixture.engine.remove(ID);
     fixture.engine.emit(&event("remove", ID, nanos + 1, &json!({})));
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+}
+
+#[test]
+fn the_last_output_is_read_with_and_without_frames_for_the_exact_run() {
+    let pieces = ["starting\n", "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n", "\n"];
+    for (tty, body, expected) in [
+        (false, frames(&pieces), "starting\nfatal: no such file"),
+        (true, pieces.concat().into_bytes(), "starting\nfatal: no such file"),
+        (false, frames(&["cut off"])[..12].to_vec(), "cut"),
+    ] {
+        let (fixture, _producer) = Fixture::with_web_container();
+        fixture.engine.put(ID, "web", json!({"State": exited(3), "Config": {"Tty": tty}}));
+        fixture.engine.set_logs(ID, body);
+        fixture.engine.emit(&event(
+            "die",
+            ID,
+            4_000_000_000_250_000_000,
+            &json!({"exitCode": "3"}),
+        ));
+        let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+        assert_eq!(die["last_output"], expected);
+        let requests = fixture.engine.requests();
+        let range = "&since=1795656036.466&until=4000000000.250999999&";
+        assert!(requests.iter().any(|request| request.contains(range)), "{requests:?}");
+    }
+}
+
+#[test]
+fn events_are_requested_with_a_filter_before_the_list() {
+    let (fixture, _producer) = Fixture::with_web_container();
+    let requests = fixture.engine.requests();
+    assert!(requests[1].starts_with("GET /v1.52/events?filters=%7B%22"), "{requests:?}");
+    assert!(requests[1].contains("%22type%22%3A%5B%22container%22%5D"), "{requests:?}");
+    assert!(requests[2].starts_with("GET /v1.52/containers/json?all=true"), "{requests:?}");
+}
+
+#[test]
+fn values_that_bollard_does_not_know_hide_no_container() {
+    let fixture = Fixture::new(podman());
+    let host_config = json!({"Isolation": "Default", "RestartPolicy": {"Name": "never"}});
+    let state = json!({"Status": "running", "Health": {"Status": "reset"}});
+    fixture.engine.put(ID, "web", json!({"HostConfig": host_config, "State": state}));
+    fixture.engine.put("aaaa", "odd", json!({"State": {"Status": "initialized"}}));
+    let list = json!([{"Id": ID, "Names": null, "Labels": null, "Health": {"Status": "reset"}},
+        {"Id": "aaaa", "State": "initialized"}]);
+    fixture.engine.set_response("/containers/json", list);
+    let _producer = fixture.watch(&[]);
+    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "running");
+    fixture.wait_for("metrics/docker/p1/odd/state", |state| state["state"] == "unknown");
 }
 
 /// Finds the first `die` event and the first state sample that have `exit_code`. Returns the field

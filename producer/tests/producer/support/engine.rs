@@ -15,6 +15,8 @@ use serde_json::{Value, json};
 struct EngineState {
     /// The response for each request path. The paths contain neither the API version nor the query.
     responses: BTreeMap<String, Value>,
+    /// The bodies that are not JSON, by path.
+    bodies: BTreeMap<String, Vec<u8>>,
     /// Paths that return an error.
     failing: BTreeSet<String>,
     /// Paths that never get a response.
@@ -50,6 +52,15 @@ pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
         "timeNano": nanos, "Actor": {"ID": id, "Attributes": attributes}})
 }
 
+/// Returns the output of a container without a terminal. Each piece has a header with the stream and the length.
+pub fn frames(pieces: &[&str]) -> Vec<u8> {
+    let frame = |piece: &&str| {
+        let length = u32::try_from(piece.len()).expect("a short piece").to_be_bytes();
+        [&[2, 0, 0, 0], &length, piece.as_bytes()].concat()
+    };
+    pieces.iter().flat_map(frame).collect()
+}
+
 impl FakeEngine {
     pub fn start(dir: &Path, version: Value) -> Self {
         let shared = Arc::<Shared>::default();
@@ -67,6 +78,11 @@ impl FakeEngine {
 
     pub fn set_response(&self, path: &str, response: Value) {
         self.shared.state().responses.insert(path.to_owned(), response);
+    }
+
+    /// Sets the output of a container as the engine sends it: see [`frames`].
+    pub fn set_logs(&self, id: &str, body: Vec<u8>) {
+        self.shared.state().bodies.insert(format!("/containers/{id}/logs"), body);
     }
 
     /// Makes requests for a path fail from now on, as if something in the container engine were
@@ -188,7 +204,8 @@ fn serve(mut stream: UnixStream, shared: &Shared) {
     let (response, failing, hanging) = {
         let mut state = shared.state();
         state.requests.push(first);
-        let response = state.responses.get(&path).cloned();
+        let json = state.responses.get(&path).map(|json| json.to_string().into_bytes());
+        let response = json.or_else(|| state.bodies.get(&path).cloned());
         (response, state.failing.contains(&path), state.hanging.contains(&path))
     };
     if hanging {
@@ -208,11 +225,12 @@ fn serve(mut stream: UnixStream, shared: &Shared) {
         return;
     }
     let (status, body) = match response {
-        _ if failing => ("500 Internal Server Error", json!({"message": "layer does not exist"})),
+        _ if failing => {
+            ("500 Internal Server Error", br#"{"message": "layer does not exist"}"#.to_vec())
+        }
         Some(body) => ("200 OK", body),
-        None => ("404 Not Found", json!({"message": "No such container"})),
+        None => ("404 Not Found", br#"{"message": "No such container"}"#.to_vec()),
     };
-    let body = body.to_string();
-    let response = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    let _ = stream.write_all(response.as_bytes());
+    let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
+    let _ = stream.write_all(&[head.into_bytes(), body].concat());
 }

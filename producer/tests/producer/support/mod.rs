@@ -6,5 +6,5 @@ mod engine;
 mod process;
 
 pub use broker::{FakeBroker, StoredRecord};
-pub use engine::{FakeEngine, event};
+pub use engine::{FakeEngine, event, frames};
 pub use process::{ProducerProcess, alive, send, wait_until};

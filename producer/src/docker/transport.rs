@@ -1,0 +1,118 @@
+//! The connections over which bollard sends its requests.
+//!
+//! bollard's own transports send any method and read responses of any size. This one sends only GET requests, opens a
+//! connection for each, and stops reading at a limit.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bollard::BollardRequest;
+use bollard::errors::Error;
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{HOST, HeaderValue};
+use hyper::{Method, Response};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::Notify;
+
+use super::client::{EngineAddress, EngineError};
+
+/// The transport of one call to the container engine.
+pub struct Transport {
+    address: EngineAddress,
+    limit_bytes: usize,
+    read_bytes: AtomicUsize,
+    /// Notified when the header of a successful response has arrived.
+    pub accepted: Notify,
+}
+
+impl Transport {
+    /// Creates a transport that fails when it has read more than `limit_bytes`.
+    pub fn new(address: &EngineAddress, limit_bytes: usize) -> Arc<Self> {
+        let (read_bytes, accepted) = Default::default();
+        Arc::new(Self { address: address.clone(), limit_bytes, read_bytes, accepted })
+    }
+
+    /// Starts counting again, for the next message of a stream.
+    pub fn reset_limit(&self) {
+        self.read_bytes.store(0, Relaxed);
+    }
+
+    /// Whether more than the limit has been read.
+    pub fn is_over_limit(&self) -> bool {
+        self.read_bytes.load(Relaxed) > self.limit_bytes
+    }
+
+    /// Sends a request, and returns when the header of the response has arrived.
+    ///
+    /// # Errors
+    /// An I/O error that contains [`EngineError::Unreachable`] if there is no connection.
+    pub async fn send(
+        self: Arc<Self>,
+        request: BollardRequest,
+    ) -> Result<Response<Incoming>, Error> {
+        if request.method() != Method::GET {
+            return Err(io::Error::other("only GET requests are allowed").into());
+        }
+        let unreachable = |source| {
+            io::Error::other(EngineError::Unreachable { address: self.address.clone(), source })
+        };
+        match &self.address {
+            EngineAddress::Unix(path) => {
+                self.send_on(UnixStream::connect(path).await.map_err(unreachable)?, request).await
+            }
+            EngineAddress::Tcp(host) => {
+                self.send_on(TcpStream::connect(host).await.map_err(unreachable)?, request).await
+            }
+        }
+    }
+
+    async fn send_on(
+        self: &Arc<Self>,
+        socket: impl AsyncRead + AsyncWrite + Send + 'static,
+        mut request: BollardRequest,
+    ) -> Result<Response<Incoming>, Error> {
+        let (reader, writer) = tokio::io::split(socket);
+        let socket = tokio::io::join(LimitedReader { reader, transport: self.clone() }, writer);
+        let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
+        // This task ends with the response. Its result is ignored, because the reader of the response gets the same errors.
+        tokio::spawn(connection);
+        // hyper sends the URI as it is, and only a proxy expects the scheme and the host in it.
+        if let Some(path) = request.uri().path_and_query().cloned() {
+            *request.uri_mut() = path.into();
+        }
+        request.headers_mut().insert(HOST, HeaderValue::from_static("engine"));
+        let response = sender.send_request(request).await?;
+        if response.status().is_success() {
+            self.accepted.notify_one();
+        }
+        Ok(response)
+    }
+}
+
+struct LimitedReader<R> {
+    reader: R,
+    transport: Arc<Transport>,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for LimitedReader<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.transport.is_over_limit() {
+            return Poll::Ready(Err(io::ErrorKind::FileTooLarge.into()));
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+        self.transport.read_bytes.fetch_add(buffer.filled().len() - before, Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
