@@ -14,7 +14,7 @@ use syn::punctuated::Punctuated;
 use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, ExprLit, Fields, Ident, Lit, Meta, Token};
 
-use crate::source::{is_test_only, root, source_files};
+use crate::source::{is_test_only, product_files, read, root};
 
 const SNAPSHOT: &str = "tests/fixtures/serialized-names.txt";
 
@@ -144,8 +144,7 @@ impl Visit<'_> for FormatCollector {
 fn serialized_names_match_the_snapshot() {
     let mut collector = FormatCollector::default();
     // Parsing all files would take ten times as long.
-    let files = source_files().into_iter().filter(|file| file.text.contains("erialize"));
-    for file in files.filter(|file| file.is_product()) {
+    for file in product_files().iter().filter(|file| file.text.contains("erialize")) {
         collector.path.clone_from(&file.path);
         collector.visit_file(&file.parse());
     }
@@ -154,7 +153,7 @@ fn serialized_names_match_the_snapshot() {
         let lines: String = formats.keys().map(|line| format!("{line}\n")).collect();
         fs::write(root().join(SNAPSHOT), lines).expect("a writable snapshot");
     }
-    let snapshot = fs::read_to_string(root().join(SNAPSHOT)).expect("the snapshot");
+    let snapshot = read(SNAPSHOT);
     let removed = snapshot.lines().filter(|line| formats.remove(*line).is_none());
     let mut changes: Vec<_> = removed.map(|line| format!("- {line}")).collect();
     changes.extend(formats.iter().map(|(line, origin)| format!("+ {line}    <- {origin}")));

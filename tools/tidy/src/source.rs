@@ -1,9 +1,9 @@
-//! Finds and parses the Rust files of the repository.
+//! Finds and parses the source files of the repository.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A Rust file.
+/// A file of the repository.
 pub struct SourceFile {
     /// The path, relative to the root of the repository.
     pub path: String,
@@ -15,9 +15,21 @@ impl SourceFile {
         syn::parse_file(&self.text).unwrap_or_else(|error| panic!("{}: {error}", self.path))
     }
 
-    /// Whether the file is compiled into a program, as opposed to a test or an example.
-    pub fn is_product(&self) -> bool {
-        self.path.contains("/src/") && !self.path.ends_with("/tests.rs")
+    /// Returns the text before the unit tests.
+    pub fn before_tests(&self) -> &str {
+        self.text
+            .split(
+                "#[cfg(test)]
+mod tests {",
+            )
+            .next()
+            .unwrap_or_default()
+    }
+
+    /// Whether `fragment` occurs before the unit tests, in a line that is not a comment.
+    pub fn has_code(&self, fragment: &str) -> bool {
+        let mut code = self.before_tests().lines().filter(|line| !line.trim().starts_with("//"));
+        code.any(|line| line.contains(fragment))
     }
 }
 
@@ -26,8 +38,13 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the root").to_owned()
 }
 
-/// Returns all Rust files, sorted by path.
-pub fn source_files() -> Vec<SourceFile> {
+/// Returns the text of a file, whose path is relative to the root.
+pub fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Returns all files with one of these extensions, sorted by path.
+pub fn files_with(extensions: &[&str]) -> Vec<SourceFile> {
     let mut files = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
@@ -36,16 +53,21 @@ pub fn source_files() -> Vec<SourceFile> {
             let name = path.file_name().expect("a name").to_string_lossy();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
                 dirs.push(path);
-            } else if name.ends_with(".rs") {
-                let text = fs::read_to_string(&path).expect("a readable file");
+            } else if extensions.iter().any(|extension| name.ends_with(extension)) {
                 let path = path.strip_prefix(root()).expect("inside").display().to_string();
-                files.push(SourceFile { path, text });
+                files.push(SourceFile { text: read(&path), path });
             }
         }
     }
-    // With no files, every check would pass.
-    assert!(files.iter().any(|file| file.path == "common/src/clock.rs"));
+    assert!(!files.is_empty(), "with no files, every check would pass");
     files.sort_by(|a, b| a.path.cmp(&b.path));
+    files
+}
+
+/// Returns the Rust files that are compiled into libraries and programs, as opposed to tests and examples.
+pub fn product_files() -> Vec<SourceFile> {
+    let mut files = files_with(&[".rs"]);
+    files.retain(|file| file.path.contains("/src/") && !file.path.ends_with("/tests.rs"));
     files
 }
 

@@ -1,0 +1,101 @@
+//! The rules of ARCHITECTURE.md that apply inside a crate. Those between crates are in `deny.toml`, and those about
+//! clocks, files and the environment in `clippy.toml`.
+
+use crate::source::{product_files, read};
+
+/// The modules of the store, from the lowest layer to the highest. A module may use lower layers only. Modules that are
+/// not listed, such as `config` and `error`, may be used by all.
+const STORE_LAYERS: [&[&str]; 9] = [
+    &["replication"],
+    &["partition"],
+    &["read", "metadata"],
+    &["queues"],
+    &["cluster", "retention"],
+    &["store"],
+    &["writer"],
+    &["control", "history"],
+    &["handle", "node"],
+];
+
+/// Asserts that, of the files below `dir`, only those below one of `allowed` contain `fragment`.
+#[track_caller]
+fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
+    let files = product_files().into_iter().filter(|file| !file.path.starts_with("tools/tidy/"));
+    let users = files.filter(|file| file.path.starts_with(dir) && file.has_code(fragment));
+    let (inside, outside): (Vec<_>, Vec<_>) = users
+        .map(|file| file.path)
+        .partition(|path| allowed.iter().any(|prefix| path.starts_with(prefix)));
+    assert!(outside.is_empty(), "only {allowed:?} may use `{fragment}`, but these do: {outside:?}");
+    assert!(!inside.is_empty(), "nothing uses `{fragment}`: update or remove this rule");
+}
+
+#[test]
+fn libraries_stay_behind_their_modules() {
+    assert_confined("openraft::", "", &["crates/store/src/replication/"]);
+    assert_confined("tonic::", "", &["broker/src/peer/"]);
+    assert_confined("axum::", "", &["crates/http/"]);
+}
+
+/// A process that forks must have no threads. These collectors create their runtime after the fork.
+#[test]
+fn the_producer_has_a_runtime_only_in_two_collectors() {
+    for library in ["tokio::", "reqwest::", "bollard::"] {
+        assert_confined(library, "producer/", &["producer/src/docker/", "producer/src/apps/"]);
+    }
+}
+
+#[test]
+fn the_log_has_no_runtime() {
+    assert!(!read("crates/log/Cargo.toml").contains("tokio"));
+}
+
+/// The SQL engine takes longer to build than all of AKLight. The lock file shows indirect dependencies too.
+#[test]
+fn the_sql_engine_stays_in_its_own_workspace() {
+    let lock = read("Cargo.lock");
+    for name in ["datafusion", "ballista", "object_store", "arrow"] {
+        assert!(!lock.contains(&format!("name = \"{name}")), "Cargo.lock has {name}");
+    }
+}
+
+#[test]
+fn modules_of_the_store_use_lower_layers_only() {
+    let mut violations = Vec::new();
+    for file in product_files() {
+        let Some(path) = file.path.strip_prefix("crates/store/src/") else { continue };
+        let module = path.split(['/', '.']).next().unwrap_or_default();
+        let layers = STORE_LAYERS.iter().skip_while(|layer| !layer.contains(&module));
+        for other in layers.copied().flatten().filter(|other| **other != module) {
+            if [":", ";"].iter().any(|end| file.has_code(&format!("crate::{other}{end}"))) {
+                violations.push(format!("{} uses {other}", file.path));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
+/// The compiler keeps other crates from constructing a `Principal`. But any code could create an `Authenticator` that
+/// accepts everybody, and get a `Principal` from it.
+#[test]
+fn only_the_authenticator_of_the_broker_creates_principals() {
+    assert_confined("Principal { state", "", &["crates/auth/src/authenticator.rs"]);
+    assert_confined("Authenticator::new", "", &["broker/src/auth_mode.rs", "tests/sim/"]);
+}
+
+/// Everything that concerns records, consumers or accounts must be a method of `StoreHandle`, which has a `Principal`
+/// and checks its permissions.
+#[test]
+fn the_store_does_nothing_for_a_client_without_a_principal() {
+    let allowed = "authenticate authenticator handle log_in redeem_login_link addresses blocking_executor cluster_name \
+                   events fault is_removed partitions readiness_failures shutdown_reason stats status stopping";
+    let files = product_files();
+    let files = files.iter().filter(|file| file.path.starts_with("crates/store/"));
+    let blocks = files.flat_map(|file| file.text.split("\nimpl Store {\n").skip(1));
+    let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));
+    let signatures = lines.filter_map(|line| line.strip_prefix("    pub ")?.split_once("fn "));
+    let mut methods: Vec<_> =
+        signatures.filter_map(|(_, rest)| rest.split(['(', '<']).next()).collect();
+    assert!(methods.contains(&"handle"), "{methods:?}");
+    methods.retain(|method| !allowed.split(' ').any(|name| name == *method));
+    assert!(methods.is_empty(), "these methods of Store belong to StoreHandle: {methods:?}");
+}
