@@ -1,5 +1,5 @@
 # Makes a release from a tag such as v1.2.3: two programs and a Debian package for amd64 and arm64, with checksums, and
-# an image for both at ghcr.io. The commit must have passed .ci/run.
+# an image for both at ghcr.io.
 name: release
 
 on:
@@ -14,7 +14,11 @@ env:
   IMAGE: ghcr.io/${{ github.repository }}
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   build:
+    needs: ci
     strategy:
       matrix:
         include:
@@ -29,7 +33,7 @@ jobs:
       - name: Build the programs and the Debian package
         run: |
           docker run --rm -v "$PWD:/src" -w /src "rust:$(sed -n 's/^channel = "\([0-9]*\.[0-9]*\).*/\1/p' rust-toolchain.toml)-bookworm" \
-            sh -c 'deploy/package && strip -o aklight target/dist/aklight &&
+            sh -c 'deploy/package && strip -o aklight target/release/aklight &&
               cargo build --release --locked --manifest-path crates/jobs/Cargo.toml && cp crates/jobs/target/release/aklight-jobs .'
           mkdir dist
           tar -czf "dist/aklight-$GITHUB_REF_NAME-linux-${{ matrix.arch }}.tar.gz" aklight README.md LICENSE
