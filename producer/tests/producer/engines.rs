@@ -130,7 +130,7 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
     fixture.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
     let nanos = 4_000_000_000_000_000_000;
-    fixture.engine.set_logs(ID, frames(&["no such file"]));
+    fixture.engine.set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
     fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
     let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
@@ -151,7 +151,7 @@ fn the_last_output_is_read_with_and_without_frames_for_the_exact_run() {
     ] {
         let (fixture, _producer) = Fixture::with_web_container();
         fixture.engine.put(ID, "web", json!({"State": exited(3), "Config": {"Tty": tty}}));
-        fixture.engine.set_logs(ID, body);
+        fixture.engine.set_body(&format!("/containers/{ID}/logs"), body);
         fixture.engine.emit(&event(
             "die",
             ID,
@@ -188,6 +188,37 @@ fn values_that_bollard_does_not_know_hide_no_container() {
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "running");
     fixture.wait_for("metrics/docker/p1/odd/state", |state| state["state"] == "unknown");
+}
+
+#[test]
+fn the_size_of_a_response_and_of_each_event_is_limited() {
+    let fixture = Fixture::new(docker_29());
+    fixture.engine.put(ID, "web", json!({}));
+    fixture.engine.put("aaaa", "huge", json!({}));
+    fixture.engine.set_body("/containers/aaaa/json", vec![b' '; 17 << 20]);
+    let producer = fixture.watch(&[]);
+    let wait_for_log = |text| wait_until(text, || producer.log().contains(text).then_some(()));
+    wait_for_log("invalid response to /containers/aaaa/json: it is too long");
+    fixture.engine.remove("aaaa");
+    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    let oom = |seconds: u64, bytes| {
+        event(
+            "oom",
+            ID,
+            (4_000_000_000 + seconds) * 1_000_000_000,
+            &json!({"label": "x".repeat(bytes)}),
+        )
+    };
+    // Together these events exceed the limit, which applies to each one.
+    for seconds in 0..4 {
+        fixture.engine.emit(&oom(seconds, 400 << 10));
+        fixture.wait_for("events/docker/p1/web", |event| {
+            event["ts"] == (4_000_000_000 + seconds) * 1000
+        });
+    }
+    assert!(!producer.log().contains("the container engine is unavailable"), "{}", producer.log());
+    fixture.engine.emit(&oom(4, 2 << 20));
+    wait_for_log("invalid response to /events: it is too long");
 }
 
 /// Finds the first `die` event and the first state sample that have `exit_code`. Returns the field

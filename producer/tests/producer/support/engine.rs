@@ -80,9 +80,9 @@ impl FakeEngine {
         self.shared.state().responses.insert(path.to_owned(), response);
     }
 
-    /// Sets the output of a container as the engine sends it: see [`frames`].
-    pub fn set_logs(&self, id: &str, body: Vec<u8>) {
-        self.shared.state().bodies.insert(format!("/containers/{id}/logs"), body);
+    /// Sets the body of a response as it is sent, in place of any JSON.
+    pub fn set_body(&self, path: &str, body: Vec<u8>) {
+        self.shared.state().bodies.insert(path.to_owned(), body);
     }
 
     /// Makes requests for a path fail from now on, as if something in the container engine were
@@ -204,8 +204,8 @@ fn serve(mut stream: UnixStream, shared: &Shared) {
     let (response, failing, hanging) = {
         let mut state = shared.state();
         state.requests.push(first);
-        let json = state.responses.get(&path).map(|json| json.to_string().into_bytes());
-        let response = json.or_else(|| state.bodies.get(&path).cloned());
+        let json = || state.responses.get(&path).map(|json| json.to_string().into_bytes());
+        let response = state.bodies.get(&path).cloned().or_else(json);
         (response, state.failing.contains(&path), state.hanging.contains(&path))
     };
     if hanging {
