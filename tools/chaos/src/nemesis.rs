@@ -4,8 +4,8 @@
 //! only exception is a fault that kills all brokers at once with SIGKILL. That fault leaves their disks intact.
 //! [`Nemesis::heal`] repairs everything from any state, even when a fault was interrupted halfway.
 //!
-//! Two kinds of faults are tested elsewhere: the simulation cuts single connections and loses packets, and `.ci/chaos`
-//! cuts the network of containers.
+//! Two kinds of faults are tested elsewhere: the simulation cuts single connections and loses packets, and
+//! `tests/e2e/test_compose_chaos.py` cuts the network of containers.
 
 use std::time::Duration;
 

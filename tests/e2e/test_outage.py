@@ -1,0 +1,81 @@
+"""Tests an outage of the broker of over two minutes, during which a real container fails and recovers."""
+
+import json
+import os
+import time
+from itertools import pairwise
+
+import pytest
+
+from support import run, wait_for
+from support.compose import FIRING
+from support.twilio import FakeTwilio
+
+pytestmark = [pytest.mark.full, pytest.mark.exclusive]
+
+# The consumer sends no notification about samples that are more than 120 s late.
+OUTAGE_SECONDS = 150
+# There is a sample a second. A busy host delays it a little.
+SAMPLE_GAP_MS_MAX = 1900
+RULES = '[[rule]]\nname = "failed"\nmatch = "metrics/docker/p/+/state"\nfield = "failed"\nfire = "== 1"\n'
+
+
+@pytest.fixture
+def container():
+    name = f"aklight-outage-{os.getpid()}"
+    run("docker", "run", "--detach", "--name", name, "--init", "debian:bookworm-slim", "sleep", "infinity")
+    yield name
+    run("docker", "rm", "--force", name)
+
+
+@pytest.fixture
+def twilio():
+    with FakeTwilio("127.0.0.1") as server:
+        yield server
+
+
+def test_late_samples_are_stored_and_evaluated_without_notifications(broker, processes, aklight, container, twilio):
+    def payloads(pattern):
+        with broker.connect() as connection:
+            return [json.loads(record.payload) for record in connection.records(pattern)]
+
+    def start(role, *flags, **options):
+        return processes.start(role, aklight, role, f"--brokers={broker.address}", *flags, cwd=directory, **options)
+
+    directory, state_topic = processes.directory, f"metrics/docker/p/{container}/state"
+    (directory / "rules.toml").write_text(RULES)
+    start("producer", "--id=p", "--spool-dir=spool", f"--include={container}")
+    consumer = start("consumer", "--id=c", "--rules=rules.toml", "--samples", env=twilio.env | {"NO_COLOR": "1"})
+    wait_for(lambda: payloads(state_topic))
+    # A consumer that first connects after the outage would begin at the end of the log.
+    wait_for(lambda: state_topic in consumer.output())
+
+    # The durations are what is tested, so there is no condition to wait for.
+    broker.kill()
+    down = time.time()
+    time.sleep(3)
+    run("docker", "kill", container)
+    time.sleep(5)
+    run("docker", "start", container)
+    time.sleep(max(0, down + OUTAGE_SECONDS - time.time()))
+    broker.cluster.start()
+    up = time.time()
+    wait_for(lambda: any(sample["ts"] > (up + 2) * 1000 for sample in payloads(state_topic)))
+
+    for metric in ("cpu", f"{container}/cpu", f"{container}/state"):
+        samples = payloads(f"metrics/docker/p/{metric}")
+        gaps = sorted(b - a for a, b in pairwise(sorted(sample["ts"] for sample in samples)))
+        # A container has no CPU samples while it does not run.
+        assert gaps[-2 if metric == f"{container}/cpu" else -1] <= SAMPLE_GAP_MS_MAX, metric
+        assert gaps[0] > 0, f"{metric}: a sample is stored twice"
+        spooled = [sample for sample in samples if down * 1000 < sample["ts"] < up * 1000]
+        assert sum(not sample.get("late") for sample in spooled) <= 2, metric
+    wait_for(lambda: {"firing", "ok"} <= {event["state"] for event in payloads("alerts/#")})
+    assert FIRING in consumer.output()
+
+    # The watchdog reports the outage and its end. The container's past failure is not sent, but a new one is.
+    wait_for(lambda: len(twilio.posts) >= 2)
+    assert ["alerting-down" in form["Body"] for form in twilio.accepted()] == [True, True], twilio.posts
+    run("docker", "kill", container)
+    wait_for(lambda: len(twilio.posts) > 2)
+    assert len(twilio.posts) == 3, twilio.posts
