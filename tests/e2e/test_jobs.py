@@ -1,0 +1,447 @@
+"""Tests SQL and jobs as a user runs them, with three brokers, and servers and workers that are killed.
+
+The results are compared with DuckDB's, and S3 is moto's server. The tests marked `full` use the example's 1.86 million
+transactions. With optimized programs, `pytest -s` then shows the times that docs/performance.md reports.
+"""
+
+import json
+import random
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import duckdb
+import pytest
+
+from support import ROOT, Processes, http, run, wait_for
+from support.jobs import JOB_TIMEOUT, JobsDeployment
+
+pytestmark = [pytest.mark.jobs, pytest.mark.xdist_group("jobs")]
+
+SHOP = ROOT / "examples/coffee-shop"
+QUERIES = ["q1", "q2a", "q2b", "q3", "q4"]
+TABLES = ["stores", "products", "users", "transactions", "items"]
+WITH_WORKERS = ("server1", "worker1", "worker2")
+
+MAP = """#!/usr/bin/env python3
+import sys
+for line in sys.stdin:
+    fields = line.split(",")
+    sys.stdout.write(f"{fields[1]}\\t{round(float(fields[3]) * 100)}\\n")
+"""
+REDUCE = """#!/usr/bin/awk -f
+NR > 1 && $1 != key { printf "%s\\t%.0f\\n", key, sum; sum = 0 }
+{ key = $1; sum += $2 }
+END { if (NR) printf "%s\\t%.0f\\n", key, sum }
+"""
+# Records which process runs it, and waits until the file `resume` exists or that process has died.
+BLOCKING_MAP = """#!/bin/sh
+echo $PPID >> started
+while [ ! -e resume ] && kill -0 $PPID; do sleep 0.05; done
+cut -d, -f1
+"""
+
+
+@pytest.fixture(scope="module", params=["small", pytest.param("large", marks=pytest.mark.full)])
+def deployment(request, module_processes, aklight, jobs_program):
+    """A deployment with the coffee shop's data. The example's script compares its five results with DuckDB's."""
+    directory, scale = module_processes.directory / request.param, request.config.getoption("scale")
+    directory.mkdir()
+    flags = ["--transactions=20000"]
+    if request.param == "large":
+        flags = [] if scale == 1 else [f"--transactions={round(1_860_000 * scale)}"]
+    with Processes(directory) as processes:
+        deployment = JobsDeployment(processes, aklight, jobs_program)
+        print(run(SHOP / "run", *flags, env=deployment.environment, timeout=1200))
+        yield deployment
+
+
+@pytest.fixture
+def jobs(deployment):
+    """The shared deployment. Each test chooses its servers and workers; without a server, `aklight` runs the query."""
+    yield deployment
+    # pytest shows this only after a failure.
+    print(deployment.processes.log_tails(), file=sys.stderr)
+
+
+@contextmanager
+def timed(description):
+    started = time.monotonic()
+    yield
+    print(f"{description}: {time.monotonic() - started:.2f} s")
+
+
+def wait_for_job(condition, what):
+    return wait_for(condition, JOB_TIMEOUT, what=what, interval=0.05)
+
+
+def reference(jobs, query):
+    return (jobs.directory / f"{query}.reference").read_text()
+
+
+def assert_reference_results(jobs, description, *flags):
+    with timed(f"five queries {description}"):
+        for query in QUERIES:
+            assert jobs.sql(*flags, "-f", SHOP / f"{query}.sql") == reference(jobs, query), query
+
+
+def create_table(name, columns, file_format, location):
+    return f"CREATE OR REPLACE EXTERNAL TABLE {name} {columns} STORED AS {file_format} LOCATION '{location}'; "
+
+
+def test_the_example_agrees_with_duckdb(jobs):
+    jobs.run_only()
+    assert [len(reference(jobs, query).splitlines()) - 1 for query in QUERIES[1:]] == [3, 3, 20, 30]
+    assert_reference_results(jobs, "over topics")
+
+
+def test_parquet_files_and_s3_give_the_same_results(jobs, processes):
+    jobs.run_only()
+    processes.start("s3", sys.executable, "-m", "moto.server", f"--port={jobs.s3_port}")
+    wait_for(lambda: http(f"http://127.0.0.1:{jobs.s3_port}/shop", method="PUT"), what="a bucket is created")
+    try:
+        for location in ["parquet", "s3://shop"]:
+            jobs.sql("-f", SHOP / "tables.sql")
+            for table in TABLES:
+                copy = f"COPY {table} TO '{location}/{table}/' STORED AS PARQUET; "
+                jobs.sql(copy + create_table(table, "", "PARQUET", f"{location}/{table}/"))
+            assert_reference_results(jobs, f"over {location}")
+    finally:
+        jobs.sql("-f", SHOP / "tables.sql")
+    sums = "SELECT CAST(store_id AS INT), sum(final_amount) FROM {} GROUP BY 1 ORDER BY 1"
+    expected = jobs.sql(sums.format("transactions")).splitlines()[1:]
+    for target, source in [("by-store/", "./by-store/"), ("s3://shop/by-store/", "s3://shop/by-store/")]:
+        jobs.sql(f"COPY transactions TO '{target}' STORED AS PARQUET PARTITIONED BY (store_id)")
+        assert jobs.sql(sums.format(f"'{source}'")).splitlines()[1:] == expected
+    assert "already has files" in jobs.sql("COPY stores TO 'by-store/' STORED AS PARQUET", fails=True)
+    rows = duckdb.sql(sums.format(f"'{jobs.directory}/by-store/*/*.parquet'")).fetchall()
+    assert [f"{store},{amount}" for store, amount in rows] == expected
+
+
+def test_metrics_are_tables_and_late_samples_are_found(jobs):
+    jobs.run_only()
+    now = int(time.time() * 1000)
+
+    def payload(**fields):
+        return json.dumps({"ts": now} | fields)
+
+    def sample(age_seconds, value):
+        return payload(ts=now - age_seconds * 1000, value=value, unit="percent")
+
+    jobs.produce("metrics/docker/m1/web/cpu", [sample(7200, 90), "not a sample", sample(60, 20), sample(0, 30)], "web")
+    jobs.produce("metrics/docker/m1/db/cpu", [sample(0, 5)], "db")
+    jobs.produce("metrics/docker/m1/cpu", [sample(0, 70)], "m1")
+    jobs.produce("metrics/shop/orders", [payload(value=3, town="Ipoh")])
+    series = {"metric": "up", "labels": {"job": "shop", "value": "x"}}
+    jobs.produce("metrics/series/shop/-/up/1", [payload(value=7, **series), payload(value="stale", **series)])
+    jobs.produce("events/docker/m1/web", [payload(value=1, event="die", exit_code=137)])
+    jobs.produce("alerts/hot/metrics/docker/m1/web/cpu", [payload(rule="hot", state="firing", limit="> 9")])
+    for query, expected in [
+        (
+            "container, max(value) from metrics.cpu where time > now() - interval '1 hour' group by 1 order by 2 desc",
+            [[None, 70], ["web", 30], ["db", 5]],
+        ),
+        ("value from metrics.cpu where container = 'web' and time < now() - interval '1 hour'", [[90]]),
+        ("count(*) from metrics.cpu where container like 'w%' or container is null", [[4]]),
+        ("count(*) from metrics.cpu where producer = 'nobody'", [[0]]),
+        ("town, value from metrics.shop", [["Ipoh", 3]]),
+        ("metric, job, label_value, value from metrics.series", [["up", "shop", "x", 7]]),
+        ("container, event, exit_code from events", [["web", "die", 137]]),
+        ("rule, state, container from alerts where producer = 'm1'", [["hot", "firing", "web"]]),
+    ]:
+        assert [list(row.values()) for row in jobs.rows(f"select {query}")] == expected, query
+    explain = "explain select * from metrics.cpu where container = 'web'"
+    assert "labelled/" in jobs.sql(explain)
+    plan = jobs.sql(f"{explain} and time > now() + interval '1 hour'")
+    assert "labelled/" not in plan, "records that were appended before the time range are read"
+
+
+def test_the_word_count_example_does_what_a_pipe_does(jobs):
+    jobs.run_only()
+    example = ROOT / "examples/word-count"
+    jobs.aklight("produce", "texts", input=(ROOT / "README.md").read_text())
+    expected = run("sh", "-c", f"./map.py < {ROOT}/README.md | LC_ALL=C sort | ./reduce.awk", cwd=example)
+    assert jobs.aklight("job", "run", example / "word-count.toml") == expected
+    jobs.run_only(*WITH_WORKERS)
+    error = jobs.aklight("job", "run", example / "word-count.toml", fails=True)
+    assert "is not a file in" in error and "Error(" not in error
+    for name in ("map.py", "reduce.awk"):
+        shutil.copy(example / name, jobs.directory)
+    assert jobs.aklight("job", "run", example / "word-count.toml") == expected
+
+
+def test_errors_are_explained(jobs):
+    for names in [(), ("server1",)]:
+        jobs.run_only(*names)
+        for statement, explanation in [
+            ("select * from nothing", "show tables"),
+            ("select nothing from stores", "store_name"),
+            ("set datafusion.runtime.temp_directory = '/'", "the statements are"),
+            ("create external table stores (a int) stored as csv location 'aklight:///a'", "OR REPLACE"),
+            ("copy stores to 'aklight:///a'", "is not a path"),
+        ]:
+            assert explanation in jobs.sql(statement, fails=True), statement
+        assert "not verified" in jobs.sql("--verify", "select random() from stores", fails=True)
+    for statement in [
+        "select * from '/etc/passwd'",
+        "copy stores to '../out.csv'",
+        "explain analyze copy stores to '/tmp/out.csv'",
+    ]:
+        assert "is outside the directory" in jobs.sql(statement, fails=True), statement
+    job = jobs.write("shell.toml", "from = 'shop/stores'\nmap = '../../bin/sh'")
+    assert "is not a file in" in jobs.aklight("job", "run", job, fails=True)
+
+
+def test_a_deeply_nested_query_fails_and_the_server_survives(jobs):
+    jobs.run_only("server1")
+    for query in [
+        f"select cast(1 as int{'[]' * 5000})",
+        f"select arrow_cast(null, '{'List(' * 3000}Int32{')' * 3000}')",
+        "select " + "+".join(["1"] * 4000),
+        "select " + "+".join(["1"] * 30000),
+        " union ".join(["select 1"] * 4000),
+    ]:
+        assert "too complex" in jobs.sql(input=query, fails=True)
+    assert jobs.rows("select " + "+".join(["value"] * 50) + " as n from range(1, 2)") == [{"n": 50}]
+    assert jobs.running["server1"].poll() is None
+
+
+def test_a_query_during_which_two_servers_died_fails(jobs):
+    def attempts():
+        return (jobs.last("jobs/status") or {}).get("attempted_by", [])
+
+    jobs.run_only("server1")
+    client = jobs.start_aklight("sql", "select count(*) from range(1000000000000) where value % 7 = 8")
+    wait_for_job(lambda: len(attempts()) == 1, "the query runs")
+    client.kill()
+    # A server that is stopped does not count as having died.
+    first = attempts()
+    jobs.run_only()
+    jobs.run_only("server1")
+    wait_for_job(lambda: attempts() not in ([], first), "the query runs again")
+    for count in (1, 2):
+        wait_for_job(lambda: len(attempts()) == count, "the query is repeated")
+        jobs.kill("server1")
+        jobs.start("server1")
+    wait_for_job(lambda: jobs.last("jobs/status")["state"] == "failed", "the query has failed")
+    assert any("query-" in line and "died twice" in line for line in jobs.aklight("job", "status").splitlines())
+
+
+def test_a_job_from_the_log_gets_no_local_programs_or_files(jobs):
+    jobs.run_only()
+    marker = jobs.directory / "forged"
+    jobs.produce("commands", [f"touch {marker}"])
+    job = jobs.write("report.toml", "sql = 'SELECT nothing'\ninto = 'out/report'\nevery = '1s'")
+    jobs.aklight("job", "run", job, fails=True)
+    forged = jobs.status("report")
+    work = {"kind": "programs", "from": "commands", "map": "sh", "reduce": None, "timeout_ms": 9000}
+    forged["job"] |= {"dir": "/bin", "every_ms": None, "work": work}
+    jobs.produce("jobs/status/report", [json.dumps(forged)], "jobs")
+    assert "name its file" in jobs.aklight("job", "retry", "report", fails=True)
+    assert "differs from report.toml" in jobs.aklight("job", "retry", job, fails=True)
+    assert not marker.exists()
+
+    # The forged status has the work that the user's file describes, and another directory.
+    jobs.write("sh", "#!/bin/sh\ncat\n")
+    job = jobs.write("report.toml", "from = 'commands'\nmap = 'sh'\ninto = 'out/report'\ntimeout = '9s'")
+    forged["job"]["format"] = "json"
+    jobs.produce("jobs/status/report", [json.dumps(forged)], "jobs")
+    jobs.aklight("job", "retry", job)
+    assert jobs.payloads("out/report") == [f"touch {marker}"]
+    assert not marker.exists()
+
+    jobs.sql(create_table("hostname", "(name VARCHAR)", "CSV", "/etc/hostname") + "DESCRIBE hostname")
+    assert "AKLIGHT_FILES" in jobs.sql("SELECT * FROM hostname", fails=True)
+
+
+def test_values_are_read_exactly_or_the_error_names_the_column(jobs):
+    jobs.run_only()
+    big = 2**53 + 1
+    jobs.produce("exact/json", [json.dumps({"price": 10, "orderId": 7, "big": big, "item": {"unitPrice": 2.0}})])
+    jobs.sql(create_table("inferred", "", "JSON", "aklight:///exact/json"))
+    jobs.produce("exact/json", ['{"price":9.99}'])
+    jobs.produce("exact/csv", ["9.99,9.999"])
+    jobs.write("late.json", '{"price":10}\n' * 1001 + '{"price":9.99,"orderId":7}\n')
+    jobs.write("codes.csv", "code,n,note\n" + "01234,1,\n" * 1001 + "5,1,late\n")
+    jobs.write("swapped.csv", "b,a\n1,2\n")
+    columns = "(orderId INT, price INT, big DOUBLE, item STRUCT<unitPrice INT>)"
+    jobs.sql(
+        create_table("declared", columns, "JSON", "aklight:///exact/json")
+        + create_table("lines", "(price INT, cents DECIMAL(10, 2))", "CSV", "aklight:///exact/csv")
+        + create_table("late", "(orderId INT)", "JSON", "late.json")
+        + create_table("swapped", "(a INT, b INT)", "CSV", "swapped.csv")
+        + """COPY (SELECT 7 AS "orderId") TO 'orders.parquet'"""
+    )
+    for names in [(), WITH_WORKERS]:
+        jobs.run_only(*names)
+        for query, expected in [
+            ("min(price), max(big) from inferred", [9.99, big]),
+            ("max(orderId), max(item['unitprice']) from declared", [7, 2]),
+            ("max(orderId), count(*) from late", [7, 1002]),
+            ("min(code), max(note), sum(n) from 'codes.csv'", ["01234", "late", 1002]),
+        ]:
+            assert list(jobs.rows(f"select {query}")[0].values()) == expected, query
+        for column, source in [
+            ("price", "declared"),
+            ("big", "declared"),
+            ("price", "lines"),
+            ("cents", "lines"),
+            ("price", "'late.json'"),
+            ("a", "swapped"),
+        ]:
+            error = jobs.sql(f"select min({column}) from {source}", fails=True)
+            assert f"the column {column} " in error and "Error(" not in error
+    assert '"orderId"' in jobs.sql(create_table("orders", "(orderId INT)", "PARQUET", "orders.parquet"), fails=True)
+    job = jobs.write("last.toml", "sql = 'SELECT 9.99'\nlast = 'n INT'\ninto = 'out/last'\nevery = '1s'")
+    assert "the column n of last" in jobs.aklight("job", "run", job, fails=True)
+
+
+def wait_until_each_worker_has_finished_a_task(jobs):
+    wait_for_job(lambda: all(worker["done"] > 0 for worker in jobs.server()["workers"]), "both workers were used")
+
+
+def test_workers_give_the_same_results(jobs):
+    jobs.run_only(*WITH_WORKERS)
+    assert_reference_results(jobs, "on two workers")
+    assert_reference_results(jobs, "on two workers, verified", "--verify")
+    wait_until_each_worker_has_finished_a_task(jobs)
+
+
+def test_round_robin_uses_every_worker(jobs):
+    jobs.run_only()
+    jobs.start("server1", "--balance=round-robin")
+    jobs.run_only(*WITH_WORKERS)
+    assert jobs.sql("-f", SHOP / "q3.sql") == reference(jobs, "q3")
+    wait_until_each_worker_has_finished_a_task(jobs)
+
+
+def test_a_query_survives_a_killed_worker(jobs):
+    jobs.run_only(*WITH_WORKERS)
+    with timed("q2a"):
+        jobs.sql("-f", SHOP / "q2a.sql")
+    with timed("q2a with a worker killed"):
+        query = jobs.start_aklight("sql", "-f", SHOP / "q2a.sql")
+        wait_for_job(lambda: query.poll() is not None or jobs.last("jobs/status")["state"] == "running", "it runs")
+        jobs.kill("worker2")
+        output, _ = query.communicate(timeout=JOB_TIMEOUT)
+    assert (query.returncode, output) == (0, reference(jobs, "q2a"))
+
+
+def test_bad_records_become_dead_letters_and_a_retry_completes_the_sums(jobs):
+    def stored_sums():
+        return {key: int(value) for key, value in (line.split("\t") for line in jobs.payloads("out/sums"))}
+
+    jobs.run_only()
+    sums = "SELECT store_id, CAST(sum(final_amount) * 100 AS BIGINT) AS cents FROM transactions GROUP BY 1"
+    expected = {str(row["store_id"]): row["cents"] for row in jobs.rows(sums)}
+    jobs.write("map.py", MAP)
+    jobs.write("reduce.awk", REDUCE)
+    job = jobs.write("sums.toml", "from = '+/transactions'\nmap = 'map.py'\nreduce = 'reduce.awk'\ninto = 'out/sums'")
+    jobs.produce("other/transactions", [f"bad{store},{store},,$1.00,2024-05-01 00:00:00" for store in (1, 2, 3)])
+    for names in [(), WITH_WORKERS]:
+        jobs.run_only(*names)
+        with timed(f"map and reduce with three bad records, {len(names[1:])} workers"):
+            jobs.aklight("job", "run", job)
+        assert stored_sums() == expected
+    dead_letters = json.loads(jobs.aklight("job", "dead", "sums", "--output=json"))
+    assert sorted(letter["record"][:4] for letter in dead_letters) == ["bad1", "bad2", "bad3"]
+    assert all(letter["exit_code"] == 1 and letter["error"].startswith("ValueError") for letter in dead_letters)
+    jobs.write("map.py", MAP.replace("fields[3]", "fields[3].lstrip('$')"))
+    with timed("retry"):
+        jobs.aklight("job", "retry", "sums")
+    assert stored_sums() == {store: cents + 100 * (store in ("1", "2", "3")) for store, cents in expected.items()}
+    assert len(jobs.payloads("out/sums")) == 10 + 10 + 3, "only the sums that have changed are written again"
+    assert json.loads(jobs.aklight("job", "dead", "--output=json")) == []
+
+
+@pytest.mark.parametrize(("victim", "successor"), [("server1", "server2"), ("worker1", "server1")])
+def test_a_job_survives_the_process_that_runs_it_and_is_published_once(jobs, victim, successor):
+    ids = sorted(line.split(",")[0] for line in (jobs.directory / "users.csv").read_text().splitlines()[1:])
+    jobs.write("blocking.sh", BLOCKING_MAP)
+    jobs.run_only()
+    jobs.run_only("server1", victim)
+    started, resume = jobs.directory / "started", jobs.directory / "resume"
+    started.write_text("")
+    resume.unlink(missing_ok=True)
+    job = jobs.write(f"{victim}.toml", f"from = 'shop/users'\nmap = 'blocking.sh'\ninto = 'out/{victim}'")
+    client = jobs.start_aklight("job", "run", job)
+    wait_for_job(lambda: str(jobs.running[victim].pid) in started.read_text(), "its program runs")
+    # Without its client, only another server can finish the job.
+    client.kill()
+    if successor not in jobs.running:
+        jobs.start(successor)
+    jobs.kill(victim)
+    resume.touch()
+    wait_for_job(lambda: jobs.status(victim)["state"] == "done", "the job is done")
+    assert sorted(jobs.payloads(f"out/{victim}")) == ids
+
+
+def test_a_queue_is_an_input_and_a_target(jobs):
+    jobs.run_only("server1")
+    for message in ("3", "4"):
+        jobs.aklight("queue", "send", "numbers", message)
+    jobs.sql(create_table("numbers", "(n INT)", "CSV", "aklight:///$queue/numbers"))
+    job = jobs.write("squares.toml", "sql = 'SELECT n * n FROM numbers'\ninto = '$queue/squares'\nformat = 'csv'")
+    jobs.aklight("job", "run", job)
+    assert sorted(line.rsplit("|", 1)[1] for line in jobs.listing("RECEIVE|squares|10")) == ["16", "9"]
+
+
+def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
+    rate, stop = scaled(50_000) if request.node.get_closest_marker("full") else 2_000, threading.Event()
+
+    def send():
+        """Sends `rate` records a second, and returns their number."""
+        producer = jobs.start_aklight("produce", "ticks", stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+        started, sent = time.monotonic(), 0
+        while not stop.wait(max(0, started + sent / rate - time.monotonic())):
+            producer.stdin.write("1\n" * (rate // 10))
+            producer.stdin.flush()
+            sent += rate // 10
+        producer.stdin.close()
+        assert producer.wait(JOB_TIMEOUT) == 0
+        print(f"{sent} records, {sent / (time.monotonic() - started):.0f} a second")
+        return sent
+
+    jobs.run_only("server1", "server2")
+    jobs.sql(create_table("ticks", "(n INT)", "CSV", "aklight:///ticks"))
+    query = "SELECT sum(n) FROM (SELECT n FROM last UNION ALL SELECT count(*) FROM new)"
+    job = f"sql = '{query}'\nfrom = 'ticks'\nlast = 'n BIGINT'\ninto = 'out/count'\nformat = 'csv'\nevery = '1s'"
+    jobs.aklight("job", "run", jobs.write("count.toml", job))
+    result_ages = []
+
+    def has_failed_over(server, runs):
+        status = jobs.status("count")
+        result_ages.append(time.time() - status["answer_ts"] / 1000)
+        return status["runs"] > runs + 1 and jobs.last("jobs/server")["server"] != server
+
+    with ThreadPoolExecutor(1) as pool:
+        sender = pool.submit(send)
+        try:
+            for _ in range(10):
+                runs, active = jobs.status("count")["runs"], jobs.last("jobs/server")["server"]
+                # This chooses the time of the kill within a run.
+                time.sleep(random.random())
+                jobs.kill(active)
+                wait_for_job(lambda: has_failed_over(active, runs), "the other server runs the job")
+                jobs.start(active)
+        finally:
+            stop.set()
+    sent = sender.result()
+    print(f"the oldest result: {max(result_ages):.2f} s")
+    wait_for_job(lambda: jobs.last("out/count") >= sent, "the total is complete")
+    jobs.aklight("job", "stop", "count")
+    wait_for_job(lambda: jobs.status("count")["state"] == "stopped", "the job has stopped")
+    totals = [int(total) for total in jobs.payloads("out/count")]
+    assert totals == sorted(totals)
+    assert totals[-1] == sent == jobs.rows("select count(*) as n from ticks")[0]["n"]
+    runs = len(jobs.payloads(f"jobs/commits/{jobs.status('count')['job']['id']}"))
+    assert len(totals) in (runs, runs - 1), "one result for each run; the last may have been stopped"
+
+
+def test_four_clients_get_their_own_results_while_processes_are_killed(programs, jobs_program, tmp_path):
+    flags = ["--jobs", f"--jobs-program={jobs_program}", f"--minutes={20 / 60}", f"--dir={tmp_path}/chaos"]
+    print(*run(programs / "aklight-chaos", *flags).splitlines()[-3:], sep="\n")
