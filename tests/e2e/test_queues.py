@@ -1,0 +1,310 @@
+"""Checks a queue under faults, with three brokers and twenty worker processes. Use optimized programs.
+
+A sender sends numbered messages with PRODUCE_ONCE; half of them have a group. The brokers are killed in turn. Workers
+are killed, or paused with SIGSTOP, while they have messages in flight. Some pauses are longer than the visibility
+timeout. The sender's rate is limited, so that even a short run meets every kind of fault.
+
+Each worker logs what it observes, with the times of the host's monotonic clock. At the end the logs are checked by the
+rules of tests/oracle/src/invariants/queues/. A worker knows only that it got a message between its RECEIVE and the
+response. The message is in flight until the timeout has passed or the connection has ended. So a message counts as
+delivered concurrently if its next attempt arrives before the timeout, and before the last request that got a response
+on the first worker's connection.
+"""
+
+import collections
+import itertools
+import multiprocessing
+import os
+import random
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.full, pytest.mark.exclusive]
+
+MESSAGES = 1_000_000
+WORKERS = 20
+GROUPS = 1000
+VISIBILITY_TIMEOUT_MS = 5000
+# The messages of one RECEIVE, and those that the sender sends before it reads their ACKs.
+RECEIVE_MAX, SEND_MAX = 50, 500
+# The sender takes at least this long, and sends at most this many messages a second.
+SEND_SECONDS_MIN, RATE_MAX = 30, 5000
+# The time between two faults. Every third fault hits a broker.
+FAULT_INTERVAL_SECONDS = 1.5
+# How long a fault waits for a worker that has messages in flight.
+PAUSE_WAIT_SECONDS = 10
+# The run ends when no message was finished for this long.
+STALL_SECONDS_MAX = 60
+# Messages that fail five times move to the second queue. That needs five faults that hit the same message.
+QUEUES = ("jobs", "jobs.dead")
+
+# `queue` is an index of QUEUES. `requested` and `received` are the times of RECEIVE and of its response.
+Delivery = collections.namedtuple("Delivery", "queue id attempt number group requested received connection")
+fork = multiprocessing.get_context("fork")
+
+
+def group_of(number):
+    return f"g{number // 2 % GROUPS}" if number % 2 else ""
+
+
+def pipeline(connection, lines):
+    """Sends all lines, and yields the fields of each response."""
+    connection.send(*lines)
+    for _ in lines:
+        yield connection.receive().split("|")
+
+
+def with_reconnection(cluster, session):
+    """Calls `session` with connections to random brokers, until it returns."""
+    while True:
+        try:
+            with random.choice(list(cluster)).connect() as connection:
+                return session(connection)
+        except OSError:
+            time.sleep(0.1)
+
+
+def sender(cluster, messages):
+    """Sends each message until it is acknowledged, and logs its id."""
+    rate, started = min(RATE_MAX, messages / SEND_SECONDS_MIN), time.monotonic()
+    pending, sent = [], 0
+
+    def session(connection):
+        nonlocal sent
+        if connection.request("REGISTER_PRODUCER|sender") != "OK":
+            raise ConnectionError("the broker does not serve")
+        while pending or sent < messages:
+            if not pending:
+                due = min(messages, sent + SEND_MAX, int((time.monotonic() - started) * rate))
+                if due < min(messages, sent + SEND_MAX):
+                    time.sleep(0.02)
+                pending.extend(range(sent, due))
+                sent = due
+            lines = [f"PRODUCE_ONCE|{n + 1}|$queue/jobs|{group_of(n)}|{n:0100}" for n in pending]
+            for fields in pipeline(connection, lines):
+                if fields[0] != "ACK":
+                    raise ConnectionError(fields)
+                log.write(f"{pending.pop(0)} {fields[2]}\n")
+
+    with open(cluster.directory / "sent", "w") as log:
+        with_reconnection(cluster, session)
+
+
+def worker(cluster, index, pause_permits, finished):
+    """Receives and finishes messages. If it gets one of `pause_permits`, it stops itself between the two."""
+    log = os.open(cluster.directory / f"worker.{index}.{time.monotonic_ns()}", os.O_WRONLY | os.O_CREAT)
+    connection_ids, in_flight = itertools.count(), []
+
+    def record(*fields):
+        os.write(log, (" ".join(map(str, fields)) + "\n").encode())
+
+    def finish(connection, connection_id):
+        queue, receipts = in_flight[0]
+        requested = time.monotonic()
+        record("finishing", requested, queue, *receipts)
+        responses = dict(zip(receipts, pipeline(connection, [f"DONE|{queue}|{receipt}" for receipt in receipts])))
+        record("open", requested, connection_id)
+        done = [receipt for receipt, fields in responses.items() if fields == ["OK"]]
+        record("finished", time.monotonic(), queue, *done)
+        finished[index] += len(done)
+        retry = [receipt for receipt, fields in responses.items() if fields != ["OK"] and fields[1] != "stale_receipt"]
+        in_flight[:] = [(queue, retry)] if retry else []
+
+    def receive(connection, connection_id):
+        queue, wait_ms = (QUEUES[1], 0) if random.random() < 0.02 else (QUEUES[0], 500)
+        requested = time.monotonic()
+        *lines, end = connection.listing(f"RECEIVE|{queue}|{RECEIVE_MAX}|{wait_ms}|{VISIBILITY_TIMEOUT_MS}")
+        tasks = [f"{fields[2]},{fields[4]},{int(fields[5])}" for fields in (line.split("|") for line in lines)]
+        record("open", requested, connection_id)
+        if tasks:
+            record("received", time.monotonic(), queue, requested, connection_id, *tasks)
+            in_flight.append((queue, [task.split(",")[0] for task in tasks]))
+            if pause_permits.acquire(block=False):
+                os.kill(os.getpid(), signal.SIGSTOP)
+        elif not end.startswith("END"):
+            time.sleep(0.1)
+
+    def session(connection):
+        connection_id = next(connection_ids)
+        while True:
+            (finish if in_flight else receive)(connection, connection_id)
+
+    with_reconnection(cluster, session)
+
+
+class Nemesis:
+    """Runs the sender and the workers, and injects the faults."""
+
+    def __init__(self, cluster):
+        self.cluster, self.victims = cluster, itertools.cycle(cluster)
+        self.pause_permits, self.finished = fork.Semaphore(0), fork.RawArray("q", WORKERS)
+        self.workers, self.resume_times, self.processes = {}, {}, []
+        self.faults = collections.Counter()
+
+    def start(self, target, *arguments):
+        self.processes.append(fork.Process(target=target, args=(self.cluster, *arguments)))
+        self.processes[-1].start()
+        return self.processes[-1]
+
+    def start_worker(self, index):
+        self.workers[index] = self.start(worker, index, self.pause_permits, self.finished)
+
+    def kill_broker(self):
+        broker = next(self.victims)
+        broker.kill()
+        self.faults["brokers killed"] += 1
+        time.sleep(random.uniform(0, 3))
+        broker.start()
+        self.cluster.wait_until_ready()
+
+    def stop_worker(self):
+        """Lets the next worker that gets messages stop. Returns its index, or None if none gets a message soon."""
+        self.pause_permits.release()
+        deadline = time.monotonic() + PAUSE_WAIT_SECONDS
+        while time.monotonic() < deadline or not self.pause_permits.acquire(block=False):
+            for index in self.workers.keys() - self.resume_times.keys():
+                if Path(f"/proc/{self.workers[index].pid}/stat").read_text().rsplit(") ", 1)[1].startswith("T"):
+                    self.resume_times[index] = (
+                        time.monotonic() + random.uniform(0.5, 1.5) * VISIBILITY_TIMEOUT_MS / 1000
+                    )
+                    return index
+            time.sleep(0.01)
+        return None
+
+    def pause_worker(self):
+        self.faults["workers paused"] += self.stop_worker() is not None
+
+    def kill_worker(self):
+        if (index := self.stop_worker()) is not None:
+            self.workers[index].kill()
+            self.workers[index].join()
+            self.faults["workers killed"] += 1
+            del self.resume_times[index]
+            self.start_worker(index)
+
+    def sleep_and_resume_workers(self, seconds):
+        time.sleep(seconds)
+        for index in [index for index, due in self.resume_times.items() if due < time.monotonic()]:
+            os.kill(self.workers[index].pid, signal.SIGCONT)
+            del self.resume_times[index]
+
+    def run(self, messages):
+        for index in range(WORKERS):
+            self.start_worker(index)
+        sending = self.start(sender, messages)
+        # A worker is paused just before a broker is killed, so that its messages are in flight during the election.
+        faults = itertools.cycle((self.kill_worker, self.pause_worker, self.kill_broker))
+        progress, progress_time = 0, time.monotonic()
+        while time.monotonic() - progress_time < STALL_SECONDS_MAX:
+            if sending.is_alive():
+                fault = next(faults)
+                fault()
+                self.sleep_and_resume_workers(0 if fault == self.pause_worker else FAULT_INTERVAL_SECONDS)
+            else:
+                self.sleep_and_resume_workers(0.5)
+            if sum(self.finished) > progress:
+                progress, progress_time = sum(self.finished), time.monotonic()
+            # A message can be finished twice, so the count alone does not show that the queue is empty.
+            is_idle = time.monotonic() - progress_time > 2 * VISIBILITY_TIMEOUT_MS / 1000
+            if progress >= messages and is_idle and not sending.is_alive():
+                break
+
+    def close(self):
+        for process in self.processes:
+            process.kill()
+            process.join()
+
+
+class History:
+    """The logs of the sender and the workers."""
+
+    def __init__(self, directory):
+        self.ids = dict(map(int, line.split()) for line in (directory / "sent").read_text().splitlines())
+        # By the number of the message; by connection; and the last two by queue and id.
+        self.deliveries, self.open, self.finishing, self.finished = collections.defaultdict(list), {}, {}, {}
+        for file, path in enumerate(directory.glob("worker.*")):
+            with open(path) as lines:
+                for line in lines:
+                    if line.endswith("\n"):
+                        self.add(file, *line.split())
+
+    def add(self, file, event, at, *fields):
+        at = float(at)
+        if event == "open":
+            self.open[file, fields[0]] = at
+        elif event == "received":
+            queue, requested, connection = QUEUES.index(fields[0]), float(fields[1]), (file, fields[2])
+            for task in fields[3:]:
+                receipt, group, number = task.split(",")
+                id_, attempt = map(int, receipt.split("."))
+                delivery = Delivery(queue, id_, attempt, int(number), sys.intern(group), requested, at, connection)
+                self.deliveries[delivery.number].append(delivery)
+        else:
+            times = self.finishing if event == "finishing" else self.finished
+            for receipt in fields[1:]:
+                key = QUEUES.index(fields[0]), int(receipt.split(".")[0])
+                times[key] = min(at, times.get(key, at))
+
+    def in_flight_until(self, delivery):
+        # Brokers count whole milliseconds.
+        return min(delivery.requested + (VISIBILITY_TIMEOUT_MS - 1) / 1000, self.open[delivery.connection])
+
+    def is_finished(self, number):
+        return any((d.queue, d.id) in self.finished for d in self.deliveries.get(number, ()))
+
+    def overtakes(self, number, predecessor):
+        """Whether a message was delivered while the message before it in its group was still in the queue."""
+        at = min((d.received for d in self.deliveries.get(number, ()) if not d.queue), default=None)
+        if at is None:
+            return False
+        earlier = self.deliveries.get(predecessor, ())
+        is_done = self.finishing.get((0, self.ids[predecessor]), at + 1) <= at
+        is_dead = any(d.queue for d in earlier) and all(d.queue or self.in_flight_until(d) <= at for d in earlier)
+        return not (is_done or is_dead) or any(not d.queue and d.requested > at for d in earlier)
+
+    def violations(self, messages):
+        """Returns the counts that must be 0."""
+        groups = collections.defaultdict(list)
+        for number in sorted(filter(group_of, self.ids), key=self.ids.get):
+            groups[group_of(number)].append(number)
+        neighbors = (pair for numbers in groups.values() for pair in zip(numbers[1:], numbers))
+        deliveries = [d for each in self.deliveries.values() for d in each]
+        pairs = [pair for each in self.deliveries.values() for pair in itertools.combinations(sorted(each), 2)]
+        same_queue = [(a, b) for a, b in pairs if a.queue == b.queue]
+        return {
+            "not acknowledged": messages - len(self.ids),
+            "lost": sum(not self.is_finished(number) for number in self.ids),
+            "stored twice": sum(a.id != b.id for a, b in same_queue),
+            "never sent": sum(
+                d.group != group_of(d.number) or not d.queue and self.ids.get(d.number) != d.id for d in deliveries
+            ),
+            "delivered after DONE": sum(
+                d.requested > self.finished.get((d.queue, d.id), d.requested) for d in deliveries
+            ),
+            "delivered concurrently": sum(b.received < self.in_flight_until(a) for a, b in pairs),
+            "out of order in a group": sum(self.overtakes(*pair) for pair in neighbors),
+            "attempt repeated or decreasing": sum(
+                a.attempt == b.attempt or b.received < a.requested for a, b in same_queue
+            ),
+        }
+
+
+def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start_cluster, scaled):
+    cluster, messages = start_cluster(3), scaled(MESSAGES)
+    nemesis = Nemesis(cluster)
+    try:
+        nemesis.run(messages)
+    finally:
+        nemesis.close()
+    history = History(cluster.directory)
+    attempts = collections.Counter(max(d.attempt for d in each) for each in history.deliveries.values())
+    dead_letters = sum(any(d.queue for d in each) for each in history.deliveries.values())
+    print(*(f"{count} {fault}" for fault, count in nemesis.faults.items()), sep=", ")
+    finished = sum(map(history.is_finished, history.ids))
+    print(f"{len(history.ids)} acknowledged, {finished} finished, {dead_letters} dead letters")
+    print("messages by their number of attempts:", dict(sorted(attempts.items())))
+    assert {name: count for name, count in history.violations(messages).items() if count} == {}
