@@ -24,7 +24,7 @@ use aklight_line::LineServer;
 use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
 use aklight_mqtt as mqtt;
 use aklight_mqtt::MqttServer;
-use aklight_net::framed::Listener;
+use aklight_net::client_listener::ClientListener;
 use aklight_net::tls::{Acceptor, CertificateError, CertificateReloader};
 use aklight_net::{Limits, host_of, malloc_trim};
 use aklight_store::events::EventLog;
@@ -191,8 +191,10 @@ impl Broker {
         node.start_maintenance(RealDisk::shared(), client_keys_dir);
         let handler = LineServer::new(node.store().clone(), limits, clock.clone());
         let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
-        let line_server =
-            line::serve(listener, acceptor, handler, limits.connections_max, clock.clone());
+        let listeners = vec![listener];
+        let listener =
+            ClientListener { listeners, acceptor, connections_max, clock: clock.clone() };
+        let line_server = line::serve(listener, handler);
         let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
         events.info(
             "start",
@@ -288,8 +290,8 @@ impl ProtocolListeners {
                 .events()
                 .info("start", format!("MQTT clients connect to {}", bound_address(listener)));
         }
-        let listener_for = |listeners| Listener {
-            listeners,
+        let listener_for = |listeners: Vec<_>| ClientListener {
+            listeners: listeners.into_iter().map(Arc::new).collect(),
             acceptor: acceptor.clone(),
             connections_max: limits.connections_max,
             clock: clock.clone(),
@@ -446,7 +448,7 @@ fn spare_files(needed: u64) -> usize {
 }
 
 /// Raises the limit of open files, if necessary, so that every connection can have a file. Returns the number of
-/// connections that the system allows for each protocol. `doors` is the number of protocols.
+/// connections that the system allows for each protocol. `protocols` is the number of protocols.
 fn raise_file_limit(
     connections: usize,
     protocols: usize,

@@ -17,13 +17,13 @@
 //! only after its TLS handshake. So an untrusted client can never evict a broker's connection.
 
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use aklight_net::accept::{AcceptLoop, AcceptedConnection, Admission, ConnectionHandler};
 use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
 use aklight_net::tls::{MaybeTlsStream, PeerTls, PeerTlsStream};
 use aklight_store::transport::{Envelope, PeerHandler, ResponseStream, RpcKind};
@@ -34,11 +34,11 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::codegen::Service;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -66,9 +66,6 @@ const STREAMS_MAX: u32 = 1024;
 
 /// The time within which a new connection must send the complete header of its first message.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How long a shutdown waits for messages that are being handled. A longer wait is not useful, because other brokers
 /// have long switched to the next leader by then.
@@ -119,66 +116,65 @@ pub(super) async fn serve_with(
     let stopping = stopping.child_token();
     let server =
         PeerRpcServer { first_message_timeout, ..PeerRpcServer::new(handler, stopping.clone()) };
-    let pre_auth = ConnectionLimiter::new(PRE_AUTH_MAX, PRE_AUTH_TIMEOUT, clock.clone());
-    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, Duration::ZERO, clock);
-    let connections = TaskTracker::new();
-    let abort = CancellationToken::new();
+    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, Duration::ZERO, clock.clone());
+    let admission = match tls {
+        // The loop never waits for a pre-auth permit, because a real broker may be next in the accept queue.
+        Some(_) => Admission::Reject {
+            limiter: ConnectionLimiter::new(PRE_AUTH_MAX, PRE_AUTH_TIMEOUT, clock),
+            pre_auth: None,
+        },
+        None => Admission::Wait(limiter.clone()),
+    };
+    let (abort, failure) = (CancellationToken::new(), Arc::new(Mutex::new(None)));
     // Closes all connections when this function ends, even if its future is dropped.
     let _abort_guard = abort.clone().drop_guard();
-    let accepting = async {
-        loop {
-            let Some((socket, from)) = accept(&listener).await? else { continue };
-            // The loop never waits for a pre-auth permit, because a real broker may be next in the accept queue.
-            let permit = if tls.is_some() {
-                pre_auth.try_acquire(from.ip())
-            } else {
-                Some(limiter.acquire(from.ip()).await)
-            };
-            let Some(permit) = permit else { continue };
-            // An idle connection may be evicted. The other broker then reconnects when it has something to send.
-            permit.set_busy(false);
-            let (tls, limiter, server, abort) =
-                (tls.clone(), limiter.clone(), server.clone(), abort.clone());
-            connections.spawn(async move {
-                let served =
-                    abort.run_until_cancelled(authenticate(socket, permit, tls, limiter, server));
-                if let Some(Err(error)) = served.await {
-                    tracing::debug!(%error, "a connection of another broker broke");
-                }
-            });
-        }
-    };
-    let accepted = stopping.run_until_cancelled(accepting).await.unwrap_or(Ok(()));
-    drop(listener);
-    stopping.cancel();
-    connections.close();
-    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::debug!(left = connections.len(), "closing connections of other brokers");
+    let listeners = vec![Arc::new(listener)];
+    let accept_loop = AcceptLoop { listeners, admission, stopping, drain_timeout: DRAIN_TIMEOUT };
+    let handler = PeerConnectionHandler { server, tls, limiter, abort, failure: failure.clone() };
+    let remaining = accept_loop.run(handler).await;
+    if remaining > 0 {
+        tracing::debug!(remaining, "closing connections of other brokers");
     }
-    accepted
+    failure.lock().take().map_or(Ok(()), Err)
 }
 
-/// Accepts the next connection. Returns `None` if this attempt failed but a later one may succeed.
-async fn accept(listener: &TcpListener) -> io::Result<Option<(TcpStream, SocketAddr)>> {
-    match listener.accept().await {
-        Ok(accepted) => Ok(Some(accepted)),
+struct PeerConnectionHandler {
+    server: PeerRpcServer,
+    tls: Option<PeerTls>,
+    /// The limit for the connections that count as brokers.
+    limiter: Arc<ConnectionLimiter>,
+    abort: CancellationToken,
+    /// The permanent error of the listener, if it has failed.
+    failure: Arc<Mutex<Option<io::Error>>>,
+}
+
+impl ConnectionHandler for PeerConnectionHandler {
+    async fn serve(&self, AcceptedConnection { socket, permit, .. }: AcceptedConnection) {
+        let served =
+            authenticate(socket, permit, self.tls.as_ref(), &self.limiter, self.server.clone());
+        if let Some(Err(error)) = self.abort.run_until_cancelled(served).await {
+            tracing::debug!(%error, "a connection of another broker broke");
+        }
+    }
+
+    fn report_accept_error(&self, error: io::Error) {
         // accept(2) returns this error for a socket that does not listen. The error is permanent.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error),
-        Err(error) => {
+        if error.kind() == io::ErrorKind::InvalidInput {
+            *self.failure.lock() = Some(error);
+            self.server.stopping.cancel();
+        } else {
             tracing::warn!(%error, "a connection of another broker cannot be accepted");
-            sleep(ACCEPT_BACKOFF).await;
-            Ok(None)
         }
     }
 }
 
 /// Performs the handshake if there is a secret, and then serves the connection. If there is a secret, `permit` is a
-/// pre-auth permit, and is exchanged for one of `places` after the handshake.
+/// pre-auth permit, and is exchanged for one of `limiter` after the handshake.
 async fn authenticate(
     socket: TcpStream,
     permit: ConnectionPermit,
-    tls: Option<PeerTls>,
-    limiter: Arc<ConnectionLimiter>,
+    tls: Option<&PeerTls>,
+    limiter: &Arc<ConnectionLimiter>,
     server: PeerRpcServer,
 ) -> io::Result<()> {
     prepare(&socket)?;

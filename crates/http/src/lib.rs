@@ -54,6 +54,7 @@ use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
 use aklight_common::clock::SharedClock;
+use aklight_net::accept::{AcceptLoop, AcceptedConnection, Admission, ConnectionHandler};
 use aklight_net::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use aklight_net::response_budget::ResponseBudget;
 use aklight_net::tls::Acceptor;
@@ -76,7 +77,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use ingest::IngestState;
-use limits::connection::{LimitedConnection, accept};
+use limits::connection::{LimitedConnection, set_socket_options};
 pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
 use limits::{ConcurrencyLimits, ConnectionContext};
 use messages::stream::SseState;
@@ -88,7 +89,6 @@ use sqs::SqsState;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// The broker's store, once it has started. Until then the cell is empty, because the HTTP server starts
 /// before the store.
@@ -212,36 +212,47 @@ impl HttpServer {
 
 /// Accepts and serves connections until the broker shuts down.
 pub async fn serve(
-    mut listener: TcpListener,
+    listener: TcpListener,
     acceptor: Acceptor,
     server: HttpServer,
     clock: SharedClock,
 ) {
     let limiter = ConnectionLimiter::per_address(limits::UNAUTHENTICATED_MAX, clock);
-    let connections = TaskTracker::new();
-    while let Some((socket, permit)) =
-        server.shutdown.run_until_cancelled(accept(&mut listener, &limiter)).await
-    {
-        let (acceptor, server) = (acceptor.clone(), server.clone());
-        connections.spawn(async move {
-            let result = async {
-                // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
-                // served.
-                let wait = limits::HEADER_TIMEOUT;
-                let accepted =
-                    Box::pin(acceptor.accept(socket, &permit, &server.shutdown, wait)).await?;
-                let is_tls = accepted.is_tls();
-                let (reader, writer) = accepted.split();
-                serve_connection(reader, writer, server, Arc::new(permit), is_tls).await
-            };
-            if let Err(error) = result.await {
-                tracing::debug!(%error, "HTTP connection failed");
-            }
-        });
+    let accept_loop = AcceptLoop {
+        listeners: vec![Arc::new(listener)],
+        admission: Admission::Wait(limiter),
+        stopping: server.shutdown.clone(),
+        // The caller limits the time of the shutdown.
+        drain_timeout: std::time::Duration::MAX,
+    };
+    accept_loop.run(HttpHandler { acceptor, server }).await;
+}
+
+struct HttpHandler {
+    acceptor: Acceptor,
+    server: HttpServer,
+}
+
+impl ConnectionHandler for HttpHandler {
+    async fn serve(&self, AcceptedConnection { socket, permit, .. }: AcceptedConnection) {
+        set_socket_options(&socket);
+        let result = async {
+            // The handshake's future is large. It is boxed, so that its memory is freed before the connection is
+            // served.
+            let (shutdown, wait) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
+            let accepted = Box::pin(self.acceptor.accept(socket, &permit, shutdown, wait)).await?;
+            let is_tls = accepted.is_tls();
+            let (reader, writer) = accepted.split();
+            serve_connection(reader, writer, self.server.clone(), Arc::new(permit), is_tls).await
+        };
+        if let Err(error) = result.await {
+            tracing::debug!(%error, "HTTP connection failed");
+        }
     }
-    drop(listener);
-    connections.close();
-    connections.wait().await;
+
+    fn report_accept_error(&self, error: io::Error) {
+        tracing::debug!(%error, "an HTTP connection cannot be accepted");
+    }
 }
 
 /// Serves one HTTP client over a reader and a writer, until either side ends the connection.

@@ -33,16 +33,14 @@ pub mod wire;
 
 use std::sync::Arc;
 
-use aklight_net::framed::Listener;
+use aklight_net::client_listener::ClientListener;
+use aklight_net::framed;
 pub use connection::serve_connection;
 pub use server::KafkaServer;
 
 /// Accepts Kafka clients until the broker shuts down.
-pub async fn serve(listener_config: Listener, server: Arc<KafkaServer>) {
+pub async fn serve(listener: ClientListener, server: Arc<KafkaServer>) {
     let store = server.shared.store.clone();
-    listener_config
-        .serve(store, "kafka", move |link, listener| {
-            serve_connection(link, server.clone(), listener)
-        })
-        .await;
+    let serve = move |connection, index| serve_connection(connection, server.clone(), index);
+    framed::serve(listener, store, "kafka", serve).await;
 }

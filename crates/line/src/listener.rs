@@ -1,12 +1,7 @@
-//! Accepts the connections of clients, up to a maximum number.
+//! Accepts the connections of clients, and starts their tasks.
 //!
-//! When the maximum is reached, a new connection evicts a less useful one, for example an idle one
-//! ([`ConnectionLimiter`]). The evicted connection receives the reason and is closed. If no connection can be evicted,
-//! the new one receives an error line and is closed.
-//!
-//! If authentication is required, a connection also needs a permit under the pre-auth limit until it has logged in.
-//! This bounds the memory that unauthenticated clients can take, and keeps them from using up the permits of
-//! authenticated clients.
+//! At the connection limit, a new connection evicts a less useful one, for example an idle one. The evicted connection
+//! receives the reason and is closed. If no connection can be evicted, the new one receives an error line and is closed.
 //!
 //! A connection has two tasks: one reads commands, and one sends replies. They end together. When the client leaves,
 //! the pending replies are still written. When the replies cannot be written, the broker stops reading from the
@@ -19,19 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, Principal};
-use aklight_common::clock::SharedClock;
-use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
+use aklight_net::accept::{AcceptedConnection, ConnectionHandler, RejectReason, accept};
+use aklight_net::client_listener::{ClientListener, EvictionTimeouts, open_stream};
+use aklight_net::connection_limit::{ActivityTracker, ConnectionPermit};
 use aklight_net::socket_writer;
 use aklight_net::tls::{Acceptor, MaybeTlsStream};
 use aklight_protocol::wire::{ErrorCode, Reply, WireError};
 use aklight_store::Fault;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::LineServer;
 use super::handler::CommandHandler;
@@ -48,25 +42,13 @@ const LINGER: Duration = Duration::from_secs(1);
 /// at once. Any others are closed as soon as the message is sent.
 const LINGERING_MAX: usize = 64;
 
-/// How long a connection may take to log in when the pre-auth limit is reached. A login with TLS takes less, even
-/// between two continents. Within this time, a connection is evicted only if its address has more than its share of the
-/// permits.
-const PRE_AUTH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The pause before `accept` is retried after it has failed for lack of file descriptors or memory.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// How long clients have to read their pending replies when the broker shuts down. This is less than the ten
-/// seconds that containers are given to stop.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a connection must be idle before it may be evicted. A producer with default settings is never idle for this
-/// long. The time is shorter than a client's timeout, so a new client can evict an idle connection before giving up.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long a connection must be silent before TCP checks whether the client still exists. Without this check, the
-/// connection of a host that vanished would stay open.
-const KEEPALIVE: Duration = Duration::from_secs(60);
+const EVICTION_TIMEOUTS: EvictionTimeouts = EvictionTimeouts {
+    // A producer with default settings is never idle for this long. The time is shorter than a client's timeout, so a
+    // new client can evict an idle connection before giving up.
+    idle: Duration::from_secs(5),
+    // A login with TLS takes less, even between two continents.
+    pre_auth: Duration::from_secs(1),
+};
 
 /// How long a starting broker lets clients wait in the kernel's accept queue before it begins to refuse them. A broker
 /// usually starts within this time.
@@ -80,92 +62,67 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
     let error = ErrorCode::Unavailable.with_message(
         "this broker is starting, or waits for the others of its cluster: try another broker, or this one later (/debug/events on its HTTP port shows what it waits for)",
     );
+    let listeners = [listener];
     loop {
-        match listener.accept().await {
-            // Errors are ignored. A client that has already disconnected does not need the error message.
-            Ok((socket, _)) => drop(send_error_and_close(socket, error.clone())),
-            Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
-        }
+        let (socket, ..) = accept(&listeners, drop).await;
+        // Errors are ignored. A client that has already disconnected does not need the error message.
+        drop(send_error_and_close(socket, error.clone()));
     }
 }
 
 /// Accepts clients until the broker shuts down, then waits until their replies are written.
-pub async fn serve(
-    listener: Arc<TcpListener>,
-    acceptor: Acceptor,
-    server: Arc<LineServer>,
-    connections_max: usize,
-    clock: SharedClock,
-) {
-    let store = &server.store;
-    let fault = store.fault();
-    let limiter = ConnectionLimiter::new(connections_max, IDLE_TIMEOUT, clock.clone());
-    let pre_auth = (!store.authenticator().allows_anonymous())
-        .then(|| ConnectionLimiter::pre_auth(PRE_AUTH_TIMEOUT, clock.clone()));
+pub async fn serve(listener: ClientListener, server: Arc<LineServer>) {
+    let (store, acceptor) = (server.store.clone(), listener.acceptor.clone());
     let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
-    let connections = TaskTracker::new();
-    while let Some(accepted) = store.stopping().run_until_cancelled(listener.accept()).await {
-        let (socket, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                store.events().warn("accept", format!("a connection cannot be accepted: {error}"));
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-                continue;
-            }
-        };
-        if *fault.borrow() == Some(Fault::Dead) {
-            continue;
+    let handler = LineHandler { server, acceptor, lingering };
+    listener.serve(store, "line protocol", EVICTION_TIMEOUTS, handler).await;
+}
+
+struct LineHandler {
+    server: Arc<LineServer>,
+    acceptor: Acceptor,
+    /// The permits for rejected connections that are still open.
+    lingering: Arc<Semaphore>,
+}
+
+impl ConnectionHandler for LineHandler {
+    async fn serve(&self, connection: AcceptedConnection) {
+        let peer = connection.peer;
+        if let Err(error) = serve_socket(connection, &self.acceptor, self.server.clone()).await {
+            log_close(&self.server, peer, &error);
         }
-        let pre_auth_permit = pre_auth.as_ref().map(|pre_auth| pre_auth.try_acquire(peer.ip()));
-        if let Some(None) = pre_auth_permit {
-            store.stats().connections_refused.inc();
-            drop(send_error_and_close(
-                socket,
-                ErrorCode::Busy.with_message("too many clients are logging in: try again"),
-            ));
-            continue;
-        }
-        let pre_auth_permit = pre_auth_permit.flatten().inspect(|permit| permit.set_busy(false));
-        let Some(permit) = limiter.try_acquire(peer.ip()) else {
-            store.stats().connections_refused.inc();
-            // `refuse` sends the client an error message. If that fails, the failure is ignored, because a client that
-            // has already disconnected does not need the message.
-            if let Ok(refused) = reject_at_limit(socket, connections_max)
-                && let Ok(permit) = lingering.clone().try_acquire_owned()
-            {
-                tokio::spawn(async move {
-                    let _ = timeout(LINGER, read_to_end(refused)).await;
-                    drop(permit);
-                });
-            }
-            continue;
-        };
-        let (acceptor, server) = (acceptor.clone(), server.clone());
-        connections.spawn(async move {
-            server.store.stats().connections.inc();
-            if let Err(error) =
-                serve_socket(socket, &acceptor, server.clone(), (permit, pre_auth_permit)).await
-            {
-                log_close(&server, peer, &error);
-            }
-            server.store.stats().connections.dec();
-        });
     }
-    connections.close();
-    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        let remaining = connections.len();
-        store
-            .events()
-            .warn("stop", format!("{remaining} clients did not read their last responses"));
+
+    fn reject(&self, socket: TcpStream, _peer: SocketAddr, reason: RejectReason) {
+        let text = match reason {
+            RejectReason::PreAuthLimit => "too many clients are logging in: try again".to_owned(),
+            RejectReason::ConnectionLimit(max) => format!(
+                "this broker has reached its limit of {max} connections (--max-connections): try again later, or another broker"
+            ),
+        };
+        // A failure is ignored, because a client that has already disconnected does not need the message.
+        if let Ok(socket) = send_error_and_close(socket, ErrorCode::Busy.with_message(&text))
+            && reason != RejectReason::PreAuthLimit
+            && let Ok(permit) = self.lingering.clone().try_acquire_owned()
+        {
+            tokio::spawn(async move {
+                let _ = timeout(LINGER, read_to_end(socket)).await;
+                drop(permit);
+            });
+        }
+    }
+
+    fn report_accept_error(&self, error: io::Error) {
+        let text = format!("a connection cannot be accepted: {error}");
+        self.server.store.events().warn("accept", text);
     }
 }
 
 /// Serves a new connection. If authentication is required, it holds `pre_auth_permit` until it logs in.
 async fn serve_socket(
-    socket: TcpStream,
+    AcceptedConnection { socket, permit, pre_auth_permit, .. }: AcceptedConnection,
     acceptor: &Acceptor,
     server: Arc<LineServer>,
-    (permit, pre_auth_permit): (ConnectionPermit, Option<ConnectionPermit>),
 ) -> io::Result<()> {
     let permit = Arc::new(permit);
     // The future is boxed, so that the memory of the handshake and the login is freed when they are over.
@@ -188,16 +145,11 @@ async fn handshake(
     server: &LineServer,
     permit: &Arc<ConnectionPermit>,
 ) -> io::Result<Option<AuthenticatedConnection>> {
-    socket.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4);
-    SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
-    let (authenticator, stopping) = (server.store.authenticator(), server.store.stopping());
-    let read_timeout =
-        if authenticator.allows_anonymous() { Duration::MAX } else { login::LOGIN_TIMEOUT };
-    let (reader, writer) = match acceptor.accept(socket, permit, stopping, read_timeout).await? {
+    let stream = open_stream(socket, permit, acceptor, &server.store, login::LOGIN_TIMEOUT).await?;
+    let (reader, writer) = match stream {
         MaybeTlsStream::Plain(socket) if acceptor.is_required() => {
             let text = "this broker accepts only TLS (--tls required): give the program --ca";
-            authenticator.record_denial(
+            server.store.authenticator().record_denial(
                 permit.peer_ip(),
                 "connect in plain text",
                 &AuthError::Forbidden(text.to_owned()),
@@ -346,14 +298,6 @@ fn log_close(server: &LineServer, peer: SocketAddr, error: &io::Error) {
     } else {
         tracing::debug!(%peer, %error, "a connection broke");
     }
-}
-
-/// Rejects a client because the broker has too many connections.
-fn reject_at_limit(socket: TcpStream, max: usize) -> io::Result<TcpStream> {
-    let error = ErrorCode::Busy.with_message(&format!(
-        "this broker has reached its limit of {max} connections (--max-connections): try again later, or another broker"
-    ));
-    send_error_and_close(socket, error)
 }
 
 /// Sends `error` as one line, and shuts down the sending side of the socket. The line fits into the empty buffer of a

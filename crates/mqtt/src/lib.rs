@@ -32,12 +32,14 @@ mod subscriptions;
 
 use std::sync::Arc;
 
-use aklight_net::framed::Listener;
+use aklight_net::client_listener::ClientListener;
+use aklight_net::framed;
 pub use connection::serve_connection;
 pub use server::MqttServer;
 
 /// Accepts MQTT clients until the broker shuts down.
-pub async fn serve(listener: Listener, server: Arc<MqttServer>) {
+pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
     let store = server.shared.store.clone();
-    listener.serve(store, "mqtt", move |link, _| serve_connection(link, server.clone())).await;
+    let serve = move |connection, _| serve_connection(connection, server.clone());
+    framed::serve(listener, store, "mqtt", serve).await;
 }

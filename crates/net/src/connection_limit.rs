@@ -46,10 +46,6 @@ const REJECTION_CACHE_US: u64 = 10_000;
 /// multiplied by this factor. A disconnected producer loses no records, but has to connect again.
 const PRODUCER_IDLE_FACTOR: u64 = 3;
 
-/// If a broker requires a login, each of its ports holds at most this many connections that have not logged in yet.
-/// Each such connection takes up to 30 KiB for TLS, and as much for its first message.
-const PRE_AUTH_MAX: usize = 256;
-
 /// Limits the number of connections. Each connection needs one of `max` permits.
 pub struct ConnectionLimiter {
     max: AtomicUsize,
@@ -113,13 +109,6 @@ impl ConnectionLimiter {
             clock,
             state: Mutex::default(),
         })
-    }
-
-    /// Creates the pre-auth limiter of one port, which bounds the memory that unauthenticated clients can take. When it
-    /// is full, a new connection may evict one that has been idle for the duration `login`.
-    #[must_use]
-    pub fn pre_auth(login: Duration, clock: SharedClock) -> Arc<Self> {
-        Self::new(PRE_AUTH_MAX, login, clock)
     }
 
     /// Returns the maximum number of permits.

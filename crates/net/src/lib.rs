@@ -1,6 +1,8 @@
 //! What the servers of all protocols share: TLS, connection limits, framing, the fan-out cache and the response budget.
 
+pub mod accept;
 pub mod account_semaphore;
+pub mod client_listener;
 pub mod connection_limit;
 pub mod fanout_cache;
 pub mod framed;

@@ -1,4 +1,4 @@
-//! Accepts HTTP connections, and ends a connection that has lasted too long or was evicted.
+//! Ends an HTTP connection that has lasted too long or was evicted.
 //!
 //! A connection is closed after [`MAX_LIFETIME`], even if it is active. For an event stream and for a messaging
 //! client, the time limit restarts with each byte that the client reads. It does not apply while the broker works on
@@ -11,12 +11,11 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use aklight_net::connection_limit::{ActivityTracker, ConnectionLimiter, ConnectionPermit};
-use axum::serve::Listener;
+use aklight_net::connection_limit::{ActivityTracker, ConnectionPermit};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
@@ -35,26 +34,13 @@ pub(crate) struct LimitedConnection<S> {
     pub(crate) conn: ConnectionContext,
 }
 
-/// Accepts the next connection, and acquires a permit for it.
-pub(crate) async fn accept(
-    listener: &mut TcpListener,
-    limiter: &Arc<ConnectionLimiter>,
-) -> (TcpStream, ConnectionPermit) {
-    // Yielding lets earlier connections read their requests. Otherwise, in a burst of connections, the later ones would
-    // evict the earlier ones.
-    tokio::task::yield_now().await;
-    // After an error, axum's own `accept` waits a little and tries again.
-    let (socket, peer) = Listener::accept(listener).await;
-    // If all permits are taken, the new connection evicts another. It has to wait if none can be
-    // evicted, or if too many evicted connections are still closing.
-    let permit = limiter.acquire(peer.ip()).await;
-    permit.set_busy(false);
+/// Sets the TCP options of a new connection.
+pub(crate) fn set_socket_options(socket: &TcpStream) {
     // Without `TCP_NODELAY`, a server-sent event could be delayed until TCP has acknowledged the previous one.
     let _ = socket.set_nodelay(true);
     // This timeout closes an event stream soon after its client has vanished. By default, TCP would wait for
     // a quarter of an hour. If the option cannot be set, that default applies.
-    let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(MAX_LIFETIME));
-    (socket, permit)
+    let _ = SockRef::from(socket).set_tcp_user_timeout(Some(MAX_LIFETIME));
 }
 
 impl<S> LimitedConnection<S> {

@@ -16,7 +16,7 @@ use aklight_auth::{AuthError, AuthRequest, ConnectionGuard, Credential};
 use aklight_store::{Store, StoreHandle};
 use foldhash::fast::FixedState;
 pub use input::{Frame, FrameReader};
-pub use listener::Listener;
+pub use listener::serve;
 pub use output::FrameWriter;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, MutexGuard, Semaphore};

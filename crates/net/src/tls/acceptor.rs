@@ -150,7 +150,6 @@ impl Acceptor {
         stopping: &CancellationToken,
         read_timeout: Duration,
     ) -> io::Result<MaybeTlsStream> {
-        permit.set_busy(false);
         let is_tls = tokio::select! {
             is_tls = timeout(read_timeout, begins_with_tls(&socket)) => is_tls.map_err(io::Error::other)??,
             () = permit.evicted().cancelled() => false,
