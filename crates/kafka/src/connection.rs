@@ -16,13 +16,13 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
+use super::codec::request::{Request, RequestHeader};
+use super::codec::wire::{Encoder, frame_length};
 use super::error::DUPLICATE_SEQUENCE_NUMBER;
 use super::fetch::{self, FetchSession};
 use super::login::{self, begin_response, decode, send};
 use super::produce::{self, PendingProduce};
-use super::request::{Request, RequestHeader};
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
-use super::wire::{Encoder, frame_length};
 use super::{groups, offsets, topics};
 
 /// The maximum length of a request in bytes. Clients send at most 1 MiB by default.

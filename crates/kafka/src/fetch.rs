@@ -14,12 +14,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::batch::BatchEncoder;
+use super::codec::batch::BatchEncoder;
+use super::codec::request::{FetchRequest, Topics};
+use super::codec::wire::Encoder;
 use super::error::{self, KafkaError, NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION};
 use super::names::to_pattern;
-use super::request::{FetchRequest, Topics};
 use super::server::KafkaClient;
-use super::wire::Encoder;
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
 const BYTES_MAX: usize = 4 << 20;

@@ -14,12 +14,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+use super::codec::request::MemberIdentity;
+use super::codec::wire::Decoder;
 use super::error::{
     ErrorCode, FENCED_INSTANCE_ID, GROUP_MAX_SIZE_REACHED, ILLEGAL_GENERATION,
     INCONSISTENT_GROUP_PROTOCOL, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID,
 };
-use super::request::MemberIdentity;
-use super::wire::Decoder;
 
 /// The maximum number of members. Members beyond the number of partitions get no records anyway.
 const MEMBERS_MAX: usize = 1000;

@@ -7,16 +7,16 @@ use aklight_net::framed::millis;
 use aklight_store::{ClientState, ClientStateHandle, StoreError};
 use tokio::time::timeout;
 
+use super::codec::request::{JoinGroupRequest, MemberIdentity};
+use super::codec::wire::{Encoder, List};
 use super::error::{
     self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
     INVALID_GROUP_ID, INVALID_SESSION_TIMEOUT, KafkaError, NON_EMPTY_GROUP, NONE, NOT_COORDINATOR,
     UNKNOWN_MEMBER_ID,
 };
 use super::group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
-use super::request::{JoinGroupRequest, MemberIdentity};
 use super::server::KafkaClient;
 use super::topics::OPERATIONS_OMITTED;
-use super::wire::{Encoder, List};
 
 /// The names under which a group's members and its committed offsets are saved in the cluster's metadata.
 const MEMBERS: &str = "kafka-members";

@@ -13,10 +13,9 @@
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
-pub mod batch;
+pub mod codec;
 mod connection;
 mod coordinator;
-mod decompress;
 mod error;
 mod fetch;
 mod first_sequence;
@@ -26,10 +25,8 @@ mod login;
 mod names;
 mod offsets;
 mod produce;
-pub mod request;
 mod server;
 mod topics;
-pub mod wire;
 
 use std::sync::Arc;
 

@@ -10,11 +10,11 @@ use aklight_auth::{AuthError, ConnectionGuard};
 use aklight_net::framed::{Frame, FrameReader, FrameWriter, SharedState};
 use aklight_store::StoreHandle;
 
+use super::codec::request::{self, Request, RequestHeader, SUPPORTED_APIS};
+use super::codec::wire::Encoder;
 use super::error::{
     NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM, UNSUPPORTED_VERSION,
 };
-use super::request::{self, Request, RequestHeader, SUPPORTED_APIS};
-use super::wire::Encoder;
 
 const PLAIN: &str = "PLAIN";
 

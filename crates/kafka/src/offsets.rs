@@ -7,14 +7,14 @@ use aklight_common::Pattern;
 use aklight_net::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, run_blocking};
 
+use super::codec::request::{MemberIdentity, Topics};
+use super::codec::wire::Encoder;
 use super::error::{
     self, ErrorCode, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::groups::OFFSETS;
 use super::names::{to_kafka_name, to_pattern};
-use super::request::{MemberIdentity, Topics};
 use super::server::{KafkaClient, LARGE_BYTES};
-use super::wire::Encoder;
 
 /// The maximum length of the text that a client commits with an offset, in bytes. Kafka's default is the same.
 const METADATA_BYTES_MAX: usize = 4096;

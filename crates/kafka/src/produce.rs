@@ -18,16 +18,16 @@ use aklight_store::{
 use md5::{Digest as _, Md5};
 use tokio::task::consume_budget;
 
-use super::batch::{BatchProducer, ProducedBatch};
-use super::decompress::too_large;
+use super::codec::batch::{BatchProducer, ProducedBatch};
+use super::codec::decompress::too_large;
+use super::codec::request::Topics;
+use super::codec::wire::{Encoder, List};
 use super::error::{
     self, DUPLICATE_SEQUENCE_NUMBER, INVALID_REQUIRED_ACKS, INVALID_TOPIC, KAFKA_STORAGE_ERROR,
     KafkaError, OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT,
 };
 use super::names::to_pattern;
-use super::request::Topics;
 use super::server::KafkaClient;
-use super::wire::{Encoder, List};
 
 /// The maximum size of a request's records when they are stored, in bytes. They may all go into one batch of the log,
 /// which holds 32 MiB.

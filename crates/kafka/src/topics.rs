@@ -8,12 +8,12 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
 use aklight_store::StoreError;
 
+use super::codec::wire::{Encoder, List};
 use super::error::{
     self, INVALID_TOPIC, KafkaError, NONE, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::names::{NAME_BYTES_MAX, to_kafka_name, to_pattern};
 use super::server::{KafkaClient, node_id};
-use super::wire::{Encoder, List};
 
 /// Kafka's value for the field `authorized_operations` when the broker has not computed it.
 pub(super) const OPERATIONS_OMITTED: i32 = i32::MIN;

@@ -12,17 +12,17 @@ use aklight_net::framed::{FrameReader, FrameWriter, LOGIN_TIMEOUT, millis};
 use aklight_store::{StoreError, StoreHandle, Will};
 use tokio::time::timeout;
 
-use super::packet::{Connect, Message, decode_connect};
-use super::properties::{
+use super::codec::packet::{Connect, Message, decode_connect};
+use super::codec::properties::{
     ASSIGNED_CLIENT_ID, AUTHENTICATION_METHOD, MAXIMUM_PACKET_SIZE, PropertyValue, RECEIVE_MAXIMUM,
     SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
 };
+use super::codec::reply::{ALIASES_MAX, ClientEncoder};
 use super::publish::RECEIVE_MAX;
 use super::reason::{
     BAD_AUTHENTICATION_METHOD, BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID,
     NOT_AUTHORIZED, Reason, SERVER_UNAVAILABLE,
 };
-use super::reply::{ALIASES_MAX, ClientEncoder};
 use super::server::MqttServer;
 use super::session::Session;
 use super::session_owner::OwnedSession;

@@ -21,17 +21,17 @@ use futures_util::future::select_all;
 use tokio::task::{consume_budget, unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::codec::packet::{self, Filters, PINGRESP, PUBREL, Packet, SUBACK, UNSUBACK};
+use super::codec::reply::ClientEncoder;
 use super::connect::{self, AcceptedClient, PACKET_BYTES_MAX};
 use super::delivery::Deliverer;
 use super::disconnect::{DisconnectReason, from_read_error};
 use super::names::{FilterKind, parse_filter};
-use super::packet::{self, Filters, PINGRESP, PUBREL, Packet, SUBACK, UNSUBACK};
 use super::publish::{PendingPublishes, Publisher};
 use super::reason::{
     KEEP_ALIVE_TIMEOUT, NO_SUBSCRIPTION_EXISTED, QUOTA_EXCEEDED, Reason, SERVER_BUSY,
     SERVER_SHUTTING_DOWN, SUCCESS,
 };
-use super::reply::ClientEncoder;
 use super::server::MqttServer;
 use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscription};
 use super::session_owner::OwnedSession;

@@ -12,12 +12,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use aklight_common::{Offset, PartitionId};
 use aklight_store::{RETAIN_HEADER, StoreError, StoreHandle};
 
+use super::codec::packet::{PUBREC, PUBREL};
+use super::codec::properties::{PropertyValue, SUBSCRIPTION_ID, as_valid_str, put_property};
+use super::codec::reply::{ClientEncoder, OutgoingPublish};
 use super::headers;
 use super::names::{FilterKind, LAST, parse_filter, to_mqtt_name};
-use super::packet::{PUBREC, PUBREL};
-use super::properties::{PropertyValue, SUBSCRIPTION_ID, as_valid_str, put_property};
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
-use super::reply::{ClientEncoder, OutgoingPublish};
 use super::session::{
     Delivery, DeliverySource, InFlightMessage, PendingRetained, Position, RetainMode, Session,
     to_log_position,

@@ -7,8 +7,8 @@ use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX};
 use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 use aklight_store::RETAIN_HEADER;
 
-use super::packet::Message;
-use super::properties::{
+use super::codec::packet::Message;
+use super::codec::properties::{
     CONTENT_TYPE, CORRELATION_DATA, MESSAGE_EXPIRY, PAYLOAD_FORMAT, PropertyValue, RESPONSE_TOPIC,
     USER_PROPERTY, as_valid_str, is_topic_name, put_property,
 };

@@ -13,17 +13,15 @@
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
+pub mod codec;
 mod connect;
 mod connection;
 mod delivery;
 mod disconnect;
 mod headers;
 mod names;
-pub mod packet;
-mod properties;
 mod publish;
 mod reason;
-mod reply;
 mod server;
 mod session;
 mod session_owner;

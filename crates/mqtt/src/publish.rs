@@ -10,13 +10,13 @@ use aklight_common::PartitionId;
 use aklight_common::record::{ProducerSequence, Record};
 use aklight_store::{BatchWriter, StoreHandle};
 
-use super::packet::{Message, PUBACK, PUBCOMP, PUBREC};
-use super::properties::{TOPIC_ALIAS, is_topic_name};
+use super::codec::packet::{Message, PUBACK, PUBCOMP, PUBREC};
+use super::codec::properties::{TOPIC_ALIAS, is_topic_name};
+use super::codec::reply::{ALIASES_MAX, ClientEncoder};
 use super::reason::{
     PACKET_IDENTIFIER_NOT_FOUND, RECEIVE_MAXIMUM_EXCEEDED, Reason, TOPIC_ALIAS_INVALID,
     TOPIC_NAME_INVALID,
 };
-use super::reply::{ALIASES_MAX, ClientEncoder};
 use super::session::Session;
 use super::subscriptions::Subscriptions;
 use super::{headers, names};

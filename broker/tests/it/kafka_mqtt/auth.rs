@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use aklight_auth::{ROOT, SECRET_FILE, Secrets};
-use aklight_kafka::request::SUPPORTED_APIS;
+use aklight_kafka::codec::request::SUPPORTED_APIS;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 

@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use aklight_kafka::batch::ProducedBatch;
-use aklight_kafka::request;
-use aklight_kafka::request::{Request, SUPPORTED_APIS};
-use aklight_mqtt::packet;
+use aklight_kafka::codec::batch::ProducedBatch;
+use aklight_kafka::codec::request;
+use aklight_kafka::codec::request::{Request, SUPPORTED_APIS};
+use aklight_mqtt::codec::packet;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 
 use aklight_app::ports;
 use aklight_common::record::{RawRecord, RecordAttributes};
-use aklight_kafka::batch::{BatchEncoder, BatchProducer};
-use aklight_kafka::wire::{Decoder, Encoder};
+use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer};
+use aklight_kafka::codec::wire::{Decoder, Encoder};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};

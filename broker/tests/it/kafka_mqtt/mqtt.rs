@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use aklight_common::record::put_varint;
-use aklight_mqtt::packet;
-use aklight_mqtt::packet::{
+use aklight_mqtt::codec::packet;
+use aklight_mqtt::codec::packet::{
     CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL,
     Packet, SUBACK, SUBSCRIBE,
 };

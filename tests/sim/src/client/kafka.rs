@@ -7,8 +7,8 @@ use std::collections::{HashSet, VecDeque};
 
 use aklight_common::record::{RawRecord, RecordAttributes};
 use aklight_common::{Offset, PartitionId};
-use aklight_kafka::batch::{BatchEncoder, BatchProducer, ProducedBatch};
-use aklight_kafka::wire::{Decoder, Encoder, frame_length};
+use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
+use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
 
 use super::frames::{FramedConnection, SessionError, expect, run_sessions};

@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 
-use aklight_mqtt::packet;
-use aklight_mqtt::packet::{CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK};
+use aklight_mqtt::codec::packet;
+use aklight_mqtt::codec::packet::{
+    CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
+};
 use aklight_oracle::{ProducerSequence, RecordId};
 
 use super::frames::{FramedConnection, SessionError, expect, run_sessions};

@@ -9,10 +9,10 @@ use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX}
 use aklight_common::record::{RawRecord, RecordAttributesBuf, put_varint};
 
 use super::decompress::{decompress, decompress_cost};
-use super::error::{
+use super::wire::Decoder;
+use crate::error::{
     CORRUPT_MESSAGE, INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_FOR_MESSAGE_FORMAT,
 };
-use super::wire::Decoder;
 
 /// The header of a record whose key is empty, but not null.
 pub const EMPTY_KEY: &str = "aklight.empty-key";
@@ -53,7 +53,7 @@ pub struct ProducedBatch<'a> {
     /// The number of records, at least 1.
     pub count: u32,
     /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
-    pub(super) decompress_cost: usize,
+    pub(crate) decompress_cost: usize,
     records: Cow<'a, [u8]>,
 }
 
@@ -78,7 +78,7 @@ fn malformed() -> KafkaError {
 
 impl<'a> ProducedBatch<'a> {
     /// Whether the header of an encoded batch names a compression.
-    pub(super) fn is_compressed(bytes: &[u8]) -> bool {
+    pub(crate) fn is_compressed(bytes: &[u8]) -> bool {
         // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
         bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
     }

@@ -7,7 +7,7 @@ use super::properties::{
     MAXIMUM_PACKET_SIZE, PropertyValue, REASON_STRING, RECEIVE_MAXIMUM, REQUEST_PROBLEM,
     TOPIC_ALIAS, TOPIC_ALIAS_MAXIMUM, as_valid_str, put_binary, put_property, put_varint,
 };
-use super::reason::{
+use crate::reason::{
     BAD_USER_NAME_OR_PASSWORD, CLIENT_IDENTIFIER_NOT_VALID, MALFORMED_PACKET, NOT_AUTHORIZED,
     PROTOCOL_ERROR, Reason, SUCCESS, UNSPECIFIED_ERROR, UNSUPPORTED_PROTOCOL_VERSION,
 };
@@ -16,14 +16,14 @@ use super::reason::{
 const WINDOW_MAX: usize = 256;
 
 /// The maximum number of topic aliases in each direction.
-pub(super) const ALIASES_MAX: u32 = 64;
+pub(crate) const ALIASES_MAX: u32 = 64;
 
 /// The protocol version and the limits that a client has declared in CONNECT.
-pub(super) struct ClientEncoder {
-    pub(super) is_v5: bool,
-    pub(super) is_bridge: bool,
+pub(crate) struct ClientEncoder {
+    pub(crate) is_v5: bool,
+    pub(crate) is_bridge: bool,
     /// The number of messages that may be in flight to the client.
-    pub(super) window: usize,
+    pub(crate) window: usize,
     packet_bytes_max: usize,
     wants_reasons: bool,
     aliases_max: u32,
@@ -31,18 +31,18 @@ pub(super) struct ClientEncoder {
 }
 
 /// A PUBLISH packet for a client.
-pub(super) struct OutgoingPublish<'a> {
+pub(crate) struct OutgoingPublish<'a> {
     /// The bits DUP, QoS and RETAIN.
-    pub(super) flags: u8,
-    pub(super) id: Option<u16>,
-    pub(super) topic: &'a str,
-    pub(super) properties: Vec<u8>,
-    pub(super) payload: &'a [u8],
+    pub(crate) flags: u8,
+    pub(crate) id: Option<u16>,
+    pub(crate) topic: &'a str,
+    pub(crate) properties: Vec<u8>,
+    pub(crate) payload: &'a [u8],
 }
 
 impl ClientEncoder {
     /// Reads the properties of CONNECT.
-    pub(super) fn new(is_v5: bool, connect: Option<&Connect<'_>>) -> Self {
+    pub(crate) fn new(is_v5: bool, connect: Option<&Connect<'_>>) -> Self {
         let properties = connect.map(|it| it.properties).unwrap_or_default();
         Self {
             is_v5,
@@ -105,12 +105,12 @@ impl ClientEncoder {
         }
     }
 
-    pub(super) fn accept(&self, out: &mut Vec<u8>, is_present: bool, properties: &[u8]) {
+    pub(crate) fn accept(&self, out: &mut Vec<u8>, is_present: bool, properties: &[u8]) {
         self.put(out, CONNACK, &[is_present.into(), SUCCESS], properties, &[]);
     }
 
     /// Appends the CONNACK that refuses a client.
-    pub(super) fn refuse(&self, out: &mut Vec<u8>, reason: &Reason) {
+    pub(crate) fn refuse(&self, out: &mut Vec<u8>, reason: &Reason) {
         // MQTT 3.1.1 has five codes of its own (section 3.2.2.3), and none for a packet that is not valid.
         let code = match reason.code {
             code if self.is_v5 => code,
@@ -125,7 +125,7 @@ impl ClientEncoder {
     }
 
     /// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
-    pub(super) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, error: Option<&Reason>) {
+    pub(crate) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, error: Option<&Reason>) {
         let [high, low] = id.to_be_bytes();
         match error.filter(|_| self.is_v5) {
             None => out.extend_from_slice(&[kind, 2, high, low]),
@@ -137,7 +137,7 @@ impl ClientEncoder {
     }
 
     /// Appends SUBACK or UNSUBACK, with the result for each filter.
-    pub(super) fn ack_filters(
+    pub(crate) fn ack_filters(
         &self,
         out: &mut Vec<u8>,
         kind: u8,
@@ -157,7 +157,7 @@ impl ClientEncoder {
     }
 
     /// Appends DISCONNECT, which a server may send only in MQTT 5.
-    pub(super) fn disconnect(&self, out: &mut Vec<u8>, reason: &Reason) {
+    pub(crate) fn disconnect(&self, out: &mut Vec<u8>, reason: &Reason) {
         if self.is_v5 {
             self.put_with_reason(out, DISCONNECT, &[reason.code], Some(&reason.text), &[]);
         }
@@ -165,7 +165,7 @@ impl ClientEncoder {
 
     /// Appends PUBLISH. Returns false if it is too large for the client. Each new topic gets an alias until the
     /// client's limit of aliases is reached.
-    pub(super) fn publish(&mut self, out: &mut Vec<u8>, packet: OutgoingPublish<'_>) -> bool {
+    pub(crate) fn publish(&mut self, out: &mut Vec<u8>, packet: OutgoingPublish<'_>) -> bool {
         let OutgoingPublish { flags, id, topic, mut properties, payload } = packet;
         let existing = self.aliases.get(topic).copied();
         let new = Some(self.aliases.len() as u32 + 1)

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::io::{self, Read};
 
-use super::error::{INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_COMPRESSION_TYPE};
 use super::wire::Decoder;
+use crate::error::{INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_COMPRESSION_TYPE};
 
 /// The magic bytes that the Java library xerial writes before its snappy blocks. Two version numbers follow.
 const XERIAL: &[u8] = b"\x82SNAPPY\0";
@@ -59,7 +59,7 @@ pub(super) fn decompress_cost(codec: i16, compressed: &[u8]) -> usize {
 }
 
 /// Returns the error for a request with too many records.
-pub(super) fn too_large() -> KafkaError {
+pub(crate) fn too_large() -> KafkaError {
     KafkaError::new(
         MESSAGE_TOO_LARGE,
         "the request is too large without compression: lower batch.size",

@@ -1,32 +1,32 @@
 //! The data types of MQTT (section 1.5), and the properties of MQTT 5 (section 2.2.2). Reading allocates nothing.
 
-use super::reason::Reason;
+use crate::reason::Reason;
 
-pub(super) const PAYLOAD_FORMAT: u8 = 0x01;
-pub(super) const MESSAGE_EXPIRY: u8 = 0x02;
-pub(super) const CONTENT_TYPE: u8 = 0x03;
-pub(super) const RESPONSE_TOPIC: u8 = 0x08;
-pub(super) const CORRELATION_DATA: u8 = 0x09;
-pub(super) const SUBSCRIPTION_ID: u8 = 0x0b;
-pub(super) const SESSION_EXPIRY: u8 = 0x11;
-pub(super) const ASSIGNED_CLIENT_ID: u8 = 0x12;
-pub(super) const SERVER_KEEP_ALIVE: u8 = 0x13;
-pub(super) const AUTHENTICATION_METHOD: u8 = 0x15;
-pub(super) const AUTHENTICATION_DATA: u8 = 0x16;
-pub(super) const REQUEST_PROBLEM: u8 = 0x17;
-pub(super) const WILL_DELAY: u8 = 0x18;
-pub(super) const REQUEST_RESPONSE: u8 = 0x19;
-pub(super) const SERVER_REFERENCE: u8 = 0x1c;
-pub(super) const REASON_STRING: u8 = 0x1f;
-pub(super) const RECEIVE_MAXIMUM: u8 = 0x21;
-pub(super) const TOPIC_ALIAS_MAXIMUM: u8 = 0x22;
-pub(super) const TOPIC_ALIAS: u8 = 0x23;
-pub(super) const USER_PROPERTY: u8 = 0x26;
-pub(super) const MAXIMUM_PACKET_SIZE: u8 = 0x27;
+pub(crate) const PAYLOAD_FORMAT: u8 = 0x01;
+pub(crate) const MESSAGE_EXPIRY: u8 = 0x02;
+pub(crate) const CONTENT_TYPE: u8 = 0x03;
+pub(crate) const RESPONSE_TOPIC: u8 = 0x08;
+pub(crate) const CORRELATION_DATA: u8 = 0x09;
+pub(crate) const SUBSCRIPTION_ID: u8 = 0x0b;
+pub(crate) const SESSION_EXPIRY: u8 = 0x11;
+pub(crate) const ASSIGNED_CLIENT_ID: u8 = 0x12;
+pub(crate) const SERVER_KEEP_ALIVE: u8 = 0x13;
+pub(crate) const AUTHENTICATION_METHOD: u8 = 0x15;
+pub(crate) const AUTHENTICATION_DATA: u8 = 0x16;
+pub(crate) const REQUEST_PROBLEM: u8 = 0x17;
+pub(crate) const WILL_DELAY: u8 = 0x18;
+pub(crate) const REQUEST_RESPONSE: u8 = 0x19;
+pub(crate) const SERVER_REFERENCE: u8 = 0x1c;
+pub(crate) const REASON_STRING: u8 = 0x1f;
+pub(crate) const RECEIVE_MAXIMUM: u8 = 0x21;
+pub(crate) const TOPIC_ALIAS_MAXIMUM: u8 = 0x22;
+pub(crate) const TOPIC_ALIAS: u8 = 0x23;
+pub(crate) const USER_PROPERTY: u8 = 0x26;
+pub(crate) const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
 /// The value of a property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PropertyValue<'a> {
+pub(crate) enum PropertyValue<'a> {
     Number(u32),
     Bytes(&'a [u8]),
     Pair(&'a str, &'a str),
@@ -44,7 +44,7 @@ const fn width(id: u8) -> Option<usize> {
 
 /// Returns the bytes as text if every client accepts them as a string. A receiver may close the connection for a
 /// control character or a non-character (section 1.5.4), and Mosquitto's library does.
-pub(super) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
+pub(crate) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
     let is_refused = |c: char| {
         c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
     };
@@ -54,19 +54,19 @@ pub(super) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
 
 /// The bytes of a packet that are not read yet. Each method returns `None` if they end too early or are not valid.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Decoder<'a>(pub(super) &'a [u8]);
+pub(crate) struct Decoder<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Decoder<'a> {
-    pub(super) fn byte(&mut self) -> Option<u8> {
+    pub(crate) fn byte(&mut self) -> Option<u8> {
         self.0.split_off_first().copied()
     }
 
-    pub(super) fn u16(&mut self) -> Option<u16> {
+    pub(crate) fn u16(&mut self) -> Option<u16> {
         Some(u16::from_be_bytes([self.byte()?, self.byte()?]))
     }
 
     /// Reads a variable byte integer, which must have its shortest form.
-    pub(super) fn varint(&mut self) -> Option<u32> {
+    pub(crate) fn varint(&mut self) -> Option<u32> {
         let mut value = 0;
         for shift in [0, 7, 14, 21] {
             let byte = self.byte()?;
@@ -78,12 +78,12 @@ impl<'a> Decoder<'a> {
         None
     }
 
-    pub(super) fn binary(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn binary(&mut self) -> Option<&'a [u8]> {
         let length = usize::from(self.u16()?);
         self.0.split_off(..length)
     }
 
-    pub(super) fn string(&mut self) -> Option<&'a str> {
+    pub(crate) fn string(&mut self) -> Option<&'a str> {
         as_valid_str(self.binary()?)
     }
 
@@ -105,7 +105,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Reads and checks a list of properties. User properties are always `allowed`.
-    pub(super) fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
+    pub(crate) fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
         let malformed = || Reason::malformed("the properties of a packet are not valid");
         let length = self.varint().ok_or_else(malformed)? as usize;
         let all = Decoder(self.0.split_off(..length).ok_or_else(malformed)?);
@@ -137,7 +137,7 @@ impl<'a> Decoder<'a> {
 }
 
 /// Whether a text may be the topic of a PUBLISH packet.
-pub(super) fn is_topic_name(text: &[u8]) -> bool {
+pub(crate) fn is_topic_name(text: &[u8]) -> bool {
     !text.is_empty() && memchr::memchr2(b'+', b'#', text).is_none()
 }
 
@@ -146,16 +146,16 @@ pub(super) fn is_topic_name(text: &[u8]) -> bool {
 pub struct Properties<'a>(Decoder<'a>);
 
 impl<'a> Properties<'a> {
-    pub(super) fn iter(self) -> impl Iterator<Item = (u8, PropertyValue<'a>)> {
+    pub(crate) fn iter(self) -> impl Iterator<Item = (u8, PropertyValue<'a>)> {
         let mut rest = self.0;
         std::iter::from_fn(move || rest.property())
     }
 
-    pub(super) fn has(self, id: u8) -> bool {
+    pub(crate) fn has(self, id: u8) -> bool {
         self.iter().any(|(other, _)| other == id)
     }
 
-    pub(super) fn number(self, id: u8) -> Option<u32> {
+    pub(crate) fn number(self, id: u8) -> Option<u32> {
         self.iter().find_map(|property| match property {
             (other, PropertyValue::Number(number)) if other == id => Some(number),
             _ => None,
@@ -163,17 +163,17 @@ impl<'a> Properties<'a> {
     }
 }
 
-pub(super) fn put_varint(out: &mut Vec<u8>, value: usize) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, value: usize) {
     aklight_common::record::put_varint(out, value as u64);
 }
 
 /// Appends a string or binary data of at most 65,535 bytes.
-pub(super) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_binary(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as u16).to_be_bytes());
     out.extend_from_slice(bytes);
 }
 
-pub(super) fn put_property(out: &mut Vec<u8>, id: u8, value: PropertyValue<'_>) {
+pub(crate) fn put_property(out: &mut Vec<u8>, id: u8, value: PropertyValue<'_>) {
     out.push(id);
     match (value, width(id)) {
         (PropertyValue::Number(number), Some(width)) => {
