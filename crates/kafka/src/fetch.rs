@@ -15,7 +15,7 @@ use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::codec::batch::BatchEncoder;
-use super::codec::request::{FetchRequest, Topics};
+use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, Topics};
 use super::codec::wire::Encoder;
 use super::error::{self, KafkaError, NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION};
 use super::names::to_pattern;
@@ -121,7 +121,7 @@ impl FetchSession {
         &mut self,
         round: &mut FetchRound<'_>,
         pattern: &Result<Pattern, KafkaError>,
-        (index, offset, bytes_max): (i32, i64, i32),
+        FetchPartition { index, offset, bytes_max }: FetchPartition,
         out: &mut Encoder,
     ) {
         let at = out.i32(index).bytes.len();
@@ -226,7 +226,7 @@ impl FetchSession {
 /// Handles ListOffsets.
 pub(super) async fn list_offsets(
     client: &KafkaClient,
-    topics: Topics<'_, (i32, i64)>,
+    topics: Topics<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
@@ -235,7 +235,7 @@ pub(super) async fn list_offsets(
     out.throttle(2).count(topics.len());
     for (name, requested) in topics {
         out.string(name).count(requested.len());
-        for (index, time_ms) in requested {
+        for ListOffsetsPartition { index, time_ms } in requested {
             let found = async {
                 offset_at(client, &to_pattern(name)?, find(&partitions, index)?.id, time_ms).await
             };

@@ -7,7 +7,7 @@ use aklight_net::framed::millis;
 use aklight_store::{ClientState, ClientStateHandle, StoreError};
 use tokio::time::timeout;
 
-use super::codec::request::{JoinGroupRequest, MemberIdentity};
+use super::codec::request::{JoinGroupRequest, LeavingMember, MemberIdentity};
 use super::codec::wire::{Encoder, List};
 use super::error::{
     self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_MAX_SIZE_REACHED,
@@ -316,13 +316,13 @@ pub(super) async fn heartbeat(
 pub(super) async fn leave(
     client: &KafkaClient,
     group: &str,
-    members: List<'_, (&str, Option<&str>)>,
+    members: List<'_, LeavingMember<'_>>,
     out: &mut Encoder,
 ) {
     let result = async {
         let stored = client.state_handle(MEMBERS, group)?;
         let codes = client.with_group(group, |group, now_ms| {
-            let leave = |(id, instance): (&str, Option<&str>)| {
+            let leave = |LeavingMember { id, instance }: LeavingMember<'_>| {
                 let is_leaving = |member: &GroupMember| match id {
                     "" => instance.is_some() && member.instance.as_deref() == instance,
                     id => member.id == id,
@@ -340,7 +340,7 @@ pub(super) async fn leave(
         return;
     }
     out.throttle(1).i16(code).count(codes.len());
-    for ((id, instance), code) in members.zip(codes) {
+    for (LeavingMember { id, instance }, code) in members.zip(codes) {
         out.string(id).nullable_string(instance).i16(code);
     }
 }

@@ -10,7 +10,8 @@ use aklight_auth::{AuthError, ConnectionGuard};
 use aklight_net::framed::{Frame, FrameReader, FrameWriter, SharedState};
 use aklight_store::StoreHandle;
 
-use super::codec::request::{self, Request, RequestHeader, SUPPORTED_APIS};
+use super::codec::api::SUPPORTED_APIS;
+use super::codec::request::{self, Request, RequestHeader};
 use super::codec::wire::Encoder;
 use super::error::{
     NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM, UNSUPPORTED_VERSION,
@@ -41,8 +42,8 @@ pub(super) async fn send(output: &mut FrameWriter, out: Encoder) -> io::Result<(
 /// format of version 0. The client then retries with an older version.
 pub(super) fn api_versions(is_known: bool, out: &mut Encoder) {
     out.i16(if is_known { NONE } else { UNSUPPORTED_VERSION }).count(SUPPORTED_APIS.len());
-    for (key, lowest, highest) in SUPPORTED_APIS {
-        out.i16(key).i16(lowest).i16(highest);
+    for api in SUPPORTED_APIS {
+        out.i16(api.key as i16).i16(*api.versions.start()).i16(*api.versions.end());
     }
     if is_known {
         out.throttle(1);

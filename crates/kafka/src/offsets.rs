@@ -7,7 +7,7 @@ use aklight_common::Pattern;
 use aklight_net::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, run_blocking};
 
-use super::codec::request::{MemberIdentity, Topics};
+use super::codec::request::{MemberIdentity, OffsetCommitPartition, Topics};
 use super::codec::wire::Encoder;
 use super::error::{
     self, ErrorCode, NONE, NOT_COORDINATOR, OFFSET_METADATA_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
@@ -50,24 +50,24 @@ fn readable(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
 pub(super) async fn commit(
     client: &KafkaClient,
     identity: MemberIdentity<'_>,
-    topics: Topics<'_, (i32, i64, &str)>,
+    topics: Topics<'_, OffsetCommitPartition<'_>>,
     out: &mut Encoder,
 ) {
     let (mut new, mut codes) = (Offsets::new(), Vec::new());
     let partitions = client.server.shared.store.partitions();
     for (name, offsets) in topics.clone() {
         let pattern = readable(client, name);
-        for (index, offset, text) in offsets {
+        for OffsetCommitPartition { index, offset, metadata } in offsets {
             codes.push(match &pattern {
                 Err(code) => *code,
                 _ if !usize::try_from(index).is_ok_and(|index| index < partitions) => {
                     UNKNOWN_TOPIC_OR_PARTITION
                 }
-                _ if text.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
+                _ if metadata.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
                 Ok(pattern) => {
                     new.entry(pattern.to_string())
                         .or_default()
-                        .insert(index, (offset, text.to_owned()));
+                        .insert(index, (offset, metadata.to_owned()));
                     NONE
                 }
             });
@@ -77,8 +77,8 @@ pub(super) async fn commit(
     out.throttle(3).count(topics.len());
     for (name, offsets) in topics {
         out.string(name).count(offsets.len());
-        for ((index, ..), code) in offsets.zip(&mut codes) {
-            out.i32(index).i16(failure.unwrap_or(code));
+        for (partition, code) in offsets.zip(&mut codes) {
+            out.i32(partition.index).i16(failure.unwrap_or(code));
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio::task::consume_budget;
 
 use super::codec::batch::{BatchProducer, ProducedBatch};
 use super::codec::decompress::too_large;
-use super::codec::request::Topics;
+use super::codec::request::{ProducePartition, Topics};
 use super::codec::wire::{Encoder, List};
 use super::error::{
     self, DUPLICATE_SEQUENCE_NUMBER, INVALID_REQUIRED_ACKS, INVALID_TOPIC, KAFKA_STORAGE_ERROR,
@@ -73,7 +73,7 @@ struct BatchAppender<'a> {
 pub(super) async fn begin(
     client: &KafkaClient,
     (is_transactional, acks): (bool, i16),
-    requested: Topics<'_, (i32, &[u8])>,
+    requested: Topics<'_, ProducePartition<'_>>,
 ) -> PendingProduce {
     let received_ms = client.now_ms();
     let allowed = match acks {
@@ -83,7 +83,7 @@ pub(super) async fn begin(
     };
     let is_compressed = requested
         .clone()
-        .any(|(_, mut batches)| batches.any(|(_, bytes)| ProducedBatch::is_compressed(bytes)));
+        .any(|(_, mut batches)| batches.any(|it| ProducedBatch::is_compressed(it.batch)));
     let _decompression = match is_compressed {
         true => Some(client.server.decompressions.acquire(client.handle.principal().name()).await),
         false => None,
@@ -91,11 +91,11 @@ pub(super) async fn begin(
     let _decode = client.server.decodes.acquire().await;
     let (writer, counts) = (client.handle.writer(), HashMap::new());
     let mut appender = BatchAppender { client, writer, counts, remaining: STORED_BYTES_MAX };
-    let mut add_topic = |(name, partitions): (&str, List<'_, (i32, &[u8])>)| {
+    let mut add_topic = |(name, partitions): (&str, List<'_, ProducePartition<'_>>)| {
         let topic = allowed.clone().and_then(|()| writable(client, name));
-        let add = |(index, bytes)| {
+        let add = |ProducePartition { index, batch }| {
             let is_first = appender.remaining == STORED_BYTES_MAX;
-            match topic.clone().and_then(|topic| appender.add(&topic, index, bytes)) {
+            match topic.clone().and_then(|topic| appender.add(&topic, index, batch)) {
                 Err(error) if !is_first && error == too_large() => (
                     index,
                     Err(retriable("other batches of the request have used up its size limit")),

@@ -8,6 +8,7 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
 use aklight_store::StoreError;
 
+use super::codec::request::ConfigResource;
 use super::codec::wire::{Encoder, List};
 use super::error::{
     self, INVALID_TOPIC, KafkaError, NONE, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
@@ -153,7 +154,7 @@ pub(super) async fn delete(client: &KafkaClient, names: List<'_, &str>, out: &mu
 /// Handles DescribeConfigs with the settings that are the same for every topic. Other resources have none.
 pub(super) fn configs(
     client: &KafkaClient,
-    resources: List<'_, (i8, &str, Option<List<'_, &str>>)>,
+    resources: List<'_, ConfigResource<'_>>,
     out: &mut Encoder,
 ) {
     let record_bytes = LINE_BYTES_MAX.to_string();
@@ -164,7 +165,7 @@ pub(super) fn configs(
         ("message.timestamp.type", "LogAppendTime"),
     ];
     out.throttle(0).count(resources.len());
-    for (kind, name, keys) in resources {
+    for ConfigResource { kind, name, keys } in resources {
         let authorized =
             if kind == RESOURCE_TOPIC { check_authorized(client, name) } else { Ok(()) };
         let is_requested =

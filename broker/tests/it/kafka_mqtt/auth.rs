@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use aklight_auth::{ROOT, SECRET_FILE, Secrets};
-use aklight_kafka::codec::request::SUPPORTED_APIS;
+use aklight_kafka::codec::api::{Api, ApiKey, SUPPORTED_APIS};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 
@@ -14,8 +14,9 @@ use crate::kafka_mqtt::mqtt::{ConnectOptions, MqttTestClient, PERSISTENT};
 use crate::support::tokens::{invalid_tokens, token_of};
 use crate::support::{TIMEOUT, try_http, wait_for, wait_until};
 
-/// The keys of the requests that Kafka clients send before they log in: SaslHandshake, ApiVersions, SaslAuthenticate.
-const BEFORE_LOGIN: [i16; 3] = [17, 18, 36];
+/// The requests that Kafka clients send before they log in.
+const BEFORE_LOGIN: [ApiKey; 3] =
+    [ApiKey::SaslHandshake, ApiKey::ApiVersions, ApiKey::SaslAuthenticate];
 
 /// Kafka's error code SASL_AUTHENTICATION_FAILED, and MQTT's reason code Bad User Name or Password.
 const REFUSED: (i16, u8) = (58, 0x86);
@@ -62,9 +63,15 @@ impl KafkaMqttBroker {
 /// Logs in with SASL/PLAIN. Also returns the error code.
 fn log_in(address: SocketAddr, password: &str) -> (KafkaTestClient, i16) {
     let mut kafka = KafkaTestClient::connect(address);
-    assert_eq!(kafka.call(&request(17, 1, |out| out.string("PLAIN")), |r| r.i16()), 0);
+    assert_eq!(
+        kafka.call(&request(ApiKey::SaslHandshake, 1, |out| out.string("PLAIN")), |r| r.i16()),
+        0
+    );
     let token = format!("\0user\0{password}");
-    let code = kafka.call(&request(36, 0, |out| out.bytes(token.as_bytes())), |r| r.i16());
+    let code = kafka
+        .call(&request(ApiKey::SaslAuthenticate, 0, |out| out.bytes(token.as_bytes())), |r| {
+            r.i16()
+        });
     (kafka, code)
 }
 
@@ -77,14 +84,14 @@ fn connect(address: SocketAddr) -> TcpStream {
 #[test]
 fn no_kafka_request_is_served_without_a_login() {
     let server = KafkaMqttBroker::start(&["--closed"]);
-    let requests = SUPPORTED_APIS.iter().filter(|(key, ..)| !BEFORE_LOGIN.contains(key));
-    for (key, version, _) in requests.clone() {
+    let requests = SUPPORTED_APIS.iter().filter(|api| !BEFORE_LOGIN.contains(&api.key));
+    for Api { key, versions } in requests.clone() {
         // A body of zeros is valid for every request: all of its strings and lists are empty.
         let (mut socket, mut response) = (connect(server.kafka), Vec::new());
-        let empty = request(*key, *version, |out| (0..8).fold(out, |out, _| out.i64(0)));
+        let empty = request(*key, *versions.start(), |out| (0..8).fold(out, |out, _| out.i64(0)));
         socket.write_all(&empty).expect("sent");
         socket.read_to_end(&mut response).expect("closed");
-        assert!(response.is_empty(), "request {key}");
+        assert!(response.is_empty(), "request {key:?}");
     }
     let count = requests.count();
     wait_for("each is recorded", || {
@@ -147,10 +154,11 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
 fn the_deletion_of_a_kafka_group_is_recorded() {
     let server = KafkaMqttBroker::start(&["--closed"]);
     let (mut kafka, _) = log_in(server.kafka, &server.root());
-    let commit =
-        request(8, 0, |out| out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(""));
+    let commit = request(ApiKey::OffsetCommit, 0, |out| {
+        out.string("g").count(1).string("a").count(1).i32(0).i64(1).string("")
+    });
     kafka.call(&commit, |r| r.i32());
-    kafka.call(&request(42, 0, |out| out.count(1).string("g")), |r| r.i32());
+    kafka.call(&request(ApiKey::DeleteGroups, 0, |out| out.count(1).string("g")), |r| r.i32());
     wait_for("it is recorded", || server.audited("delete the Kafka group g", true) == 1);
 }
 

@@ -5,9 +5,10 @@ use std::cell::Cell;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
+use aklight_kafka::codec::api::SUPPORTED_APIS;
 use aklight_kafka::codec::batch::ProducedBatch;
 use aklight_kafka::codec::request;
-use aklight_kafka::codec::request::{Request, SUPPORTED_APIS};
+use aklight_kafka::codec::request::{ProducePartition, Request};
 use aklight_mqtt::codec::packet;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -50,9 +51,9 @@ fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         }
         return kafka::produce(&[("t", &batch)]);
     }
-    let (key, lowest, highest) = *SUPPORTED_APIS.choose(rng).expect("some");
+    let api = SUPPORTED_APIS.choose(rng).expect("some");
     let numbers = [0, 0, 1, 1, 1, 2, -1, 1000, i64::from(i32::MAX), i64::from(i32::MIN), i64::MAX];
-    kafka::request(key, rng.random_range(lowest..=highest), |out| {
+    kafka::request(api.key, rng.random_range(api.versions.clone()), |out| {
         for _ in 0..rng.random_range(0..14) {
             let number = *numbers.choose(rng).expect("some");
             match rng.random_range(0..8) {
@@ -112,7 +113,9 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         valid[0] += u64::from(decoded.is_ok());
         let mut allowed = 256 + 8 * kafka.len();
         if let Ok((_, Request::Produce { topics, .. })) = decoded {
-            for (_, bytes) in topics.flat_map(|(_, partitions)| partitions) {
+            for ProducePartition { batch: bytes, .. } in
+                topics.flat_map(|(_, partitions)| partitions)
+            {
                 // A decompressor has buffers of its own.
                 allowed += if bytes.get(22).is_some_and(|it| it & 7 != 0) { 16 << 20 } else { 0 };
                 valid[1] += u64::from(

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use aklight_app::ports;
 use aklight_common::record::{RawRecord, RecordAttributes};
+use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer};
 use aklight_kafka::codec::wire::{Decoder, Encoder};
 use flate2::Compression;
@@ -16,9 +17,13 @@ use crate::support::{BrokerProcess, TIMEOUT, TWO_SEGMENTS, command, wait_for};
 
 pub struct KafkaTestClient(TcpStream);
 
-pub fn request(key: i16, version: i16, body: impl FnOnce(&mut Encoder) -> &mut Encoder) -> Vec<u8> {
+pub fn request(
+    key: ApiKey,
+    version: i16,
+    body: impl FnOnce(&mut Encoder) -> &mut Encoder,
+) -> Vec<u8> {
     let mut out = Encoder::new(version);
-    body(out.i16(key).i16(version).i32(7).string("test"));
+    body(out.i16(key as i16).i16(version).i32(7).string("test"));
     out.finish().expect("small")
 }
 
@@ -51,7 +56,7 @@ fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
 
 /// Returns a Produce request with a batch for partition 0 of each topic.
 pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
-    request(0, 3, |out| {
+    request(ApiKey::Produce, 3, |out| {
         out.nullable_string(None).i16(-1).i32(0).count(batches.len());
         batches
             .iter()
@@ -100,7 +105,7 @@ impl KafkaTestClient {
 
     /// Returns the error code, the high watermark, and the offset of the first record.
     fn fetch(&mut self, topic: &str, offset: i64) -> (i16, i64, Option<i64>) {
-        let request = request(1, 4, |out| {
+        let request = request(ApiKey::Fetch, 4, |out| {
             out.i32(-1).i32(0).i32(0).i32(1000).i8(0);
             out.count(1).string(topic).count(1).i32(0).i64(offset).i32(1000)
         });
@@ -155,7 +160,7 @@ fn a_partition_that_has_forgotten_producers_lets_them_continue_in_order() {
 fn large_requests_that_wait_do_not_block_producers() {
     let server = KafkaMqttBroker::start(&[]);
     let padding = vec![0; (16 << 20) - 100];
-    let fetch = request(1, 4, |out| {
+    let fetch = request(ApiKey::Fetch, 4, |out| {
         out.i32(-1).i32(300_000).i32(1).i32(1000).i8(0).count(0).bytes(&padding)
     });
     let mut waiting = [(); 8].map(|()| KafkaTestClient::connect(server.kafka));
@@ -167,11 +172,11 @@ fn large_requests_that_wait_do_not_block_producers() {
 #[test]
 fn large_responses_that_are_not_read_share_a_memory_limit() {
     let server = KafkaMqttBroker::start(&[]);
-    let commit = request(8, 0, |out| {
+    let commit = request(ApiKey::OffsetCommit, 0, |out| {
         out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(&"x".repeat(4096))
     });
     KafkaTestClient::connect(server.kafka).call(&commit, |r| r.i32());
-    let fetch = request(9, 1, |out| {
+    let fetch = request(ApiKey::OffsetFetch, 1, |out| {
         (0..16_000).fold(out.string("g").count(1).string("a").count(16_000), |out, _| out.i32(0))
     });
     let mut clients = [(); 3].map(|()| KafkaTestClient::connect(server.kafka));
@@ -225,14 +230,14 @@ fn decompression_does_not_delay_other_clients() {
 fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
     const REQUESTS: usize = 100;
     let server = KafkaMqttBroker::start(&[]);
-    let commit = request(8, 2, |out| {
+    let commit = request(ApiKey::OffsetCommit, 2, |out| {
         out.string("g").i32(-1).string("").i64(-1).count(20_000);
         let topics = (0..20_000).map(|number| format!("t{number}"));
         topics.fold(out, |out, topic| out.string(&topic).count(1).i32(0).i64(1).string(""))
     });
     let mut flooding = [(); 8].map(|()| KafkaTestClient::connect(server.kafka));
     flooding[0].call(&commit, |_| Some(()));
-    let requests = request(9, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
+    let requests = request(ApiKey::OffsetFetch, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
     let before = server.broker.cpu_ticks();
     flooding.iter_mut().for_each(|kafka| kafka.0.write_all(&requests).expect("sent"));
     wait_for("the broker parses the offsets", || server.broker.cpu_ticks() > before + 20);
@@ -249,7 +254,7 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = KafkaTestClient::connect(server.kafka);
     let mut join = |group: usize, member: &str, bytes| {
-        let join = request(11, 0, |out| {
+        let join = request(ApiKey::JoinGroup, 0, |out| {
             out.string(&group.to_string()).i32(1_800_000).string(member).string("consumer");
             out.count(1).string("range").bytes(&vec![0; bytes])
         });
@@ -299,7 +304,9 @@ fn the_end_of_an_epoch_is_the_end_of_the_partition() {
     let server = KafkaMqttBroker::start(&["--partitions", "1"]);
     let mut kafka = KafkaTestClient::connect(server.kafka);
     let (_, first) = kafka.produce("a", None, 3);
-    let request = request(23, 1, |out| out.count(1).string("a").count(1).i32(0).i32(0));
+    let request = request(ApiKey::OffsetForLeaderEpoch, 1, |out| {
+        out.count(1).string("a").count(1).i32(0).i32(0)
+    });
     let response = kafka.call(&request, |r| {
         let _head = (r.i32()?, r.string()?, r.i32()?);
         Some((r.i16()?, r.i32()?, r.i32()?, r.i64()?))
@@ -310,11 +317,13 @@ fn the_end_of_an_epoch_is_the_end_of_the_partition() {
 #[test]
 fn a_commit_is_stored_although_the_client_leaves_at_once() {
     let server = KafkaMqttBroker::start(&[]);
-    let commit = request(8, 0, |out| {
+    let commit = request(ApiKey::OffsetCommit, 0, |out| {
         out.string("g").count(1).string("a/b").count(1).i32(1).i64(42).string("")
     });
     KafkaTestClient::connect(server.kafka).0.write_all(&commit).expect("sent");
-    let fetch = request(9, 1, |out| out.string("g").count(1).string("a.b").count(1).i32(1));
+    let fetch = request(ApiKey::OffsetFetch, 1, |out| {
+        out.string("g").count(1).string("a.b").count(1).i32(1)
+    });
     let offset = |server: &KafkaMqttBroker| {
         KafkaTestClient::connect(server.kafka)
             .call(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
@@ -335,7 +344,7 @@ fn each_listener_names_its_own_address() {
     let _broker =
         BrokerProcess::start_with(dir.path(), &[&listen, "--kafka-advertise=inside:1,outside:2"]);
     let advertised = ports.map(|port| {
-        let metadata = request(3, 1, |out| out.count(0));
+        let metadata = request(ApiKey::Metadata, 1, |out| out.count(0));
         KafkaTestClient::connect(port).call(&metadata, |r| {
             Some(format!("{}:{}", r.take(8).and_then(|_| r.string())?, r.i32()?))
         })

@@ -2,6 +2,7 @@
 //!
 //! It is public because the simulator and the broker's tests use it to act as Kafka clients.
 
+pub mod api;
 pub mod batch;
 pub(crate) mod decompress;
 pub mod request;

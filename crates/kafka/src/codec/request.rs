@@ -5,37 +5,8 @@
     reason = "the fields have the names and meanings of Kafka's protocol guide"
 )]
 
+use super::api::{ApiKey, SUPPORTED_APIS};
 use super::wire::{Decoder, ITEMS_MAX, List};
-
-/// The key of the request ApiVersions.
-const API_VERSIONS: i16 = 18;
-
-/// The supported requests: key, lowest version, highest version. Produce is advertised from version 0 although
-/// records are accepted only from version 3. Otherwise librdkafka 2.0.2 silently sends them uncompressed (KAFKA-18659).
-pub const SUPPORTED_APIS: [(i16, i16, i16); 22] = [
-    (0, 0, 8),
-    (1, 4, 11),
-    (2, 1, 5),
-    (3, 0, 8),
-    (8, 0, 7),
-    (9, 0, 5),
-    (10, 0, 2),
-    (11, 0, 5),
-    (12, 0, 3),
-    (13, 0, 3),
-    (14, 0, 3),
-    (15, 0, 4),
-    (16, 0, 2),
-    (17, 0, 1),
-    (API_VERSIONS, 0, 2),
-    (19, 0, 4),
-    (20, 0, 3),
-    (22, 0, 1),
-    (23, 0, 3),
-    (32, 0, 2),
-    (36, 0, 1),
-    (42, 0, 1),
-];
 
 /// A list of topics, each with a list of its partitions.
 pub type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
@@ -63,8 +34,7 @@ pub struct FetchRequest<'a> {
     pub wait_ms: i32,
     pub bytes_min: i32,
     pub bytes_max: i32,
-    /// The topics to read. Each tuple holds a partition, the first offset to read, and the maximum number of bytes.
-    pub topics: Topics<'a, (i32, i64, i32)>,
+    pub topics: Topics<'a, FetchPartition>,
 }
 
 #[derive(Debug, Clone)]
@@ -76,19 +46,58 @@ pub struct JoinGroupRequest<'a> {
     pub protocols: List<'a, (&'a str, &'a [u8])>,
 }
 
-/// A request. Each tuple that describes a partition begins with the partition's number.
+#[derive(Debug, Clone, Copy)]
+pub struct ProducePartition<'a> {
+    pub index: i32,
+    pub batch: &'a [u8],
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct FetchPartition {
+    pub index: i32,
+    pub offset: i64,
+    pub bytes_max: i32,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ListOffsetsPartition {
+    pub index: i32,
+    pub time_ms: i64,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct OffsetCommitPartition<'a> {
+    pub index: i32,
+    pub offset: i64,
+    pub metadata: &'a str,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct LeavingMember<'a> {
+    pub id: &'a str,
+    pub instance: Option<&'a str>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ConfigResource<'a> {
+    pub kind: i8,
+    pub name: &'a str,
+    pub keys: Option<List<'a, &'a str>>,
+}
+
+/// The body of a request. A variant has the name of its [`ApiKey`].
 #[derive(Debug, Clone)]
 pub enum Request<'a> {
-    Produce { is_transactional: bool, acks: i16, topics: Topics<'a, (i32, &'a [u8])> },
+    Produce { is_transactional: bool, acks: i16, topics: Topics<'a, ProducePartition<'a>> },
     Fetch(FetchRequest<'a>),
-    ListOffsets(Topics<'a, (i32, i64)>),
+    ListOffsets(Topics<'a, ListOffsetsPartition>),
     Metadata { names: Option<List<'a, &'a str>>, auto_create: bool },
-    OffsetCommit(MemberIdentity<'a>, Topics<'a, (i32, i64, &'a str)>),
+    OffsetCommit(MemberIdentity<'a>, Topics<'a, OffsetCommitPartition<'a>>),
     OffsetFetch(&'a str, Option<Topics<'a, i32>>),
     FindCoordinator { is_transactional: bool },
     JoinGroup(JoinGroupRequest<'a>),
     Heartbeat(MemberIdentity<'a>),
-    LeaveGroup(&'a str, List<'a, (&'a str, Option<&'a str>)>),
+    LeaveGroup(&'a str, List<'a, LeavingMember<'a>>),
     SyncGroup(MemberIdentity<'a>, List<'a, (&'a str, &'a [u8])>),
     DescribeGroups(List<'a, &'a str>),
     ListGroups,
@@ -98,7 +107,7 @@ pub enum Request<'a> {
     DeleteTopics(List<'a, &'a str>),
     InitProducerId { is_transactional: bool },
     OffsetForLeaderEpoch(Topics<'a, i32>),
-    DescribeConfigs(List<'a, (i8, &'a str, Option<List<'a, &'a str>>)>),
+    DescribeConfigs(List<'a, ConfigResource<'a>>),
     SaslAuthenticate(&'a [u8]),
     DeleteGroups(List<'a, &'a str>),
 }
@@ -142,16 +151,17 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
     let mut r = Decoder { rest: frame, version: 0 };
     let header = header(&mut r).ok_or(RequestError::Malformed)?;
     let RequestHeader { key, version, .. } = header;
-    let is_known = SUPPORTED_APIS.iter().any(|it| it.0 == key && (it.1..=it.2).contains(&version));
-    match (key, is_known) {
-        (API_VERSIONS, _) => Ok((header, Request::ApiVersions { is_known })),
-        (_, false) => Err(RequestError::Unsupported { key, version }),
-        _ => {
-            let request =
-                body(key, &mut Decoder { version, ..r }).filter(|it| it.items() <= ITEMS_MAX);
-            Ok((header, request.ok_or(RequestError::Malformed)?))
-        }
-    }
+    let api =
+        SUPPORTED_APIS.iter().find(|api| api.key as i16 == key && api.versions.contains(&version));
+    let request = match api {
+        Some(api) => body(api.key, &mut Decoder { version, ..r })
+            .filter(|request| request.items() <= ITEMS_MAX)
+            .ok_or(RequestError::Malformed)?,
+        // A client begins with the newest version that it knows, and learns the supported ones from the response.
+        None if key == ApiKey::ApiVersions as i16 => Request::ApiVersions { is_known: false },
+        None => return Err(RequestError::Unsupported { key, version }),
+    };
+    Ok((header, request))
 }
 
 fn header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
@@ -164,75 +174,72 @@ fn header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
     })
 }
 
-fn body<'a>(key: i16, r: &mut Decoder<'a>) -> Option<Request<'a>> {
+fn body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
-        0 => {
+        ApiKey::Produce => {
             let is_transactional = r.since(3, Decoder::nullable_string)?.is_some();
             let (acks, _timeout) = (r.i16()?, r.i32()?);
-            let topics =
-                r.list(|r| Some((r.string()?, r.list(|r| Some((r.i32()?, r.bytes()?)))?)))?;
+            let topics = r.list(|r| Some((r.string()?, r.list(produce_partition)?)))?;
             Request::Produce { is_transactional, acks, topics }
         }
-        1 => Request::Fetch(fetch(r)?),
-        2 => {
+        ApiKey::Fetch => Request::Fetch(fetch(r)?),
+        ApiKey::ListOffsets => {
             let (_replica, _isolation) = (r.i32()?, r.since(2, Decoder::i8)?);
             Request::ListOffsets(r.list(|r| Some((r.string()?, r.list(partition_timestamp)?)))?)
         }
-        3 => {
+        ApiKey::Metadata => {
             let names = r.nullable_list(Decoder::string)?;
             let names = names.filter(|names| r.version > 0 || names.len() > 0);
             Request::Metadata { names, auto_create: r.since(4, Decoder::i8)? != 0 }
         }
-        8 => commit(r)?,
-        9 => {
+        ApiKey::OffsetCommit => commit(r)?,
+        ApiKey::OffsetFetch => {
             let group = r.string()?;
             Request::OffsetFetch(
                 group,
                 r.nullable_list(|r| Some((r.string()?, r.list(Decoder::i32)?)))?,
             )
         }
-        10 => {
+        ApiKey::FindCoordinator => {
             r.string()?;
             Request::FindCoordinator { is_transactional: r.since(1, Decoder::i8)? != 0 }
         }
-        11 => Request::JoinGroup(join(r)?),
-        12 => Request::Heartbeat(member_identity(r, 3)?),
-        13 if r.version < 3 => {
-            Request::LeaveGroup(r.string()?, r.single(|r| Some((r.string()?, None)))?)
+        ApiKey::JoinGroup => Request::JoinGroup(join(r)?),
+        ApiKey::Heartbeat => Request::Heartbeat(member_identity(r, 3)?),
+        ApiKey::LeaveGroup if r.version < 3 => {
+            Request::LeaveGroup(r.string()?, r.single(leaving_member)?)
         }
-        13 => {
-            Request::LeaveGroup(r.string()?, r.list(|r| Some((r.string()?, r.nullable_string()?)))?)
-        }
-        14 => Request::SyncGroup(member_identity(r, 3)?, r.list(named_bytes)?),
-        15 => Request::DescribeGroups(r.list(Decoder::string)?),
-        16 => Request::ListGroups,
-        17 => Request::SaslHandshake(r.string()?),
-        19 => {
+        ApiKey::LeaveGroup => Request::LeaveGroup(r.string()?, r.list(leaving_member)?),
+        ApiKey::SyncGroup => Request::SyncGroup(member_identity(r, 3)?, r.list(named_bytes)?),
+        ApiKey::DescribeGroups => Request::DescribeGroups(r.list(Decoder::string)?),
+        ApiKey::ListGroups => Request::ListGroups,
+        ApiKey::SaslHandshake => Request::SaslHandshake(r.string()?),
+        ApiKey::ApiVersions => Request::ApiVersions { is_known: true },
+        ApiKey::CreateTopics => {
             let (names, _timeout) = (r.list(new_topic)?, r.i32()?);
             Request::CreateTopics { names, validate_only: r.since(1, Decoder::i8)? != 0 }
         }
-        20 => Request::DeleteTopics(r.list(Decoder::string)?),
-        22 => Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() },
-        23 => {
+        ApiKey::DeleteTopics => Request::DeleteTopics(r.list(Decoder::string)?),
+        ApiKey::InitProducerId => {
+            Request::InitProducerId { is_transactional: r.nullable_string()?.is_some() }
+        }
+        ApiKey::OffsetForLeaderEpoch => {
             r.since(3, Decoder::i32)?;
             Request::OffsetForLeaderEpoch(
                 r.list(|r| Some((r.string()?, r.list(partition_epoch)?)))?,
             )
         }
-        32 => Request::DescribeConfigs(
-            r.list(|r| Some((r.i8()?, r.string()?, r.nullable_list(Decoder::string)?)))?,
-        ),
-        36 => Request::SaslAuthenticate(r.bytes()?),
-        42 => Request::DeleteGroups(r.list(Decoder::string)?),
-        _ => return None,
+        ApiKey::DescribeConfigs => Request::DescribeConfigs(r.list(config_resource)?),
+        ApiKey::SaslAuthenticate => Request::SaslAuthenticate(r.bytes()?),
+        ApiKey::DeleteGroups => Request::DeleteGroups(r.list(Decoder::string)?),
     })
 }
 
 fn fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
-    fn partition(r: &mut Decoder<'_>) -> Option<(i32, i64, i32)> {
+    fn partition(r: &mut Decoder<'_>) -> Option<FetchPartition> {
         let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
         r.since(5, Decoder::i64)?;
-        Some((index, offset, r.i32()?))
+        Some(FetchPartition { index, offset, bytes_max: r.i32()? })
     }
     let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
     let (_isolation, _session) = (r.i8()?, r.since(7, Decoder::i64)?);
@@ -240,9 +247,22 @@ fn fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
     Some(FetchRequest { wait_ms, bytes_min, bytes_max, topics })
 }
 
-fn partition_timestamp(r: &mut Decoder<'_>) -> Option<(i32, i64)> {
+fn produce_partition<'a>(r: &mut Decoder<'a>) -> Option<ProducePartition<'a>> {
+    Some(ProducePartition { index: r.i32()?, batch: r.bytes()? })
+}
+
+fn leaving_member<'a>(r: &mut Decoder<'a>) -> Option<LeavingMember<'a>> {
+    Some(LeavingMember { id: r.string()?, instance: r.since(3, Decoder::nullable_string)? })
+}
+
+fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
+    let (kind, name) = (r.i8()?, r.string()?);
+    Some(ConfigResource { kind, name, keys: r.nullable_list(Decoder::string)? })
+}
+
+fn partition_timestamp(r: &mut Decoder<'_>) -> Option<ListOffsetsPartition> {
     let (index, _epoch) = (r.i32()?, r.since(4, Decoder::i32)?);
-    Some((index, r.i64()?))
+    Some(ListOffsetsPartition { index, time_ms: r.i64()? })
 }
 
 fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
@@ -261,10 +281,10 @@ fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<Membe
 }
 
 fn commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
-    fn partition<'a>(r: &mut Decoder<'a>) -> Option<(i32, i64, &'a str)> {
+    fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
         let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Decoder::i32)?);
         let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
-        Some((index, offset, r.string()?))
+        Some(OffsetCommitPartition { index, offset, metadata: r.string()? })
     }
     let identity = match r.version {
         0 => MemberIdentity { group: r.string()?, generation: -1, member: "", instance: None },

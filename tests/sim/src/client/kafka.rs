@@ -7,6 +7,7 @@ use std::collections::{HashSet, VecDeque};
 
 use aklight_common::record::{RawRecord, RecordAttributes};
 use aklight_common::{Offset, PartitionId};
+use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
@@ -17,12 +18,6 @@ use crate::listeners::Protocol;
 
 /// The topic's number in the simulation, and its name in Kafka's protocol.
 const TOPIC: (u16, &str) = (3, "t.3");
-
-/// The API keys of the Kafka requests that the client sends.
-const PRODUCE: i16 = 0;
-const FETCH: i16 = 1;
-const OFFSET_COMMIT: i16 = 8;
-const OFFSET_FETCH: i16 = 9;
 
 /// The maximum number of batches that are sent but not yet acknowledged.
 const IN_FLIGHT_MAX: usize = 4;
@@ -63,12 +58,12 @@ impl Client {
     async fn send_request(
         &self,
         frames: &mut FramedConnection,
-        (key, version): (i16, i16),
+        (key, version): (ApiKey, i16),
         head: impl FnOnce(&mut Encoder) -> &mut Encoder,
         tail: impl FnOnce(&mut Encoder) -> &mut Encoder,
     ) -> Result<(), SessionError> {
         let mut out = Encoder::new(version);
-        head(out.i16(key).i16(version).i32(0).string("sim"));
+        head(out.i16(key as i16).i16(version).i32(0).string("sim"));
         tail(out.count(1).string(TOPIC.1).count(1).i32(self.partition));
         frames.send(&out.finish().unwrap_or_default()).await
     }
@@ -122,7 +117,7 @@ impl Client {
             batches.close(&mut bytes);
             self.send_request(
                 frames,
-                (PRODUCE, 3),
+                (ApiKey::Produce, 3),
                 |out| out.nullable_string(None).i16(-1).i32(0),
                 |out| out.bytes(&bytes),
             )
@@ -155,7 +150,7 @@ impl Client {
         let limits = (1 << 16, self.position);
         self.send_request(
             frames,
-            (FETCH, 4),
+            (ApiKey::Fetch, 4),
             |out| out.i32(-1).i32(20).i32(1).i32(limits.0).i8(0),
             |out| out.i64(limits.1).i32(limits.0),
         )
@@ -194,7 +189,8 @@ impl Client {
     /// Fetches the committed offset, then commits the current position. Only the group's coordinator accepts a commit.
     async fn commit(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
         let group = format!("g{}", self.partition);
-        self.send_request(frames, (OFFSET_FETCH, 1), |out| out.string(&group), |out| out).await?;
+        self.send_request(frames, (ApiKey::OffsetFetch, 1), |out| out.string(&group), |out| out)
+            .await?;
         let (offset, code) =
             Self::read_response(frames, 0, |r| Some((r.i64()?, r.string().and_then(|_| r.i16())?)))
                 .await?;
@@ -203,7 +199,7 @@ impl Client {
         })?;
         self.send_request(
             frames,
-            (OFFSET_COMMIT, 0),
+            (ApiKey::OffsetCommit, 0),
             |out| out.string(&group),
             |out| out.i64(self.position).string(""),
         )

@@ -1,0 +1,75 @@
+//! The APIs of Kafka's protocol that the broker supports, and their versions.
+
+use std::ops::RangeInclusive;
+
+/// The type of a request. The value is its number on the wire.
+#[expect(missing_docs, reason = "the variants have the names of Kafka's protocol guide")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(i16)]
+pub enum ApiKey {
+    Produce = 0,
+    Fetch = 1,
+    ListOffsets = 2,
+    Metadata = 3,
+    OffsetCommit = 8,
+    OffsetFetch = 9,
+    FindCoordinator = 10,
+    JoinGroup = 11,
+    Heartbeat = 12,
+    LeaveGroup = 13,
+    SyncGroup = 14,
+    DescribeGroups = 15,
+    ListGroups = 16,
+    SaslHandshake = 17,
+    ApiVersions = 18,
+    CreateTopics = 19,
+    DeleteTopics = 20,
+    InitProducerId = 22,
+    OffsetForLeaderEpoch = 23,
+    DescribeConfigs = 32,
+    SaslAuthenticate = 36,
+    DeleteGroups = 42,
+}
+
+/// A type of request, with the versions that the broker supports.
+#[derive(Debug)]
+pub struct Api {
+    /// The type of the request.
+    pub key: ApiKey,
+    /// The supported versions.
+    pub versions: RangeInclusive<i16>,
+}
+
+impl Api {
+    const fn new(key: ApiKey, versions: RangeInclusive<i16>) -> Self {
+        Self { key, versions }
+    }
+}
+
+/// The APIs that the broker accepts, and lists in its response to ApiVersions.
+pub const SUPPORTED_APIS: &[Api] = &[
+    // Produce is advertised from version 0 although records are accepted only from version 3. Otherwise librdkafka
+    // 2.0.2 silently sends them uncompressed (KAFKA-18659).
+    Api::new(ApiKey::Produce, 0..=8),
+    Api::new(ApiKey::Fetch, 4..=11),
+    Api::new(ApiKey::ListOffsets, 1..=5),
+    Api::new(ApiKey::Metadata, 0..=8),
+    Api::new(ApiKey::OffsetCommit, 0..=7),
+    Api::new(ApiKey::OffsetFetch, 0..=5),
+    Api::new(ApiKey::FindCoordinator, 0..=2),
+    Api::new(ApiKey::JoinGroup, 0..=5),
+    Api::new(ApiKey::Heartbeat, 0..=3),
+    Api::new(ApiKey::LeaveGroup, 0..=3),
+    Api::new(ApiKey::SyncGroup, 0..=3),
+    Api::new(ApiKey::DescribeGroups, 0..=4),
+    Api::new(ApiKey::ListGroups, 0..=2),
+    Api::new(ApiKey::SaslHandshake, 0..=1),
+    Api::new(ApiKey::ApiVersions, 0..=2),
+    Api::new(ApiKey::CreateTopics, 0..=4),
+    Api::new(ApiKey::DeleteTopics, 0..=3),
+    Api::new(ApiKey::InitProducerId, 0..=1),
+    Api::new(ApiKey::OffsetForLeaderEpoch, 0..=3),
+    Api::new(ApiKey::DescribeConfigs, 0..=2),
+    Api::new(ApiKey::SaslAuthenticate, 0..=1),
+    Api::new(ApiKey::DeleteGroups, 0..=1),
+];
