@@ -1,12 +1,17 @@
-//! The protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged fields.
+//! The server for the protocol of Apache Kafka (<https://kafka.apache.org/protocol>), in the versions without tagged
+//! fields.
 //!
 //! ```text
-//! socket ─▶ request ─▶ connection ─┬─ produce    record batches into the store (`batch`, `decompress`, `first_sequence`)
-//!                                  ├─ fetch      records of a topic or a pattern, and their offsets
-//!                                  ├─ topics     metadata, created and deleted topics
-//!                                  ├─ groups     the coordinator (`coordinator`, `group`)
-//!                                  └─ offsets    committed offsets
+//! socket ─▶ codec ─▶ connection ─┬─ login      ApiVersions and SASL/PLAIN
+//!                                ├─ produce    record batches into the store (`first_sequence`)
+//!                                ├─ fetch      records of a topic or a pattern, and their offsets
+//!                                ├─ topics     metadata, created and deleted topics
+//!                                ├─ groups     the group coordinator (`coordinator`, `group`)
+//!                                └─ offsets    committed offsets
 //! ```
+//!
+//! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream. Responses
+//! keep the order of the requests. [`codec::api::SUPPORTED_APIS`] lists the requests and their versions.
 //!
 //! A Kafka topic is an AKLight topic or pattern (`names`). Every valid name exists, and has all partitions of the
 //! cluster. Every broker accepts writes and reads for every partition. `docs/kafka.md` lists what differs from Kafka.

@@ -19,22 +19,22 @@ use super::filtered_records::{FilteredRecords, WriteProgress};
 use super::write_buffer::WriteBuffer;
 
 /// A decoded FETCH command.
-pub struct FetchRequest {
+pub(crate) struct FetchRequest {
     /// The topics to read.
-    pub pattern: Pattern,
+    pub(crate) pattern: Pattern,
     /// The first offset to read.
-    pub offset: Offset,
+    pub(crate) offset: Offset,
     /// The partition to read. `None` means all partitions.
-    pub partition: Option<PartitionId>,
+    pub(crate) partition: Option<PartitionId>,
     /// The maximum number of records.
-    pub max: u64,
+    pub(crate) max: u64,
     /// How long to wait for the first record, in milliseconds.
-    pub wait_ms: u64,
+    pub(crate) wait_ms: u64,
 }
 
 /// Why the reply to a command such as FETCH ends early.
 #[derive(Debug, thiserror::Error)]
-pub enum CommandError {
+pub(crate) enum CommandError {
     /// The command is refused, and the client receives the reason.
     #[error(transparent)]
     Refused(#[from] WireError),
@@ -53,7 +53,7 @@ impl From<StoreError> for CommandError {
 ///
 /// # Errors
 /// When the command is refused, or the client has disconnected.
-pub async fn fetch(
+pub(crate) async fn fetch(
     store: &StoreHandle,
     request: &FetchRequest,
     closed: &CancellationToken,
@@ -163,7 +163,11 @@ async fn write_records(
 
 /// Returns a stored record as a MESSAGE reply.
 #[must_use]
-pub fn message<'a>(partition: PartitionId, offset: Offset, record: &Record<'a>) -> Reply<'a> {
+pub(crate) fn message<'a>(
+    partition: PartitionId,
+    offset: Offset,
+    record: &Record<'a>,
+) -> Reply<'a> {
     Reply::Message {
         topic: record.topic,
         offset,
@@ -178,7 +182,7 @@ pub fn message<'a>(partition: PartitionId, offset: Offset, record: &Record<'a>) 
 ///
 /// # Errors
 /// When the log cannot be read, or the client has disconnected.
-pub async fn last(
+pub(crate) async fn last(
     store: &StoreHandle,
     pattern: &Pattern,
     out: &mut WriteBuffer,
@@ -203,7 +207,7 @@ pub async fn last(
 ///
 /// # Errors
 /// When the client has disconnected.
-pub async fn topics(
+pub(crate) async fn topics(
     store: &StoreHandle,
     pattern: &Pattern,
     out: &mut WriteBuffer,
@@ -220,7 +224,7 @@ pub async fn topics(
 }
 
 /// Handles a CLUSTER, which lists brokers and partitions.
-pub async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
+pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
     let partitions = store.partitions_with_live_leaders().await;
     let mut brokers = store.cluster().brokers;
     // Brokers without an address are omitted. They are expected members that have not reported their

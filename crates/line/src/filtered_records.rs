@@ -7,7 +7,7 @@ use aklight_store::StoreError;
 use aklight_store::reading::{ScanChunk, TopicFilter};
 
 /// The stored records that match a FETCH, in order.
-pub struct FilteredRecords<'a> {
+pub(crate) struct FilteredRecords<'a> {
     filter: &'a TopicFilter,
     records: RawRecords<'a, Option<&'a [u8]>>,
     /// The offset of the next record.
@@ -16,7 +16,7 @@ pub struct FilteredRecords<'a> {
 
 /// How much of a batch was written to the output for a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteProgress {
+pub(crate) enum WriteProgress {
     /// Writing stopped early, so the batch may have more records.
     Partial,
     /// The end of the batch was reached.
@@ -26,13 +26,13 @@ pub enum WriteProgress {
 impl<'a> FilteredRecords<'a> {
     /// Returns the records of `chunk` whose topics match `filter`. `chunk` is a batch or a part of a batch.
     #[must_use]
-    pub fn new(chunk: &'a ScanChunk, filter: &'a TopicFilter) -> Self {
+    pub(crate) fn new(chunk: &'a ScanChunk, filter: &'a TopicFilter) -> Self {
         Self { filter, records: chunk.records(), next_offset: chunk.base_offset() }
     }
 
     /// Returns the offset after the last record that was read, whether or not its topic matched.
     #[must_use]
-    pub const fn position(&self) -> Offset {
+    pub(crate) const fn position(&self) -> Offset {
         self.next_offset
     }
 
@@ -41,7 +41,7 @@ impl<'a> FilteredRecords<'a> {
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
-    pub fn write_lines(
+    pub(crate) fn write_lines(
         &mut self,
         lines: &mut MessageLineEncoder,
         from: Offset,

@@ -1,8 +1,10 @@
-//! The line protocol over TCP.
+//! The server for AKLight's line protocol. Its codec is `aklight_protocol::wire`, which clients use too.
 //!
 //! ```text
 //! socket ─▶ login ─▶ reader ─▶ queue of `Work` ─▶ handler ─▶ write_buffer ─▶ socket
 //! ```
+//!
+//! [`serve`] accepts clients on a TCP port, and [`serve_connection`] serves one client over any byte stream.
 //!
 //! A connection has two tasks with a queue between them. `reader` decodes the commands, and passes records to their
 //! partitions immediately. It never waits for a reply, so a client can pipeline commands. `handler` waits for the
@@ -13,9 +15,10 @@
 //! records that are being stored share the budget of the store. The write buffer limits the output. If a client stops
 //! reading, the broker stops reading from it.
 //!
-//! `login` authenticates the client before the two tasks begin. `fetch` handles FETCH, LAST and TOPICS. The fan-out
-//! cache turns records into lines once for all subscribers, and `push` selects those that one connection gets. `worker`
-//! handles the queue commands, and `in_flight` tracks the messages that a connection has received.
+//! `login` authenticates the client before the two tasks begin. `produce` writes records, and `fetch` handles FETCH,
+//! LAST, TOPICS and CLUSTER. The fan-out cache turns records into lines once for all subscribers, and `push` selects
+//! those that one connection gets. `worker` handles the queue commands, and `in_flight` tracks the messages that a
+//! connection has received.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
@@ -42,8 +45,6 @@ use aklight_net::fanout_cache::FanoutCache;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::Store;
 pub use listener::{reject_while_starting, serve, serve_connection};
-pub use reader::BoxedReader;
-pub use write_buffer::BoxedWriter;
 
 /// The maximum memory, in bytes, that all connections together may use for partly received long lines. Few
 /// clients send long lines, but without a limit many incomplete lines could exhaust the memory.

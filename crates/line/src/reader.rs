@@ -35,7 +35,7 @@ const BUDGET_BYTES_MIN: usize = 1 << 20;
 pub(super) const WORK_MAX: usize = 256;
 
 /// The source of a client's bytes: a socket, or its replacement in a simulation.
-pub type BoxedReader = Box<dyn AsyncRead + Send + Sync + Unpin>;
+pub(crate) type BoxedReader = Box<dyn AsyncRead + Send + Sync + Unpin>;
 
 /// Something that the client sent and that needs a reply.
 pub(super) enum WorkItem {

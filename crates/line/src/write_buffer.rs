@@ -33,10 +33,10 @@ const SLICES_MAX: usize = 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The destination of the bytes for a client: a socket, or its replacement in a simulation.
-pub type BoxedWriter = Box<dyn AsyncWrite + Send + Sync + Unpin>;
+pub(crate) type BoxedWriter = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// The output that is waiting to be written to a client.
-pub struct WriteBuffer {
+pub(crate) struct WriteBuffer {
     socket: BoxedWriter,
     /// The output that is not shared with other connections. It begins at the index `start`.
     bytes: Vec<u8>,
@@ -53,7 +53,7 @@ pub struct WriteBuffer {
 impl WriteBuffer {
     /// Creates an empty buffer for the writing half of a connection.
     #[must_use]
-    pub fn new(socket: BoxedWriter, stall_timeout: Duration) -> Self {
+    pub(crate) fn new(socket: BoxedWriter, stall_timeout: Duration) -> Self {
         Self {
             socket,
             bytes: Vec::new(),
@@ -67,30 +67,30 @@ impl WriteBuffer {
     }
 
     /// Turns on the output of headers for all records that are added after this call.
-    pub fn show_headers(&mut self) {
+    pub(crate) fn show_headers(&mut self) {
         self.shows_headers = true;
     }
 
     /// Whether records are shown with their headers.
-    pub const fn shows_headers(&self) -> bool {
+    pub(crate) const fn shows_headers(&self) -> bool {
         self.shows_headers
     }
 
     /// Adds the line of a reply.
-    pub fn push(&mut self, reply: &Reply<'_>) {
+    pub(crate) fn push(&mut self, reply: &Reply<'_>) {
         self.end_acks();
         reply.encode(&mut self.bytes);
     }
 
     /// Adds the line that acknowledges one record.
     #[inline]
-    pub fn push_ack(&mut self, lines: &mut AckLineEncoder, topic: &[u8], offset: Offset) {
+    pub(crate) fn push_ack(&mut self, lines: &mut AckLineEncoder, topic: &[u8], offset: Offset) {
         self.end_acks();
         lines.put(&mut self.bytes, topic, offset);
     }
 
     /// Adds the line of a message of a queue.
-    pub fn push_task(&mut self, queue: &str, task: &DeliveredMessage<'_>) {
+    pub(crate) fn push_task(&mut self, queue: &str, task: &DeliveredMessage<'_>) {
         self.end_acks();
         let attributes = if self.shows_headers { task.attributes } else { RecordAttributes::NONE };
         put_task(&mut self.bytes, queue, task.receipt, (task.group, task.payload), attributes);
@@ -101,7 +101,7 @@ impl WriteBuffer {
     ///
     /// # Errors
     /// When the stored data cannot be decoded.
-    pub fn push_records(
+    pub(crate) fn push_records(
         &mut self,
         records: &mut FilteredRecords<'_>,
         lines: &mut MessageLineEncoder,
@@ -113,7 +113,7 @@ impl WriteBuffer {
     }
 
     /// Adds lines that other clients receive too.
-    pub fn push_shared(&mut self, text: &Bytes, lines: Range<usize>) {
+    pub(crate) fn push_shared(&mut self, text: &Bytes, lines: Range<usize>) {
         self.end_acks();
         if lines.len() < SHARED_MIN {
             self.bytes.extend_from_slice(&text[lines]);
@@ -124,7 +124,7 @@ impl WriteBuffer {
     }
 
     /// Increments the number of records that the next `ACKS` line acknowledges.
-    pub fn push_cumulative_ack(&mut self) {
+    pub(crate) fn push_cumulative_ack(&mut self) {
         self.acks += 1;
     }
 
@@ -132,7 +132,7 @@ impl WriteBuffer {
     ///
     /// # Errors
     /// When the client has disconnected, or was cut off because it does not read.
-    pub async fn flush_when_large(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush_when_large(&mut self) -> io::Result<()> {
         if self.len() < FLUSH_BYTES {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl WriteBuffer {
     ///
     /// # Errors
     /// When the client has disconnected, or was cut off because it does not read ([`io::ErrorKind::TimedOut`]).
-    pub async fn flush(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
         self.end_acks();
         let mut written = 0;
         while written < self.len() {
@@ -181,7 +181,7 @@ impl WriteBuffer {
     }
 
     /// Ends the output. The client reads everything that was written, then the end of the stream.
-    pub async fn close(&mut self) {
+    pub(crate) async fn close(&mut self) {
         // This fails if the client has closed the connection first. Then there is nothing to close.
         let _ = timeout(CLOSE_TIMEOUT, self.socket.shutdown()).await;
     }

@@ -1,12 +1,14 @@
-//! MQTT 3.1, 3.1.1 and 5.0 over TCP, as the OASIS standards define them.
+//! The server for MQTT 3.1, 3.1.1 and 5.0, as the OASIS standards define them.
 //!
 //! ```text
-//! socket ─▶ packet ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
-//!                                 ├─ publish               PUBLISH into the store (`headers`, `names`)
-//!                                 ├─ subscriptions         which new records the client gets
-//!                                 ├─ delivery              PUBLISH to the client, what is in flight (`reply`)
-//!                                 └─ shared_subscription   `$share/` groups
+//! socket ─▶ codec ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
+//!                                ├─ publish               PUBLISH into the store (`headers`, `names`)
+//!                                ├─ subscriptions         which new records the client gets
+//!                                ├─ delivery              PUBLISH to the client, and the messages in flight
+//!                                └─ shared_subscription   `$share/` groups
 //! ```
+//!
+//! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream.
 //!
 //! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
 //! can continue at any broker. One task serves a connection. `docs/mqtt.md` describes the server for users.

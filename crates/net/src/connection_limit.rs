@@ -292,7 +292,7 @@ impl ConnectionPermit {
 
     /// Returns for how long the client has not read its pending output, or `None` if no output is pending.
     #[must_use]
-    pub fn stalled_for(&self) -> Option<Duration> {
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
         let (limiter, _) =
             self.owner.as_ref().filter(|_| self.connection.is_stalled.load(Ordering::Relaxed))?;
         let stalled_us = self.connection.stalled_us.load(Ordering::Relaxed);

@@ -254,7 +254,7 @@ impl CacheState {
 }
 
 /// A stored record, whose topic is given by its name and by its numeric id.
-pub type RecordWithTopicId<'a> = RawRecord<'a, (&'a [u8], u32)>;
+pub(crate) type RecordWithTopicId<'a> = RawRecord<'a, (&'a [u8], u32)>;
 
 /// Gives each topic a numeric id. A subscriber caches whether it wants each topic, and uses the id as an index into
 /// that cache.

@@ -1,4 +1,14 @@
-//! What the servers of all protocols share: TLS, connection limits, framing, the fan-out cache and the response budget.
+//! What the servers of all protocols share. This crate knows no protocol's commands.
+//!
+//! - [`accept`] is the accept loop of every port. [`client_listener`] adds what the ports of the line protocol, Kafka
+//!   and MQTT have in common.
+//! - [`connection_limit`] bounds the number of connections, and chooses one to evict for a new one.
+//! - [`tls`] detects TLS, performs handshakes, and reloads certificates.
+//! - [`framed`] reads and writes the length-prefixed frames of Kafka and MQTT. [`socket_writer`] distinguishes a client
+//!   that reads slowly from one that has stopped.
+//! - [`fanout_cache`] encodes a record once for all of its subscribers.
+//! - [`response_budget`] bounds the memory of unread responses, and [`account_semaphore`] the number of expensive
+//!   operations of an account. [`malloc_trim`] returns the memory of closed connections to the system.
 
 pub mod accept;
 pub mod account_semaphore;

@@ -22,7 +22,7 @@ const CHURN_THRESHOLD: u64 = 256;
 static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a connection that has ended.
-pub fn record_connection_closed() {
+pub(crate) fn record_connection_closed() {
     CLOSED_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
 }
 

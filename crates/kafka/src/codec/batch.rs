@@ -1,7 +1,7 @@
 //! Converts between Kafka's record batches (magic number 2) and AKLight's records.
 //!
 //! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. The
-//! headers [`EMPTY_KEY`] and [`NULL_HEADER`] mark an empty key and a null header value. Kafka clients never see them.
+//! headers `EMPTY_KEY` and `NULL_HEADER` mark an empty key and a null header value. Kafka clients never see them.
 
 use std::borrow::Cow;
 
@@ -15,13 +15,13 @@ use crate::error::{
 };
 
 /// The header of a record whose key is empty, but not null.
-pub const EMPTY_KEY: &str = "aklight.empty-key";
+pub(crate) const EMPTY_KEY: &str = "aklight.empty-key";
 
 /// A Kafka header with a null value is stored as a header with this name. The stored value is the original name.
-pub const NULL_HEADER: &str = "aklight.null";
+pub(crate) const NULL_HEADER: &str = "aklight.null";
 
 /// The header that names the topic of a record that is read through a pattern.
-pub const TOPIC_HEADER: &str = "aklight.topic";
+pub(crate) const TOPIC_HEADER: &str = "aklight.topic";
 
 /// The size of a batch's header, the position of its magic number, and the position of the first byte that its checksum
 /// covers.
@@ -121,7 +121,7 @@ impl<'a> ProducedBatch<'a> {
 
     /// Returns the size of the records without compression, in bytes.
     #[must_use]
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.records.len()
     }
 
@@ -211,7 +211,7 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 impl BatchEncoder {
-    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header [`TOPIC_HEADER`].
+    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header `TOPIC_HEADER`.
     #[inline]
     pub fn push(
         &mut self,

@@ -9,7 +9,7 @@ use super::api::{ApiKey, SUPPORTED_APIS};
 use super::wire::{Decoder, ITEMS_MAX, List};
 
 /// A list of topics, each with a list of its partitions.
-pub type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
+pub(crate) type Topics<'a, T> = List<'a, (&'a str, List<'a, T>)>;
 
 /// The beginning of every request.
 #[derive(Debug, Clone, Copy)]
@@ -115,7 +115,7 @@ pub enum Request<'a> {
 impl Request<'_> {
     /// Returns the number of topics and partitions that the request names together.
     #[must_use]
-    pub fn items(&self) -> usize {
+    pub(crate) fn items(&self) -> usize {
         fn count<T>(topics: &Topics<'_, T>) -> usize {
             topics.clone().map(|(_, partitions)| 1 + partitions.len()).sum()
         }

@@ -4,7 +4,7 @@
 //! the broker allocate memory by sending a large item count.
 
 /// The maximum number of items in a list. It bounds the work that one request can cause.
-pub const ITEMS_MAX: usize = 100_000;
+pub(crate) const ITEMS_MAX: usize = 100_000;
 
 /// The maximum size of a response in bytes. The limit is needed because one small request can name the same large item
 /// many times.
@@ -86,7 +86,7 @@ impl<'a> Decoder<'a> {
 
     /// Reads a number in zigzag encoding.
     #[inline]
-    pub fn varint(&mut self) -> Option<i64> {
+    pub(crate) fn varint(&mut self) -> Option<i64> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
             let byte = *self.rest.split_off_first()?;
@@ -100,7 +100,7 @@ impl<'a> Decoder<'a> {
 
     /// Reads bytes whose length is a varint. A negative length stands for null.
     #[inline]
-    pub fn var_bytes(&mut self) -> Option<Option<&'a [u8]>> {
+    pub(crate) fn var_bytes(&mut self) -> Option<Option<&'a [u8]>> {
         usize::try_from(self.varint()?).map_or(Some(None), |length| self.take(length).map(Some))
     }
 
@@ -113,7 +113,7 @@ impl<'a> Decoder<'a> {
         if self.version >= version { read(self) } else { Some(T::default()) }
     }
 
-    pub fn nullable_list<T>(
+    pub(crate) fn nullable_list<T>(
         &mut self,
         read: fn(&mut Self) -> Option<T>,
     ) -> Option<Option<List<'a, T>>> {
@@ -132,7 +132,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Returns the next item as a list of one item.
-    pub fn single<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
+    pub(crate) fn single<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
         let items = *self;
         read(self).map(|_| List { count: 1, items, read })
     }
@@ -193,7 +193,7 @@ impl Encoder {
 
     /// Whether the frame is too large to be sent. Further fields are then dropped.
     #[must_use]
-    pub const fn is_full(&self) -> bool {
+    pub(crate) const fn is_full(&self) -> bool {
         self.bytes.len() > RESPONSE_BYTES_MAX
     }
 
@@ -236,7 +236,7 @@ impl Encoder {
     }
 
     /// Writes the field `throttle_time_ms` if the version is at least `since`. The value is always 0.
-    pub fn throttle(&mut self, since: i16) -> &mut Self {
+    pub(crate) fn throttle(&mut self, since: i16) -> &mut Self {
         self.since(since).i32(0)
     }
 

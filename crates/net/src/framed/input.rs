@@ -22,7 +22,7 @@ const READ_BYTES_MIN: usize = 256;
 const READ_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the length of the frame that begins with these bytes, or `None` if more bytes are needed.
-pub type FrameLengthFn = fn(&[u8]) -> io::Result<Option<usize>>;
+pub(crate) type FrameLengthFn = fn(&[u8]) -> io::Result<Option<usize>>;
 
 /// A whole frame, with its length field.
 pub struct Frame {
