@@ -1,7 +1,8 @@
-//! Tests Kafka and MQTT with packets that no library would send in this order. `.ci/doors` runs real clients.
+//! Tests Kafka and MQTT with packets that no library would send in this order. `tests/e2e` runs real clients.
 
 mod auth;
 mod frames;
+mod fuzz;
 mod kafka;
 mod mqtt;
 

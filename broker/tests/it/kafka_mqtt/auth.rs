@@ -9,8 +9,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 
 use crate::kafka_mqtt::KafkaMqttBroker;
-use crate::kafka_mqtt::kafka::{KafkaTestClient, request};
-use crate::kafka_mqtt::mqtt::{ConnectOptions, MqttTestClient, PERSISTENT};
+use crate::kafka_mqtt::frames::{ConnectOptions, request};
+use crate::kafka_mqtt::kafka::KafkaTestClient;
+use crate::kafka_mqtt::mqtt::{MqttTestClient, PERSISTENT};
 use crate::support::tokens::{invalid_tokens, token_of};
 use crate::support::{TIMEOUT, try_http, wait_for, wait_until};
 

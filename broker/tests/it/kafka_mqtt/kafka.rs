@@ -4,44 +4,17 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use aklight_app::ports;
-use aklight_common::record::{RawRecord, RecordAttributes};
 use aklight_kafka::codec::api::ApiKey;
-use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer};
-use aklight_kafka::codec::wire::{Decoder, Encoder};
+use aklight_kafka::codec::wire::Decoder;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
+use crate::kafka_mqtt::frames::{batch, produce, request};
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
 use crate::support::{BrokerProcess, TIMEOUT, TWO_SEGMENTS, command, wait_for};
 
 pub struct KafkaTestClient(TcpStream);
-
-pub fn request(
-    key: ApiKey,
-    version: i16,
-    body: impl FnOnce(&mut Encoder) -> &mut Encoder,
-) -> Vec<u8> {
-    let mut out = Encoder::new(version);
-    body(out.i16(key as i16).i16(version).i32(7).string("test"));
-    out.finish().expect("small")
-}
-
-pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
-    let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
-    batches.producer = sequence.map(|sequence| BatchProducer { id: 1, epoch: 0, sequence });
-    let record = RawRecord {
-        time_us: 0,
-        topic: &b""[..],
-        key: b"",
-        payload: b"x",
-        sequence: None,
-        attributes: RecordAttributes::NONE,
-    };
-    (0..count).for_each(|offset| batches.push(&mut bytes, offset, &record, false));
-    batches.close(&mut bytes);
-    bytes
-}
 
 /// Returns a batch that claims one record. `records` is compressed with `codec`.
 fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
@@ -52,16 +25,6 @@ fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
     bytes[8..12].copy_from_slice(&length.to_be_bytes());
     bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
     bytes
-}
-
-/// Returns a Produce request with a batch for partition 0 of each topic.
-pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
-    request(ApiKey::Produce, 3, |out| {
-        out.nullable_string(None).i16(-1).i32(0).count(batches.len());
-        batches
-            .iter()
-            .fold(out, |out, (topic, batch)| out.string(topic).count(1).i32(0).bytes(batch))
-    })
 }
 
 impl KafkaTestClient {

@@ -3,13 +3,15 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use aklight_common::record::put_varint;
 use aklight_mqtt::codec::packet;
 use aklight_mqtt::codec::packet::{
     CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL,
     Packet, SUBACK, SUBSCRIBE,
 };
 
+use crate::kafka_mqtt::frames::{
+    ConnectOptions, QOS_1, QOS_2, connect, frame, publish, subscribe, text,
+};
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
 use crate::support::cluster::Cluster;
 use crate::support::{TIMEOUT, TWO_SEGMENTS};
@@ -18,59 +20,12 @@ use crate::support::{TIMEOUT, TWO_SEGMENTS};
 pub const PERSISTENT: &[u8] = &[0x11, 0, 0, 14, 16];
 const ONE_IN_FLIGHT: &[u8] = &[0x21, 0, 1];
 
-/// The bits of a PUBLISH packet.
+/// The bits of a PUBLISH packet, apart from its QoS.
 const RETAIN: u8 = 1;
-const QOS_1: u8 = 2;
-const QOS_2: u8 = 4;
 const DUP: u8 = 8;
 
 /// A client of MQTT 5.
 pub struct MqttTestClient(TcpStream);
-
-#[derive(Default, Clone, Copy)]
-pub struct ConnectOptions<'a> {
-    pub id: &'a str,
-    pub properties: &'a [u8],
-    pub will: Option<&'a str>,
-    pub will_properties: &'a [u8],
-    pub key: Option<&'a str>,
-}
-
-fn text(text: &str) -> Vec<u8> {
-    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
-}
-
-pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let (mut frame, body) = (vec![first], parts.concat());
-    put_varint(&mut frame, body.len() as u64);
-    [frame, body].concat()
-}
-
-pub fn connect(
-    ConnectOptions { id, properties, will, will_properties, key }: ConnectOptions<'_>,
-) -> Vec<u8> {
-    let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
-    let will = will
-        .map(|topic| {
-            [vec![will_properties.len() as u8], will_properties.to_vec(), text(topic), text("gone")]
-                .concat()
-        })
-        .unwrap_or_default();
-    let head = [5, flags, 0, 0, properties.len() as u8];
-    frame(
-        CONNECT,
-        &[&text("MQTT"), &head, properties, &text(id), &will, &key.map(text).unwrap_or_default()],
-    )
-}
-
-pub fn publish(flags: u8, topic: &str, payload: &str) -> Vec<u8> {
-    let id: &[u8] = if flags & (QOS_1 | QOS_2) == 0 { &[] } else { &[0, 1] };
-    frame(PUBLISH | flags, &[&text(topic), id, &[0], payload.as_bytes()])
-}
-
-pub fn subscribe(filter: &str, qos: u8) -> Vec<u8> {
-    frame(SUBSCRIBE, &[&[0, 1, 0], &text(filter), &[qos]])
-}
 
 fn ack(kind: u8, id: u16) -> Vec<u8> {
     frame(kind, &[&id.to_be_bytes()])

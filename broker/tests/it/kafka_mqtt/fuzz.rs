@@ -1,0 +1,55 @@
+//! Sends random frames to a running broker.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+
+use aklight_kafka::codec::request::{self, Request};
+use aklight_mqtt::codec::packet;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+use crate::kafka_mqtt::KafkaMqttBroker;
+use crate::kafka_mqtt::frames::{ConnectOptions, connect, kafka_frame, mqtt_frame};
+use crate::kafka_mqtt::kafka::KafkaTestClient;
+
+#[test]
+fn no_frame_makes_the_broker_panic() {
+    let mut server = KafkaMqttBroker::start(&[]);
+    for seed in 0..300 {
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        // Some frames are skipped: an invalid one would end the connection, and a fetch or a join could block.
+        let is_quick = |frame: &Vec<u8>| match request::decode(frame) {
+            Ok((_, Request::Fetch(fetch))) => fetch.wait_ms < 10,
+            Ok((
+                _,
+                Request::JoinGroup(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_),
+            ))
+            | Err(_) => false,
+            Ok(_) => true,
+        };
+        let requests: Vec<_> =
+            (0..30).map(|_| kafka_frame(rng)).filter(is_quick).flatten().collect();
+        let is_whole = |frame: &Vec<u8>| {
+            packet::frame_length(frame).ok() == Some(Some(frame.len()))
+                && packet::decode(frame, true).is_ok()
+        };
+        let hello = connect(ConnectOptions {
+            id: "a",
+            properties: &[0x11, 0, 0, 1, 0],
+            ..Default::default()
+        });
+        let packets = (0..30).map(|_| mqtt_frame(rng)).filter(is_whole).flatten();
+        for (address, bytes) in
+            [(server.kafka, requests), (server.mqtt, hello.into_iter().chain(packets).collect())]
+        {
+            let mut socket = TcpStream::connect(address).expect("the broker listens");
+            // The broker may close the connection at any point.
+            let _ = socket.write_all(&bytes).and_then(|()| socket.shutdown(Shutdown::Write));
+            let _ = socket.read_to_end(&mut Vec::new());
+        }
+    }
+    assert_eq!(KafkaTestClient::connect(server.kafka).produce("t", None, 1).0, 0);
+    server.broker.signal("-TERM");
+    let (status, log) = server.broker.wait_for_exit();
+    assert!(status.success() && !log.contains("panicked"), "{log}");
+}
