@@ -10,7 +10,7 @@ use std::cell::Cell;
 use aklight_kafka::codec::batch::ProducedBatch;
 use aklight_kafka::codec::request::{self, ProducePartition, Request};
 use aklight_mqtt::codec::packet;
-use frames::{kafka_frame, mqtt_frame};
+use frames::{frame, kafka_frame, mqtt_frame};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -74,4 +74,19 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         "{count} frames each; valid requests, batches and packets: {valid:?}; largest allocation: {largest}"
     );
     assert!(valid.iter().all(|valid| *valid > count / 20), "{valid:?}");
+}
+
+#[test]
+fn the_lists_of_an_mqtt_packet_take_no_memory() {
+    // These are the shortest items of their lists, so a packet of 1 MB has as many as possible.
+    let (filters, user_properties) =
+        ([0, 1, b'a'].repeat(330_000), [0x26, 0, 0, 0, 0].repeat(200_000));
+    let length = frame(0, &[&user_properties])[1..4].to_vec();
+    let unsubscribe = frame(0xa2, &[&[0, 1, 0], &filters]);
+    let publish = frame(0x30, &[&[0, 1, b't'], &length, &user_properties]);
+    for bytes in [unsubscribe, publish] {
+        LARGEST.set(0);
+        assert!(packet::decode(&bytes, true).is_ok());
+        assert!(LARGEST.get() <= 256, "{} bytes for a packet of {}", LARGEST.get(), bytes.len());
+    }
 }

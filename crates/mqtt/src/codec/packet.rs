@@ -275,3 +275,56 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
     };
     body.end(packet)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reason::{MALFORMED_PACKET, PROTOCOL_ERROR};
+
+    fn frame(first: u8, body: &[u8]) -> Vec<u8> {
+        [&[first, body.len() as u8], body].concat()
+    }
+
+    #[test]
+    fn a_message_expiry_interval_of_zero_is_valid() {
+        let publish = frame(PUBLISH, b"\0\x01t\x05\x02\0\0\0\0x");
+        let Ok(Packet::Publish { message, .. }) = decode(&publish, true) else { panic!("refused") };
+        assert_eq!(message.properties.number(MESSAGE_EXPIRY), Some(0));
+    }
+
+    #[test]
+    fn valid_connect_packets_of_all_versions_are_accepted() {
+        let cases: [(&str, &[u8], bool); 5] = [
+            ("3.1", b"\0\x06MQIsdp\x03\x02\0\0\0\x01c", false),
+            ("3.1.1", b"\0\x04MQTT\x04\x02\0\0\0\x01c", false),
+            ("a bridge", b"\0\x04MQTT\x84\x02\0\0\0\x01c", false),
+            ("no id and no Clean Start", b"\0\x04MQTT\x05\0\0\0\0\0\0", true),
+            (
+                "a will with expiry 0",
+                b"\0\x04MQTT\x05\x06\0\0\0\0\x01c\x05\x02\0\0\0\0\0\x01w\0\0",
+                true,
+            ),
+        ];
+        for (name, body, is_v5) in cases {
+            let decoded = decode_connect(&frame(CONNECT, body)).map(|(v5, it)| (v5, it.is_ok()));
+            assert_eq!(decoded, Some((is_v5, true)), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_packet_gets_the_reason_code_of_the_standard() {
+        let cases: [(&str, u8, &[u8], bool, u8); 7] = [
+            ("a repeated property", PUBLISH, b"\0\x01t\x04\x01\x01\x01\x01", true, PROTOCOL_ERROR),
+            ("a truncated property", PUBLISH, b"\0\x01t\x02\x02\0", true, MALFORMED_PACKET),
+            ("subscription id 0", SUBSCRIBE, b"\0\x01\x02\x0b\0\0\x01t\0", true, PROTOCOL_ERROR),
+            ("reserved option bits", SUBSCRIBE, b"\0\x01\0\x01t\x04", false, MALFORMED_PACKET),
+            ("a null character", PUBLISH, b"\0\x01\0\0", true, MALFORMED_PACKET),
+            ("bytes after the last field", PINGREQ, b"x", true, MALFORMED_PACKET),
+            ("a length that is not minimal", PUBLISH, b"\0\x01t\x80\0", true, MALFORMED_PACKET),
+        ];
+        for (name, first, body, is_v5, code) in cases {
+            let refused = decode(&frame(first, body), is_v5).err().map(|reason| reason.code);
+            assert_eq!(refused, Some(code), "{name}");
+        }
+    }
+}
