@@ -1,29 +1,29 @@
-//! MQTT 3.1, 3.1.1 and 5.0 over TCP, as the OASIS standards define them.
+//! The server for MQTT 3.1, 3.1.1 and 5.0, as the OASIS standards define them.
 //!
 //! ```text
-//! socket ─▶ packet ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
-//!                                 ├─ publish               PUBLISH into the store (`headers`, `names`)
-//!                                 ├─ subscriptions         which new records the client gets
-//!                                 ├─ delivery              PUBLISH to the client, what is in flight (`reply`)
-//!                                 └─ shared_subscription   `$share/` groups
+//! socket ─▶ codec ─▶ connection ─┬─ connect               the login, and session takeover (`session_owner`)
+//!                                ├─ publish               PUBLISH into the store (`headers`, `names`)
+//!                                ├─ subscriptions         which new records the client gets
+//!                                ├─ delivery              PUBLISH to the client, and the messages in flight
+//!                                └─ shared_subscription   `$share/` groups
 //! ```
+//!
+//! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream.
 //!
 //! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
 //! can continue at any broker. One task serves a connection. `docs/mqtt.md` describes the server for users.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
+pub mod codec;
 mod connect;
 mod connection;
 mod delivery;
 mod disconnect;
 mod headers;
 mod names;
-pub mod packet;
-mod properties;
 mod publish;
 mod reason;
-mod reply;
 mod server;
 mod session;
 mod session_owner;
@@ -32,12 +32,14 @@ mod subscriptions;
 
 use std::sync::Arc;
 
-use aklight_net::framed::Listener;
+use aklight_net::client_listener::ClientListener;
+use aklight_net::framed;
 pub use connection::serve_connection;
 pub use server::MqttServer;
 
 /// Accepts MQTT clients until the broker shuts down.
-pub async fn serve(listener: Listener, server: Arc<MqttServer>) {
+pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
     let store = server.shared.store.clone();
-    listener.serve(store, "mqtt", move |link, _| serve_connection(link, server.clone())).await;
+    let serve = move |connection, _| serve_connection(connection, server.clone());
+    framed::serve(listener, store, "mqtt", serve).await;
 }

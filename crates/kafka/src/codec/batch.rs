@@ -1,7 +1,7 @@
 //! Converts between Kafka's record batches (magic number 2) and AKLight's records.
 //!
 //! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. The
-//! headers [`EMPTY_KEY`] and [`NULL_HEADER`] mark an empty key and a null header value. Kafka clients never see them.
+//! headers `EMPTY_KEY` and `NULL_HEADER` mark an empty key and a null header value. Kafka clients never see them.
 
 use std::borrow::Cow;
 
@@ -9,19 +9,19 @@ use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX}
 use aklight_common::record::{RawRecord, RecordAttributesBuf, put_varint};
 
 use super::decompress::{decompress, decompress_cost};
-use super::error::{
+use super::wire::Decoder;
+use crate::error::{
     CORRUPT_MESSAGE, INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_FOR_MESSAGE_FORMAT,
 };
-use super::wire::Decoder;
 
 /// The header of a record whose key is empty, but not null.
-pub const EMPTY_KEY: &str = "aklight.empty-key";
+pub(crate) const EMPTY_KEY: &str = "aklight.empty-key";
 
 /// A Kafka header with a null value is stored as a header with this name. The stored value is the original name.
-pub const NULL_HEADER: &str = "aklight.null";
+pub(crate) const NULL_HEADER: &str = "aklight.null";
 
 /// The header that names the topic of a record that is read through a pattern.
-pub const TOPIC_HEADER: &str = "aklight.topic";
+pub(crate) const TOPIC_HEADER: &str = "aklight.topic";
 
 /// The size of a batch's header, the position of its magic number, and the position of the first byte that its checksum
 /// covers.
@@ -53,7 +53,7 @@ pub struct ProducedBatch<'a> {
     /// The number of records, at least 1.
     pub count: u32,
     /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
-    pub(super) decompress_cost: usize,
+    pub(crate) decompress_cost: usize,
     records: Cow<'a, [u8]>,
 }
 
@@ -78,7 +78,7 @@ fn malformed() -> KafkaError {
 
 impl<'a> ProducedBatch<'a> {
     /// Whether the header of an encoded batch names a compression.
-    pub(super) fn is_compressed(bytes: &[u8]) -> bool {
+    pub(crate) fn is_compressed(bytes: &[u8]) -> bool {
         // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
         bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC != 0)
     }
@@ -121,7 +121,7 @@ impl<'a> ProducedBatch<'a> {
 
     /// Returns the size of the records without compression, in bytes.
     #[must_use]
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.records.len()
     }
 
@@ -211,7 +211,7 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 impl BatchEncoder {
-    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header [`TOPIC_HEADER`].
+    /// Appends a record. Offsets must rise. If `add_topic_header` is set, the record gets the header `TOPIC_HEADER`.
     #[inline]
     pub fn push(
         &mut self,
