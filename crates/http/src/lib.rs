@@ -28,7 +28,6 @@ mod config;
 mod container_metrics;
 mod credential;
 mod csrf;
-mod detached;
 mod docs;
 mod health;
 mod ingest;
@@ -45,11 +44,9 @@ mod sqs;
 mod sse_wait;
 
 use std::convert::Infallible;
-use std::future::{pending, poll_fn};
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 use aklight_auth::{AuthError, AuthRequest, Authenticator, Principal};
@@ -63,13 +60,9 @@ use api::ApiLimits;
 pub use auth_layer::RoutePolicy;
 use axum::Router;
 use axum::extract::{ConnectInfo, FromRequestParts};
-use axum::http::Method;
 use axum::http::request::Parts;
-use axum::response::Response;
 pub use config::{HttpConfig, MetricNames};
 use csrf::OriginPolicy;
-use detached::Detached;
-use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -81,7 +74,6 @@ pub use limits::{CONNECTIONS_MAX, MESSAGING_MAX};
 use limits::{ConcurrencyLimits, ConnectionContext};
 use messages::stream::SseState;
 use metrics::MetricsState;
-use parking_lot::Mutex;
 use problem::Problem;
 pub use routes::{Route, routes};
 use sqs::SqsState;
@@ -257,53 +249,20 @@ pub async fn serve_connection(
 ) -> io::Result<()> {
     let router = server.plaintext_router.filter(|_| !is_tls).unwrap_or(server.router);
     let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
-    // The future is boxed, so that hyper's memory is freed before a detached response is sent.
-    match Box::pin(serve_requests(socket, router, server.shutdown)).await? {
-        Some((socket, response)) => detached::send(socket, response).await,
-        None => Ok(()),
-    }
-}
-
-/// Serves the requests of a connection until it ends, or until a response is [`Detached`]. Returns such a response
-/// unsent, with the socket.
-async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
-    socket: LimitedConnection<S>,
-    router: Router,
-    shutdown: CancellationToken,
-) -> io::Result<Option<(LimitedConnection<S>, Response)>> {
     let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
-    let unsent = Arc::new(Mutex::new(None::<Response>));
-    let detached_slot = unsent.clone();
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(conn.clone()));
-        let (version, is_head) = (request.version(), request.method() == Method::HEAD);
-        let (response, detached_slot) = (routes.call(request), detached_slot.clone());
-        async move {
-            let mut response = problem::standardize(response.await?).await;
-            if is_head || response.extensions().get::<Detached>().is_none() {
-                return Ok::<_, Infallible>(response);
-            }
-            *response.version_mut() = version;
-            *detached_slot.lock() = Some(response);
-            pending().await
-        }
+        let response = routes.call(request);
+        async move { Ok::<_, Infallible>(problem::standardize(response.await?).await) }
     });
     let mut builder = http1::Builder::new();
+    // `max_buf_size` also limits how much of an event stream hyper takes for a client that does not read.
     builder.max_buf_size(limits::HEAD_BYTES_MAX).max_header_size(limits::HEAD_BYTES_MAX);
     builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_TIMEOUT);
-    let mut connection = builder.serve_connection(TokioIo::new(socket), service);
-    let mut stopped = pin!(shutdown.cancelled().fuse());
-    let serving = poll_fn(|context| {
-        if stopped.as_mut().poll(context).is_ready() {
-            Pin::new(&mut connection).graceful_shutdown();
-        }
-        // `unsent` needs no waker. Handlers set it only during this poll, and it is checked directly afterwards.
-        match Pin::new(&mut connection).poll(context) {
-            Poll::Pending if unsent.lock().is_some() => Poll::Ready(Ok(())),
-            polled => polled,
-        }
-    });
-    serving.await.map_err(io::Error::other)?;
-    let response = unsent.lock().take();
-    Ok(response.map(|response| (connection.into_parts().io.into_inner(), response)))
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
+    if let Some(result) = server.shutdown.run_until_cancelled(connection.as_mut()).await {
+        return result.map_err(io::Error::other);
+    }
+    connection.as_mut().graceful_shutdown();
+    connection.await.map_err(io::Error::other)
 }

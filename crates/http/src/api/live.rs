@@ -60,7 +60,7 @@ pub(crate) struct LiveQuery {
 
 /// Sends records as they are committed, as server-sent events.
 ///
-/// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `close`.
+/// The events are `hello`, `records` (a list as in `/api/last`), `alive`, `gap` and `cut`.
 #[utoipa::path(get, path = "/api/live", params(LiveQuery),
     responses((status = 200, description = "Events", body = String, content_type = "text/event-stream")))]
 pub(crate) async fn handler(

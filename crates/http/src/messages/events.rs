@@ -24,7 +24,8 @@ use serde_json::Value;
 use super::content::Encoding;
 
 /// One read of the log produces about this many bytes of events, for all partitions together. If a client stops
-/// reading, the broker holds at most this much for it, plus one long record for each partition.
+/// reading, the broker holds at most this much for it, plus one long record for each partition, plus hyper's write
+/// buffer of 8 KiB.
 const READ_BYTES: usize = 32 << 10;
 
 /// A line from `FanoutCache` is sent without copying if it has at least this many bytes. Shorter lines are copied,

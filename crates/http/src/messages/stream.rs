@@ -23,7 +23,7 @@ use aklight_net::fanout_cache::{FanoutCache, SubscriberGuard};
 use aklight_store::reading::{Batch, PatternWatch, PendingRecords};
 use aklight_store::{StartPosition, StoreError};
 use axum::body::{Body, Bytes};
-use axum::extract::{ConnectInfo, Extension, Path, Query, State};
+use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
@@ -36,7 +36,6 @@ use utoipa::IntoParams;
 use super::events::SseBuffer;
 use super::times::StartTime;
 use super::topics::pattern;
-use crate::detached::Detached;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
 use crate::sse_wait::{SseWaiter, WakeReason};
@@ -109,7 +108,7 @@ fn start(params: &StreamQuery, headers: &HeaderMap, now_us: u64) -> Result<Start
 ///
 /// By default, the stream begins with the next new record. An event without a name is a record, as JSON: `topic`,
 /// `partition`, `offset`, `time`, `key`, `data`, and sometimes `headers` and `encoding`. The other events are `hello`,
-/// `alive`, `gap` (records were deleted before they were sent) and `close` (the stream ends).
+/// `alive`, `gap` (records were deleted before they were sent) and `cut` (the stream ends).
 #[utoipa::path(get, path = "/messages/messages/topic/{name}",
     params(
         ("name" = String, Path, example = "shop/+",
@@ -143,9 +142,14 @@ pub(crate) async fn subscribe(
     let chunks = stream::unfold(session, |mut session| async {
         Some((Ok::<_, Infallible>(session.next().await?), session))
     });
-    // The last header tells nginx not to buffer the response.
-    let head = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    Ok((head, Extension(Detached), Body::from_stream(chunks)).into_response())
+    // `x-accel-buffering` tells nginx not to buffer the response. The connection is not reused, because it now has the
+    // time limit of a stream.
+    let head = [
+        ("content-type", "text/event-stream"),
+        ("x-accel-buffering", "no"),
+        ("connection", "close"),
+    ];
+    Ok((head, Body::from_stream(chunks)).into_response())
 }
 
 struct SseSession {
