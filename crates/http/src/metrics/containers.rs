@@ -1,4 +1,4 @@
-//! Writes the newest values of containers as Prometheus text.
+//! Collects the newest values of containers.
 //!
 //! The names and the labels of the metrics are defined in the module `container_metrics`.
 //!
@@ -13,7 +13,7 @@ use aklight_common::record::Record;
 use aklight_store::{StoreError, StoreHandle};
 use serde_json::Value;
 
-use super::exposition::{Exposition, Labels, MetricType};
+use super::snapshot::{Labels, Snapshot};
 use crate::MetricNames;
 use crate::container_metrics::{
     CONTAINER_METRICS, ContainerKey, ContainerRecord, INFO, container_of, labels, parse_payload,
@@ -39,8 +39,12 @@ pub(super) const SAMPLES: &str = "metrics/docker/+/+/+";
 /// at which the record was received, and its payload.
 type Container = BTreeMap<String, (u64, Vec<u8>)>;
 
-/// Returns the newest metrics of the containers that the principal may read, in the Prometheus text format.
-pub(super) fn text(store: &StoreHandle, names: MetricNames) -> Result<String, StoreError> {
+/// Adds the newest metrics of the containers that the principal may read.
+pub(super) fn collect(
+    store: &StoreHandle,
+    names: MetricNames,
+    all: &mut Snapshot,
+) -> Result<(), StoreError> {
     let now_us = store.now_us();
     let acl = store.principal().acl()?;
     // Topics that the principal may not read are skipped without an error. So a principal that may read only the
@@ -83,15 +87,14 @@ pub(super) fn text(store: &StoreHandle, names: MetricNames) -> Result<String, St
             PAYLOADS_BYTES_MAX >> 20
         )));
     }
-    let mut all = Exposition::default();
     for (name, container) in &containers {
         let samples = container.iter().filter(|(source, _)| *source != INFO);
         let seen_us = samples.map(|(_, (time_us, _))| time_us).max();
         if seen_us > forgotten.get(&name.0) {
-            expose(name, container, names, &mut all);
+            expose(name, container, names, all);
         }
     }
-    Ok(all.into_text())
+    Ok(())
 }
 
 /// Returns whether the next sample after this one is overdue.
@@ -102,26 +105,18 @@ fn is_stale(record: &Record<'_>, now_us: u64) -> bool {
 }
 
 /// Adds the values of a container, unless it was removed.
-fn expose(name: &ContainerKey, container: &Container, scheme: MetricNames, all: &mut Exposition) {
+fn expose(name: &ContainerKey, container: &Container, scheme: MetricNames, all: &mut Snapshot) {
     let info = container.get(INFO).map(|(_, payload)| parse_payload(payload, &mut 0));
     let info: &Value = &info.unwrap_or_default();
     if info["value"] == 0 {
         return;
     }
-    let labels = labels(scheme, name, info);
-    let labels =
-        labels.iter().fold(Labels::default(), |all, (name, value)| all.with_label(name, value));
+    let labels = Labels::new(labels(scheme, name, info));
     for metric in
         CONTAINER_METRICS.iter().filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
     {
         let Some((time_us, payload)) = container.get(metric.source) else { continue };
-        let kind = if metric.is_counter() { MetricType::Counter } else { MetricType::Gauge };
-        let (name, value) = metric.label.unwrap_or_default();
         let record = ContainerRecord { payload, time_us: *time_us, info };
-        all.put(
-            (metric.name, kind, metric.help),
-            &labels.clone().with_label(name, value),
-            metric.value(&record),
-        );
+        all.add((metric.name, metric.help), &labels.with(metric.label), metric.value(&record));
     }
 }

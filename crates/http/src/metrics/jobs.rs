@@ -1,4 +1,4 @@
-//! Writes jobs, their server and its workers as Prometheus text.
+//! Collects the metrics of jobs, their server and its workers.
 //!
 //! A job's numbers come from its newest status record. The other numbers come from the server's newest lease, unless
 //! the lease has expired. The label of a job is `job_name`, because Prometheus uses `job` for the scraped target.
@@ -10,41 +10,34 @@ use aklight_common::record::Record;
 use aklight_protocol::jobs::{JobState, Lease, SERVER, STATUS, Stage, Status};
 use aklight_store::{StoreError, StoreHandle};
 
-use super::exposition::MetricType::{Counter, Gauge};
-use super::exposition::{Exposition, Family, Labels};
+use super::snapshot::{Family, Labels, Snapshot};
 use crate::container_metrics::readable_pattern;
 
-const STATE: Family = ("aklight_job_state", Gauge, "1 for the state that the job is in.");
-const TASKS: Family = ("aklight_job_tasks", Gauge, "Tasks of the current run, or of the last one.");
-const FINISHED: Family = ("aklight_job_finished_tasks", Gauge, "Finished tasks of that run.");
-const RUNS: Family = ("aklight_job_runs_total", Counter, "Runs whose output is published.");
-const ROWS: Family = ("aklight_job_rows_total", Counter, "Rows that the job has published.");
+const STATE: Family = ("aklight_job_state", "1 for the state that the job is in.");
+const TASKS: Family = ("aklight_job_tasks", "Tasks of the current run, or of the last one.");
+const FINISHED: Family = ("aklight_job_finished_tasks", "Finished tasks of that run.");
+const RUNS: Family = ("aklight_job_runs_total", "Runs whose output is published.");
+const ROWS: Family = ("aklight_job_rows_total", "Rows that the job has published.");
 const RETRIES: Family = (
     "aklight_job_retries_total",
-    Counter,
     "Runs, tasks and programs that were started again after a failure.",
 );
 const DEAD: Family =
-    ("aklight_job_dead_letters", Gauge, "Inputs for which a program has failed in every attempt.");
+    ("aklight_job_dead_letters", "Inputs for which a program has failed in every attempt.");
 const RESULT_TIMESTAMP: Family = (
     "aklight_job_answer_timestamp_seconds",
-    Gauge,
     "When the input of the last published run was frozen, in Unix time.",
 );
-const PRESENT: Family = ("aklight_jobs_server_present", Gauge, "1 if a jobs server runs.");
-const QUERIES: Family = ("aklight_jobs_running_queries", Gauge, "Queries that the server runs.");
+const PRESENT: Family = ("aklight_jobs_server_present", "1 if a jobs server runs.");
+const QUERIES: Family = ("aklight_jobs_running_queries", "Queries that the server runs.");
 const SCORE: Family = (
     "aklight_jobs_worker_score_ratio",
-    Gauge,
     "The worker's score from 0 to 1. The worker with the highest one gets the next task.",
 );
-const SLOTS: Family =
-    ("aklight_jobs_worker_slots", Gauge, "Tasks that the worker can run at a time.");
-const BUSY: Family = ("aklight_jobs_worker_busy_slots", Gauge, "Tasks that the worker runs now.");
-const DONE: Family =
-    ("aklight_jobs_worker_tasks_done_total", Counter, "Tasks that have succeeded.");
-const FAILED: Family =
-    ("aklight_jobs_worker_tasks_failed_total", Counter, "Tasks that have failed.");
+const SLOTS: Family = ("aklight_jobs_worker_slots", "Tasks that the worker can run at a time.");
+const BUSY: Family = ("aklight_jobs_worker_busy_slots", "Tasks that the worker runs now.");
+const DONE: Family = ("aklight_jobs_worker_tasks_done_total", "Tasks that have succeeded.");
+const FAILED: Family = ("aklight_jobs_worker_tasks_failed_total", "Tasks that have failed.");
 
 /// Whether the permissions allow reading the status of any job, or the job server's lease.
 pub(super) fn can_read_any(acl: &Acl) -> bool {
@@ -53,15 +46,14 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
         .any(|pattern| readable_pattern(acl, pattern).is_some())
 }
 
-/// Returns the metrics of the jobs whose status the principal may read, and of the job server if it may read the lease.
-pub(super) fn text(store: &StoreHandle) -> Result<String, StoreError> {
+/// Adds the metrics of the jobs whose status the principal may read, and of the job server if it may read the lease.
+pub(super) fn collect(store: &StoreHandle, all: &mut Snapshot) -> Result<(), StoreError> {
     let acl = store.principal().acl()?;
-    let mut all = Exposition::default();
     let mut has_jobs = false;
     if let Some(pattern) = readable_pattern(&acl, &format!("{STATUS}/+")) {
         let found = store.latest(&[pattern])?;
         has_jobs = !found.is_empty();
-        store.read_latest(&found, &mut |_, _, record: &Record<'_>| put_job(&mut all, record))?;
+        store.read_latest(&found, &mut |_, _, record: &Record<'_>| add_job(all, record))?;
     }
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
@@ -70,45 +62,45 @@ pub(super) fn text(store: &StoreHandle) -> Result<String, StoreError> {
         })?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
-            put_server(&mut all, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
+            add_server(all, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
         }
     }
-    Ok(all.into_text())
+    Ok(())
 }
 
-fn put_job(all: &mut Exposition, record: &Record<'_>) {
+fn add_job(all: &mut Snapshot, record: &Record<'_>) {
     let status = serde_json::from_slice::<Status>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
     let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
-    let labels = Labels::default().with_label("job_name", name);
+    let labels = Labels::new([("job_name", name)]);
     for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
-        all.put(STATE, &labels.clone().with_label("state", state.as_str()), Some(value));
+        all.add(STATE, &labels.with(("state", state.as_str())), Some(value));
     }
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
     let sum =
         |count: fn(&Stage) -> u64| status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64);
-    all.put(TASKS, &labels, Some(sum(|stage| stage.tasks)));
-    all.put(FINISHED, &labels, Some(sum(|stage| stage.done)));
+    all.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
+    all.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
     let Status { runs, rows, retries, dead, .. } = status;
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
-        all.put(family, &labels, Some(count as f64));
+        all.add(family, &labels, Some(count as f64));
     }
-    all.put(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
+    all.add(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
 }
 
-fn put_server(all: &mut Exposition, lease: Option<Lease>) {
-    all.put(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
+fn add_server(all: &mut Snapshot, lease: Option<Lease>) {
+    all.add(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
     let Some(lease) = lease else { return };
-    all.put(QUERIES, &Labels::default(), Some(lease.queries as f64));
+    all.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
     // A series must not appear twice, so only the last worker is reported if several have the same name.
     let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
     for (name, worker) in workers {
-        let labels = Labels::default().with_label("worker", name);
-        all.put(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
-        all.put(SLOTS, &labels, Some(worker.slots.into()));
-        all.put(BUSY, &labels, Some(worker.busy.into()));
-        all.put(DONE, &labels, Some(worker.done as f64));
-        all.put(FAILED, &labels, Some(worker.failed as f64));
+        let labels = Labels::new([("worker", name)]);
+        all.add(SCORE, &labels, Some(f64::from(worker.score) / 100.0));
+        all.add(SLOTS, &labels, Some(worker.slots.into()));
+        all.add(BUSY, &labels, Some(worker.busy.into()));
+        all.add(DONE, &labels, Some(worker.done as f64));
+        all.add(FAILED, &labels, Some(worker.failed as f64));
     }
 }

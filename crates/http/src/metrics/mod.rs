@@ -11,26 +11,27 @@
 //! the newer format, OpenMetrics, and `to_text` converts it to the older one.
 
 mod containers;
-mod exposition;
 mod jobs;
 mod queues;
+mod snapshot;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 
 use aklight_auth::Permission;
 use aklight_common::Pattern;
+use aklight_store::StoreHandle;
 use aklight_store::stats::Stats;
-use aklight_store::{StoreError, StoreHandle};
 use axum::extract::{ConnectInfo, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
+use snapshot::Snapshot;
 use tokio::sync::Semaphore;
 
 use super::container_metrics::readable_pattern;
@@ -120,8 +121,7 @@ pub(super) async fn handler(
     let mut broker_metrics = String::new();
     if acl.has(Permission::Read, &Pattern::all()) {
         metrics.update_partition_gauges(&store);
-        encode(&mut broker_metrics, &metrics.registry)
-            .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        broker_metrics = to_text(&metrics.registry)?;
     }
     let kind = [(header::CONTENT_TYPE, TEXT_FORMAT)];
     let names = metrics.names;
@@ -130,23 +130,29 @@ pub(super) async fn handler(
     let task = tokio::task::spawn_blocking(move || {
         // The permit is held until the read is done, even if the client no longer waits for the response.
         let _permit = permit;
-        let text = containers::text(&store, names)? + &queues::text(&store, &queues)?;
-        Ok::<_, StoreError>(text + &jobs::text(&store)?)
+        let (mut snapshot, mut registry) = (Snapshot::default(), Registry::default());
+        containers::collect(&store, names, &mut snapshot)?;
+        queues::collect(&store, &queues, &mut snapshot)?;
+        jobs::collect(&store, &mut snapshot)?;
+        registry.register_collector(Box::new(snapshot));
+        to_text(&registry)
     });
     let others = task.await.map_err(|_| Problem::unavailable("this broker is shutting down"))??;
-    let body =
-        state.api.response_budget.track((to_text(&broker_metrics) + &others).into(), conn.permit());
+    let body = state.api.response_budget.track((broker_metrics + &others).into(), conn.permit());
     Ok((kind, body).into_response())
 }
 
-/// Converts OpenMetrics text to the older Prometheus format. The lines with values are the same in both
-/// formats. The lines that describe a metric differ:
+/// Encodes a registry as OpenMetrics, and converts that to the older Prometheus format. The lines with values are the
+/// same in both formats. The lines that describe a metric differ:
 ///
 /// * OpenMetrics names a counter `x` in its description and `x_total` in its value lines. The older format
 ///   uses `x_total` in both.
 /// * The older format has no type `info`. Such a metric becomes a gauge with the name `x_info`.
-/// * The older format has no `# UNIT` and `# EOF` lines. They are left out.
-fn to_text(openmetrics: &str) -> String {
+/// * The older format has no `# UNIT` lines. They are omitted.
+fn to_text(registry: &Registry) -> Result<String, Problem> {
+    let mut openmetrics = String::new();
+    encode_registry(&mut openmetrics, registry)
+        .map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
     for line in openmetrics.lines() {
@@ -167,20 +173,35 @@ fn to_text(openmetrics: &str) -> String {
             text.push('\n');
         }
     }
-    text
+    Ok(text)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::snapshot::Labels;
     use super::*;
+
+    #[test]
+    fn families_are_grouped_and_labels_are_escaped() {
+        let (mut all, mut registry) = (Snapshot::default(), Registry::default());
+        let (a, b) = (("a", "A."), ("b_total", "B."));
+        let odd = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
+        all.add(a, &odd, Some(1.5));
+        all.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));
+        all.add(a, &Labels::new([("name", "2")]), Some(3.0));
+        all.add(b, &odd, None);
+        registry.register_collector(Box::new(all));
+        assert_eq!(
+            to_text(&registry).expect("encodes"),
+            "# HELP a A.\n# TYPE a gauge\na{name=\"we\\\\b\\n\\\"1\\\"\"} 1.5\na{name=\"2\"} 3\n# HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"y\",z=\"w\"} 2\n"
+        );
+    }
 
     #[test]
     fn names_are_those_of_their_values() {
         let metrics = MetricsState::new(&Stats::default(), MetricNames::default());
         metrics.bytes.get_or_create(&PartitionLabel { partition: 0 }).set(7);
-        let mut openmetrics = String::new();
-        encode(&mut openmetrics, &metrics.registry).expect("encodes");
-        let text = to_text(&openmetrics);
+        let text = to_text(&metrics.registry).expect("encodes");
         for expect in [
             "# HELP aklight_records_stored_total Records acknowledged to producers.\n# TYPE aklight_records_stored_total counter\naklight_records_stored_total 0\n",
             "# TYPE aklight_partition_size_bytes gauge\naklight_partition_size_bytes{partition=\"0\"} 7\n",

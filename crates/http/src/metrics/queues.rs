@@ -1,4 +1,4 @@
-//! Writes queues and their workers as Prometheus text.
+//! Collects the metrics of queues and their workers.
 //!
 //! The numbers of a queue come from its leader, so all brokers report the same values. The numbers of a worker come
 //! from its newest report. A worker is left out if it has ended or has not reported lately.
@@ -11,26 +11,24 @@ use aklight_protocol::worker::{
 };
 use aklight_store::{StoreError, StoreHandle};
 
-use super::exposition::MetricType::{Counter, Gauge};
-use super::exposition::{Exposition, Family, Labels};
+use super::snapshot::{Family, Labels, Snapshot};
 use crate::container_metrics::readable_pattern;
 
-const MESSAGES: Family = ("aklight_queue_messages", Gauge, "Unfinished messages, by state.");
-const SENT: Family = ("aklight_queue_sent_total", Counter, "Messages that the queue has accepted.");
+const MESSAGES: Family = ("aklight_queue_messages", "Unfinished messages, by state.");
+const SENT: Family = ("aklight_queue_sent_total", "Messages that the queue has accepted.");
 const DONE: Family =
-    ("aklight_queue_done_total", Counter, "Messages that were finished, moved, expired or purged.");
-const SIZE: Family = ("aklight_queue_size_bytes", Gauge, "Size of the unfinished messages.");
+    ("aklight_queue_done_total", "Messages that were finished, moved, expired or purged.");
+const SIZE: Family = ("aklight_queue_size_bytes", "Size of the unfinished messages.");
 const OLDEST: Family = (
     "aklight_queue_oldest_message_age_seconds",
-    Gauge,
     "Age of the oldest unfinished message, or 0 if there is none.",
 );
 const BREAKER: Family =
-    ("aklight_worker_breaker", Gauge, "1 for the state that the worker's circuit breaker is in.");
-const JOBS: Family = ("aklight_worker_jobs", Gauge, "Commands that the worker may run at a time.");
-const RUNNING: Family = ("aklight_worker_running", Gauge, "Commands that the worker runs now.");
-const SUCCEEDED: Family = ("aklight_worker_done_total", Counter, "Commands that have succeeded.");
-const FAILED: Family = ("aklight_worker_failed_total", Counter, "Commands that have failed.");
+    ("aklight_worker_breaker", "1 for the state that the worker's circuit breaker is in.");
+const JOBS: Family = ("aklight_worker_jobs", "Commands that the worker may run at a time.");
+const RUNNING: Family = ("aklight_worker_running", "Commands that the worker runs now.");
+const SUCCEEDED: Family = ("aklight_worker_done_total", "Commands that have succeeded.");
+const FAILED: Family = ("aklight_worker_failed_total", "Commands that have failed.");
 
 /// Whether the permissions cover at least one queue or worker.
 pub(super) fn can_read_any(acl: &Acl) -> bool {
@@ -40,45 +38,47 @@ pub(super) fn can_read_any(acl: &Acl) -> bool {
             .any(|pattern| readable_pattern(acl, pattern).is_some())
 }
 
-/// Returns the metrics of these queues, and of the workers whose reports the principal may read.
-pub(super) fn text(store: &StoreHandle, queues: &[QueueView]) -> Result<String, StoreError> {
+/// Adds the metrics of these queues, and of the workers whose reports the principal may read.
+pub(super) fn collect(
+    store: &StoreHandle,
+    queues: &[QueueView],
+    all: &mut Snapshot,
+) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
-    let mut all = Exposition::default();
-    queues.iter().for_each(|queue| put_queue(&mut all, queue, now_ms));
+    queues.iter().for_each(|queue| add_queue(all, queue, now_ms));
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
         let mut reports = store.latest(&[pattern])?;
         reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);
-        store
-            .read_latest(&reports, &mut |_, _, record: &Record<'_>| put_worker(&mut all, record))?;
+        store.read_latest(&reports, &mut |_, _, record: &Record<'_>| add_worker(all, record))?;
     }
-    Ok(all.into_text())
+    Ok(())
 }
 
-fn put_queue(all: &mut Exposition, queue: &QueueView, now_ms: u64) {
-    let labels = Labels::default().with_label("queue", queue.name.as_str());
+fn add_queue(all: &mut Snapshot, queue: &QueueView, now_ms: u64) {
+    let labels = Labels::new([("queue", queue.name.as_str())]);
     let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = queue.counts;
     let states =
         [("waiting", waiting), ("delayed", delayed), ("in_hand", in_flight), ("moving", moving)];
     for (state, count) in states {
-        all.put(MESSAGES, &labels.clone().with_label("state", state), Some(count as f64));
+        all.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }
     for (family, count) in [(SENT, sent), (DONE, done), (SIZE, queue.bytes)] {
-        all.put(family, &labels, Some(count as f64));
+        all.add(family, &labels, Some(count as f64));
     }
     let age_ms = queue.oldest_ms.map_or(0, |ms| now_ms.saturating_sub(ms));
-    all.put(OLDEST, &labels, Some(age_ms as f64 / 1000.0));
+    all.add(OLDEST, &labels, Some(age_ms as f64 / 1000.0));
 }
 
-fn put_worker(all: &mut Exposition, record: &Record<'_>) {
+fn add_worker(all: &mut Snapshot, record: &Record<'_>) {
     let report = serde_json::from_slice::<WorkerReport>(record.payload).ok().filter(|it| !it.ended);
     let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else { return };
-    let labels = Labels::default().with_label("queue", queue).with_label("worker", worker);
+    let labels = Labels::new([("queue", queue), ("worker", worker)]);
     for state in BreakerState::ALL {
         let value = f64::from(u8::from(state == report.breaker));
-        all.put(BREAKER, &labels.clone().with_label("state", state.as_str()), Some(value));
+        all.add(BREAKER, &labels.with(("state", state.as_str())), Some(value));
     }
-    all.put(JOBS, &labels, Some(report.jobs.into()));
-    all.put(RUNNING, &labels, Some(report.running.into()));
-    all.put(SUCCEEDED, &labels, Some(report.done as f64));
-    all.put(FAILED, &labels, Some(report.failed as f64));
+    all.add(JOBS, &labels, Some(report.jobs.into()));
+    all.add(RUNNING, &labels, Some(report.running.into()));
+    all.add(SUCCEEDED, &labels, Some(report.done as f64));
+    all.add(FAILED, &labels, Some(report.failed as f64));
 }

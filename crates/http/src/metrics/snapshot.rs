@@ -1,0 +1,70 @@
+//! The values that one scrape has read from the log, as a collector for prometheus-client.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+/// The name and the help text of a metric family. It is a counter if the name ends in `_total`, and otherwise a gauge.
+pub(super) type Family = (&'static str, &'static str);
+
+/// The labels of a series. All series of a container, queue or job share its labels, and may add one of their own.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Labels {
+    shared: Arc<[(&'static str, String)]>,
+    own: Option<(&'static str, &'static str)>,
+}
+
+impl Labels {
+    /// Omits the labels whose value is empty.
+    pub(super) fn new(labels: impl IntoIterator<Item = (&'static str, impl Into<String>)>) -> Self {
+        let labels = labels.into_iter().map(|(name, value)| (name, value.into()));
+        Self { shared: labels.filter(|(_, value)| !value.is_empty()).collect(), own: None }
+    }
+
+    pub(super) fn with(&self, own: impl Into<Option<(&'static str, &'static str)>>) -> Self {
+        Self { shared: self.shared.clone(), own: own.into() }
+    }
+}
+
+/// The values of one scrape, by metric family.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot(BTreeMap<&'static str, (&'static str, Vec<(Labels, f64)>)>);
+
+impl Snapshot {
+    /// Adds a value, unless it is missing or not a finite number.
+    pub(super) fn add(&mut self, (name, help): Family, labels: &Labels, value: Option<f64>) {
+        if let Some(value) = value.filter(|value| value.is_finite()) {
+            self.0.entry(name).or_insert((help, Vec::new())).1.push((labels.clone(), value));
+        }
+    }
+}
+
+impl Collector for Snapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for (name, (help, series)) in &self.0 {
+            let counter = name.strip_suffix("_total");
+            let kind = counter.map_or(MetricType::Gauge, |_| MetricType::Counter);
+            let mut family =
+                encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
+            for (Labels { shared, own }, value) in series {
+                let labels = (&shared[..], own.as_slice());
+                let encoder = family.encode_family(&labels)?;
+                // As a float, a whole number would be written with `.0`.
+                let integer = Some(*value as u64).filter(|integer| *integer as f64 == *value);
+                match (counter, integer) {
+                    (Some(_), Some(integer)) => ConstCounter::new(integer).encode(encoder),
+                    (Some(_), None) => ConstCounter::new(*value).encode(encoder),
+                    (None, Some(integer)) => ConstGauge::new(integer).encode(encoder),
+                    (None, None) => ConstGauge::new(*value).encode(encoder),
+                }?;
+            }
+        }
+        Ok(())
+    }
+}
