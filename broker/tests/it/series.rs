@@ -386,6 +386,98 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
     );
 }
 
+/// Returns a request with one metric `m`. `data` is the text of its other fields, with `NOW` for the time of a point.
+fn single_metric(data: &str, ms: u64) -> String {
+    let data = data.replace("NOW", &format!(r#""timeUnixNano":"{ms}000000""#));
+    format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"name":"m",{data}}}]}}]}}]}}"#)
+}
+
+#[test]
+fn every_valid_form_of_json_is_stored_exactly() {
+    let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
+    let broker = BrokerProcess::start(dir.path());
+    let cases = [
+        (
+            r#""gauge":{"dataPoints":[{NOW,"asDouble":7.3739881123282665}]}"#,
+            "m",
+            7.373_988_112_328_266_5,
+        ),
+        (
+            r#""gauge":{"dataPoints":[{NOW,"asDouble":"-Infinity","asInt":null}]}"#,
+            "m",
+            f64::NEG_INFINITY,
+        ),
+        (
+            r#""gauge":{"dataPoints":[{NOW,"asInt":2,"exemplars":[{"spanId":"AQI="}],"new":[1]}]}"#,
+            "m",
+            2.0,
+        ),
+        (
+            r#""gauge":{"dataPoints":[{NOW,"asInt":3,"attributes":[{"key":"a","value":{"arrayValue":{}}},
+                {"key":"b","value":{"doubleValue":"0.5"}},{"key":"c","value":{}}]}]}"#,
+            "m{a='[]',b='0.5'}",
+            3.0,
+        ),
+        (
+            r#""sum":{"aggregationTemporality":"AGGREGATION_TEMPORALITY_DELTA","isMonotonic":true,
+                "dataPoints":[{NOW,"asInt":"4"},{NOW,"asInt":"5"}]}"#,
+            "m_total",
+            9.0,
+        ),
+        (
+            r#""histogram":{"dataPoints":[{NOW,"count":"3","sum":"1.5","min":"NaN","explicitBounds":["0.5"],
+                "bucketCounts":["2",1]}]}"#,
+            "m_bucket{le='0.5'} * ignoring(le) m_sum",
+            3.0,
+        ),
+        (
+            r#""exponentialHistogram":{"dataPoints":[{NOW,"count":5,"positive":{"offset":1,"bucketCounts":["5"]}}]}"#,
+            "m_bucket{le='4'} - ignoring(le) m_bucket{le='2'}",
+            5.0,
+        ),
+        (
+            r#""summary":{"dataPoints":[{NOW,"sum":"1","quantileValues":[{"quantile":0.5,"value":"6"}]}]}"#,
+            "m{quantile='0.5'} * ignoring(quantile) m_sum",
+            6.0,
+        ),
+    ];
+    // The cases are half an hour apart, so that a query does not see the samples of another case.
+    for ((data, query, value), ms) in cases.into_iter().zip((ms - 5 * HOUR_MS..).step_by(1_800_000))
+    {
+        assert_eq!(export(broker.http, &single_metric(data, ms)), json!({}), "{data}");
+        assert_eq!(at(broker.http, query, ms + 1000), [value], "{data}");
+    }
+}
+
+#[test]
+fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start(dir.path());
+    let point = |fields: &str| format!(r#""gauge":{{"dataPoints":[{{NOW,{fields}}}]}}"#);
+    let attribute =
+        |value: &str| point(&format!(r#""asInt":1,"attributes":[{{"key":"a","value":{value}}}]"#));
+    let nested = r#"{"arrayValue":{"values":["#.repeat(20) + &"]}}".repeat(20);
+    for (data, expected) in [
+        (point(r#""asInt":"many""#), "asInt: expected a number"),
+        (point(r#""asDouble":{}"#), "asDouble: expected a number"),
+        (point(r#""asInt":1,"flags":-1"#), "flags: invalid value"),
+        (attribute(r#"{"intValue":"x"}"#), "invalid digit"),
+        (attribute(&nested), "nested too deeply"),
+        (
+            point(&format!(r#""asInt":1,"new":[{}0]"#, "0,".repeat(70_000))),
+            "more than 65536 values",
+        ),
+        (r#""sum":{"aggregationTemporality":"DELTA"}"#.to_owned(), "aggregationTemporality"),
+        (r#""histogram":{"dataPoints":[{NOW,"count":-1}]}"#.to_owned(), "count"),
+        (r#""gauge":{"dataPoints":[],"dataPoints":[]}"#.to_owned(), "duplicate field"),
+        (r#""gauge":{},"sum":{}"#.to_owned(), "only one kind of data"),
+    ] {
+        let (status, response) =
+            post(broker.http, "/v1/metrics", &single_metric(&data, this_hour()));
+        assert!(status == 400 && response.contains(expected), "{expected}: {status} {response}");
+    }
+}
+
 #[test]
 fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,8 +1,9 @@
 //! `POST /v1/metrics`: OTLP over HTTP (<https://opentelemetry.io/docs/specs/otlp/>), as Protocol Buffers or JSON.
 //!
-//! `messages` defines the message types, `names` converts metric names to those of Prometheus, and `series` turns
+//! `messages` and `json` decode a request, `names` converts metric names to those of Prometheus, and `series` turns
 //! points into samples. The response has the encoding of the request.
 
+mod json;
 mod messages;
 mod names;
 mod series;
@@ -16,10 +17,12 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flate2::read::MultiGzDecoder;
-use messages::{ExportRequest, ExportResponse, PartialSuccess, Status};
+use messages::{ExportRequest, Status};
+use opentelemetry_proto::tonic::collector::metrics::v1::{
+    ExportMetricsPartialSuccess, ExportMetricsServiceResponse,
+};
 use prost::Message;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use super::{DECODED_BYTES_MAX, FIELDS_MAX, decode, decode_request, header, too_large};
 use crate::problem::Problem;
@@ -59,20 +62,29 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    let metric =
-        move |bytes: &[u8]| if is_json { from_json(bytes, "a metric") } else { decode(bytes) };
+    let metric = move |bytes: &[u8]| match is_json {
+        true => json::metric(bytes).map_err(|error| invalid("a metric", &error)),
+        false => decode(bytes),
+    };
     let add = move |batch: &mut _| series::add(&request(body, is_json, is_gzip)?, metric, batch);
     Ok(match super::store(state, store, add).await {
         Ok(rejections) => {
-            let partial_success = (rejections.count() > 0).then(|| PartialSuccess {
+            let partial_success = (rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
                 rejected_data_points: rejections.count() as i64,
                 error_message: rejections.to_string(),
             });
-            encode_response(&ExportResponse { partial_success }, is_json)
+            // The generated type would write `"partialSuccess": null`.
+            let json =
+                partial_success.as_ref().map_or(json!({}), |it| json!({ "partialSuccess": it }));
+            encode_response(&ExportMetricsServiceResponse { partial_success }, json, is_json)
         }
         Err(problem) => {
             let status = Status { message: problem.text.clone() };
-            problem.with_body(encode_response(&status, is_json))
+            problem.with_body(encode_response(
+                &status,
+                json!({ "message": status.message }),
+                is_json,
+            ))
         }
     })
 }
@@ -95,7 +107,8 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     if !is_json {
         return decode_request(body);
     }
-    let request: ExportRequest = from_json(&body, "the body")?;
+    let request: ExportRequest =
+        serde_json::from_slice(&body).map_err(|error| invalid("the body", &error))?;
     // Unknown fields are ignored, so such a request would succeed and store nothing.
     let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
     if request.resource_metrics.is_empty() && has_snake_case() {
@@ -104,14 +117,13 @@ fn request(mut body: Bytes, is_json: bool, is_gzip: bool) -> Result<ExportReques
     Ok(request)
 }
 
-fn from_json<M: DeserializeOwned>(bytes: &[u8], subject: &str) -> Result<M, Problem> {
-    serde_json::from_slice(bytes)
-        .map_err(|error| Problem::bad_request(format!("{error} of {subject}")))
+fn invalid(subject: &str, error: &serde_json::Error) -> Problem {
+    Problem::bad_request(format!("{subject} is not valid: {error}"))
 }
 
-fn encode_response(message: &(impl Message + Serialize), is_json: bool) -> Response {
+fn encode_response(message: &impl Message, json: Value, is_json: bool) -> Response {
     match is_json {
-        true => Json(message).into_response(),
+        true => Json(json).into_response(),
         false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),
     }
 }

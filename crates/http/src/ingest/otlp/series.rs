@@ -17,11 +17,15 @@ use aklight_common::series::{
     DESCRIPTION_BYTES_MAX, MetricFamily, MetricType, SeriesError, sanitized,
 };
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
+use opentelemetry_proto::tonic::metrics::v1::metric::Data;
+use opentelemetry_proto::tonic::metrics::v1::number_data_point::Value::{AsDouble, AsInt};
+use opentelemetry_proto::tonic::metrics::v1::{
+    AggregationTemporality, DataPointFlags, ExponentialHistogramDataPoint, Gauge, Metric, Sum,
+};
 use serde_json::Value;
 
-use super::messages::{
-    AnyValue, DELTA, ExponentialPoint, ExportRequest, KeyValue, Metric, NO_RECORDED_VALUE, Numbers,
-};
+use super::messages::ExportRequest;
 use super::names;
 use crate::ingest::batch::{Point, SampleBatch};
 use crate::problem::Problem;
@@ -107,7 +111,7 @@ fn labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> 
 
 fn text(attribute: &KeyValue) -> Cow<'_, str> {
     match &attribute.value {
-        Some(AnyValue { string_value: Some(text), .. }) => text.into(),
+        Some(AnyValue { value: Some(any_value::Value::StringValue(text)) }) => text.into(),
         other => match other.as_ref().and_then(json) {
             Some(Value::String(text)) => text.into(),
             other => other.map_or("".into(), |it| it.to_string().into()),
@@ -116,23 +120,26 @@ fn text(attribute: &KeyValue) -> Cow<'_, str> {
 }
 
 fn json(value: &AnyValue) -> Option<Value> {
-    let list = || Some(value.array_value.as_ref()?.values.iter().map(json).collect());
+    use any_value::Value::*;
     let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(json));
-    let map = || Some(value.kvlist_value.as_ref()?.values.iter().map(entry).collect());
-    (value.string_value.as_deref().map(Value::from))
-        .or(value.bool_value.map(Value::from))
-        .or(value.int_value.map(Value::from))
-        .or(value.double_value.map(Value::from))
-        .or_else(|| Some(BASE64_STANDARD.encode(value.bytes_value.as_ref()?).into()))
-        .or_else(list)
-        .or_else(map)
+    Some(match value.value.as_ref()? {
+        StringValue(text) => text.as_str().into(),
+        BoolValue(flag) => (*flag).into(),
+        IntValue(number) => (*number).into(),
+        DoubleValue(number) => (*number).into(),
+        BytesValue(bytes) => BASE64_STANDARD.encode(bytes).into(),
+        ArrayValue(array) => array.values.iter().map(json).collect(),
+        KvlistValue(map) => map.values.iter().map(entry).collect(),
+        // Only profiles have the table of strings to which this index refers.
+        StringValueStrindex(_) => return None,
+    })
 }
 
 /// Merges the buckets of an exponential histogram into buckets whose bounds are powers of two. Returns the bound and
 /// the count of each. The first bucket also counts all smaller values.
 ///
 /// The original bounds differ from point to point, but `sum by (le)` needs the same bounds in every series.
-fn powers_of_two(point: &ExponentialPoint) -> Vec<(f64, f64)> {
+fn powers_of_two(point: &ExponentialHistogramDataPoint) -> Vec<(f64, f64)> {
     let (offset, counts) =
         point.positive.as_ref().map_or((0, &[][..]), |it| (it.offset, &it.bucket_counts));
     let mut buckets: Vec<_> = POWERS.map(|power| (f64::from(power).exp2(), 0.0)).collect();
@@ -149,85 +156,96 @@ fn powers_of_two(point: &ExponentialPoint) -> Vec<(f64, f64)> {
 
 impl ResourceConverter<'_> {
     fn metric(&mut self, metric: &Metric) -> Result<(), Problem> {
-        let kind = match metric {
-            Metric { sum: Some(Numbers { is_monotonic: true, .. }), .. } => MetricType::Counter,
-            Metric { histogram: Some(_), .. } | Metric { exponential_histogram: Some(_), .. } => {
-                MetricType::Histogram
-            }
-            Metric { summary: Some(_), .. } => MetricType::Summary,
-            _ => MetricType::Gauge,
+        let Some(data) = &metric.data else { return Ok(()) };
+        let kind = match data {
+            Data::Sum(Sum { is_monotonic: true, .. }) => MetricType::Counter,
+            Data::Sum(_) | Data::Gauge(_) => MetricType::Gauge,
+            Data::Histogram(_) | Data::ExponentialHistogram(_) => MetricType::Histogram,
+            Data::Summary(_) => MetricType::Summary,
         };
         // The unit "1" is dropped from sums. A sum that can decrease becomes a gauge, and a gauge with that unit would
         // wrongly get the suffix `_ratio`.
-        let unit = if metric.sum.is_some() && metric.unit == "1" { "" } else { &metric.unit };
+        let unit =
+            if matches!(data, Data::Sum(_)) && metric.unit == "1" { "" } else { &metric.unit };
         let (name, unit) = names::prometheus_name(&metric.name, unit, kind);
         let family = MetricFamily { name: &name, kind, unit: &unit };
-        let context =
-            |attributes, (start, nanos): (u64, u64), flags: u32, temporality| PointContext {
-                family,
-                labels: labels(attributes),
-                ts_ms: nanos / 1_000_000,
-                has_ended: flags & NO_RECORDED_VALUE != 0,
-                delta_ns: (temporality == DELTA).then_some((start, nanos)),
-            };
-        for numbers in metric.gauge.iter().chain(&metric.sum) {
-            for it in &numbers.data_points {
-                let context = context(
-                    &it.attributes,
-                    (it.start_time_unix_nano, it.time_unix_nano),
-                    it.flags,
-                    numbers.aggregation_temporality,
-                );
-                let value = it.as_double.or(it.as_int.map(|number| number as f64));
-                match value.or(context.has_ended.then_some(f64::NAN)) {
-                    Some(value) if value < 0.0 && kind == MetricType::Counter => {
-                        self.reject(&context, "a monotonic sum cannot be negative");
+        let temporality = match data {
+            Data::Sum(it) => it.aggregation_temporality,
+            Data::Histogram(it) => it.aggregation_temporality,
+            Data::ExponentialHistogram(it) => it.aggregation_temporality,
+            Data::Gauge(_) | Data::Summary(_) => AggregationTemporality::Unspecified as i32,
+        };
+        let context = |attributes, start: u64, nanos: u64, flags: u32| PointContext {
+            family,
+            labels: labels(attributes),
+            ts_ms: nanos / 1_000_000,
+            has_ended: flags & DataPointFlags::NoRecordedValueMask as u32 != 0,
+            delta_ns: (temporality == AggregationTemporality::Delta as i32)
+                .then_some((start, nanos)),
+        };
+        match data {
+            Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
+                for it in data_points {
+                    let context = context(
+                        &it.attributes,
+                        it.start_time_unix_nano,
+                        it.time_unix_nano,
+                        it.flags,
+                    );
+                    let value = it.value.map(|value| match value {
+                        AsDouble(number) => number,
+                        AsInt(number) => number as f64,
+                    });
+                    match value.or(context.has_ended.then_some(f64::NAN)) {
+                        Some(value) if value < 0.0 && kind == MetricType::Counter => {
+                            self.reject(&context, "a monotonic sum cannot be negative");
+                        }
+                        Some(value) => self.point(&context, [("", None, value)])?,
+                        None => self.reject(&context, "a point needs asDouble or asInt"),
                     }
-                    Some(value) => self.point(&context, [("", None, value)])?,
-                    None => self.reject(&context, "a point needs asDouble or asInt"),
                 }
             }
-        }
-        if let Some(histogram) = &metric.histogram {
-            for it in &histogram.data_points {
-                let context = context(
-                    &it.attributes,
-                    (it.start_time_unix_nano, it.time_unix_nano),
-                    it.flags,
-                    histogram.aggregation_temporality,
-                );
-                if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
-                    self.reject(&context, "a histogram needs one bucket count more than bounds");
-                    continue;
+            Data::Histogram(histogram) => {
+                for it in &histogram.data_points {
+                    let context = context(
+                        &it.attributes,
+                        it.start_time_unix_nano,
+                        it.time_unix_nano,
+                        it.flags,
+                    );
+                    if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
+                        self.reject(
+                            &context,
+                            "a histogram needs one bucket count more than bounds",
+                        );
+                        continue;
+                    }
+                    let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
+                    let buckets = buckets.map(|(bound, n)| (*bound, *n as f64));
+                    self.histogram(&context, buckets, it.count, it.sum)?;
                 }
-                let buckets = it.explicit_bounds.iter().zip(&it.bucket_counts);
-                self.histogram(
-                    &context,
-                    buckets.map(|(bound, n)| (*bound, *n as f64)),
-                    it.count,
-                    it.sum,
-                )?;
             }
-        }
-        if let Some(histogram) = &metric.exponential_histogram {
-            for it in &histogram.data_points {
-                let context = context(
-                    &it.attributes,
-                    (it.start_time_unix_nano, it.time_unix_nano),
-                    it.flags,
-                    histogram.aggregation_temporality,
-                );
-                self.histogram(&context, powers_of_two(it).into_iter(), it.count, it.sum)?;
+            Data::ExponentialHistogram(histogram) => {
+                for it in &histogram.data_points {
+                    let context = context(
+                        &it.attributes,
+                        it.start_time_unix_nano,
+                        it.time_unix_nano,
+                        it.flags,
+                    );
+                    self.histogram(&context, powers_of_two(it).into_iter(), it.count, it.sum)?;
+                }
             }
-        }
-        for it in metric.summary.iter().flat_map(|summary| &summary.data_points) {
-            let quantiles =
-                it.quantile_values.iter().map(|it| ("", Some(("quantile", it.quantile)), it.value));
-            let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
-            self.point(
-                &context(&it.attributes, (0, it.time_unix_nano), it.flags, 0),
-                quantiles.chain(totals),
-            )?;
+            Data::Summary(summary) => {
+                for it in &summary.data_points {
+                    let context = context(&it.attributes, 0, it.time_unix_nano, it.flags);
+                    let quantiles = it.quantile_values.iter();
+                    let quantiles =
+                        quantiles.map(|it| ("", Some(("quantile", it.quantile)), it.value));
+                    let totals = [("_sum", None, it.sum), ("_count", None, it.count as f64)];
+                    self.point(&context, quantiles.chain(totals))?;
+                }
+            }
         }
         Ok(())
     }

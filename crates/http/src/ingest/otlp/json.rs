@@ -1,0 +1,206 @@
+//! Reads OTLP's JSON into the types of opentelemetry-proto.
+//!
+//! Their own `Deserialize` cannot be given a client's JSON directly:
+//!
+//! - A `Metric` whose data has any error becomes a metric without data, so the request would succeed and store
+//!   nothing. [`metric`] reads the data itself.
+//! - It rejects valid input: a double as a string (the only way to write NaN), the name of an enum value, `null`, and
+//!   an omitted empty field. [`Field`] converts these.
+//! - It copies the content of a message that has a `oneof`, again at each level of nesting. [`Field`] limits the size
+//!   and the depth of such messages.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use opentelemetry_proto::tonic::metrics::v1::metric::Data;
+use opentelemetry_proto::tonic::metrics::v1::{
+    AggregationTemporality, ExponentialHistogram, Gauge, Histogram, Metric, Sum, Summary,
+};
+use opentelemetry_proto::tonic::resource::v1::Resource;
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{Error as _, IntoDeserializer, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+use serde_json::Error;
+use serde_json::value::RawValue;
+
+/// The maximum nesting of objects and arrays in a metric or a resource. It allows six levels within an attribute.
+const DEPTH_MAX: usize = 32;
+
+/// The maximum number of JSON values in a message that has a `oneof`: a number data point, or an attribute's value.
+const ONEOF_VALUES_MAX: usize = 1 << 16;
+
+/// The fields that the broker does not store. They are skipped, so that their form cannot make a request fail.
+#[rustfmt::skip]
+const UNUSED: [&str; 8] = [
+    "droppedAttributesCount", "entityRefs", "exemplars", "max", "min", "negative", "zeroCount", "zeroThreshold",
+];
+
+/// The fields that hold doubles. Some other fields with these names hold objects.
+const DOUBLES: [&str; 5] = ["doubleValue", "explicitBounds", "quantile", "sum", "value"];
+
+/// Reads a `Metric`.
+pub fn metric(json: &[u8]) -> Result<Metric, Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct MetricFields {
+        name: String,
+        unit: String,
+        gauge: Option<Gauge>,
+        sum: Option<Sum>,
+        histogram: Option<Histogram>,
+        exponential_histogram: Option<ExponentialHistogram>,
+        summary: Option<Summary>,
+    }
+    let json = str::from_utf8(json).map_err(Error::custom)?;
+    let fields = MetricFields::deserialize(Field { name: "metrics", json, depth: 0 })?;
+    let data = [
+        fields.gauge.map(Data::Gauge),
+        fields.sum.map(Data::Sum),
+        fields.histogram.map(Data::Histogram),
+        fields.exponential_histogram.map(Data::ExponentialHistogram),
+        fields.summary.map(Data::Summary),
+    ];
+    let mut data = data.into_iter().flatten();
+    let (data, None) = (data.next(), data.next()) else {
+        return Err(Error::custom("a metric has only one kind of data, such as gauge or sum"));
+    };
+    Ok(Metric { name: fields.name, unit: fields.unit, data, ..Metric::default() })
+}
+
+pub fn resource<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Resource>, D::Error> {
+    let field = |json: &'de RawValue| Field { name: "resource", json: json.get(), depth: 0 };
+    let resource = Option::deserialize(json)?.map(field).map(Resource::deserialize);
+    resource.transpose().map_err(D::Error::custom)
+}
+
+/// Returns the unparsed text of each object in an array.
+pub fn objects<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<Bytes>, D::Error> {
+    Ok(Vec::<Object>::deserialize(json)?.into_iter().map(|Object(text)| text).collect())
+}
+
+/// The unparsed text of a JSON object. Other JSON values are rejected at once, because they could bypass `FIELDS_MAX`,
+/// which counts only objects and arrays.
+struct Object(Bytes);
+
+impl<'de> Deserialize<'de> for Object {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        let text = Some(<&RawValue>::deserialize(json)?.get()).filter(|text| text.starts_with('{'));
+        text.map(|text| Self(text.to_owned().into()))
+            .ok_or_else(|| D::Error::custom("expected an object"))
+    }
+}
+
+/// A deserializer for the value of a field, or for one element if that value is an array.
+#[derive(Clone, Copy)]
+struct Field<'a, 'de> {
+    name: &'a str,
+    json: &'de str,
+    depth: usize,
+}
+
+impl<'de> Field<'_, 'de> {
+    fn error(self, text: impl fmt::Display) -> Error {
+        Error::custom(format_args!("{}: {text}", self.name))
+    }
+
+    /// Parses a number, which may be in quotes. Unlike serde_json, `FromStr` keeps the last digit of every double.
+    fn number<T: FromStr>(self) -> Result<T, Error> {
+        let number = self.json.trim_matches('"').parse();
+        number.map_err(|_| self.error("expected a number of the field's type"))
+    }
+
+    fn object<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let mut members = serde_json::Deserializer::from_str(self.json).deserialize_map(Members)?;
+        // Encoders omit these fields if they are empty, but the generated types require them.
+        let required = match self.name {
+            "arrayValue" | "kvlistValue" => Some(("values", "[]")),
+            "attributes" | "values" => Some(("key", r#""""#)),
+            _ => None,
+        };
+        let missing = required.filter(|(key, _)| members.iter().all(|(name, _)| name != key));
+        members.extend(missing.map(|(key, json)| (key.to_owned(), json)));
+        let depth = self.depth + 1;
+        let fields = members.iter().map(|(name, json)| (&**name, Field { name, json, depth }));
+        MapDeserializer::new(fields).deserialize_any(visitor)
+    }
+}
+
+impl<'de> Deserializer<'de> for Field<'_, 'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match (self.name, self.json.bytes().next()) {
+            _ if self.depth > DEPTH_MAX => Err(self.error("nested too deeply")),
+            // These two come first, because the generated type would drop a value that it cannot read.
+            ("asDouble", _) => visitor.visit_f64(self.number()?),
+            ("asInt", _) => visitor.visit_i64(self.number()?),
+            (_, Some(b'{')) => self.object(visitor),
+            (_, Some(b'[')) => {
+                let items: Vec<&RawValue> = serde_json::from_str(self.json)?;
+                let depth = self.depth + 1;
+                let items = items.into_iter().map(|item| Self { json: item.get(), depth, ..self });
+                SeqDeserializer::new(items).deserialize_any(visitor)
+            }
+            ("aggregationTemporality", _) => {
+                // OTLP requires the number, but generic encoders of Protocol Buffers write the name.
+                let named = AggregationTemporality::from_str_name(self.json.trim_matches('"'));
+                visitor.visit_i32(named.map_or_else(|| self.number(), |named| Ok(named.into()))?)
+            }
+            (name, _) if DOUBLES.contains(&name) => visitor.visit_f64(self.number()?),
+            _ => serde_json::Deserializer::from_str(self.json)
+                .deserialize_any(visitor)
+                .map_err(|error| self.error(error)),
+        }
+    }
+
+    /// Reads a message that has a `oneof`. For other messages, serde calls `deserialize_struct`.
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match memchr::memchr3_iter(b'{', b'[', b',', self.json.as_bytes()).nth(ONEOF_VALUES_MAX) {
+            Some(_) => Err(self.error(format_args!("more than {ONEOF_VALUES_MAX} values"))),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
+        newtype_struct seq tuple tuple_struct struct enum identifier
+    }
+}
+
+impl<'de> IntoDeserializer<'de, Error> for Field<'_, 'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+/// Lists the members of an object, except for null and unused ones. A map would hide a duplicate name.
+struct Members;
+
+impl<'de> Visitor<'de> for Members {
+    type Value = Vec<(String, &'de str)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut members = Vec::new();
+        while let Some((name, json)) = map.next_entry::<String, &RawValue>()? {
+            if json.get() != "null" && !UNUSED.contains(&name.as_str()) {
+                members.push((name, json.get()));
+            }
+        }
+        Ok(members)
+    }
+}
