@@ -245,23 +245,30 @@ as_text!(QueueName, Receipt);
 
 /// The settings of a queue. A queue that is created by its first message has the default settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct QueueSettings {
     /// The visibility timeout in milliseconds, for workers that do not set their own. The default is 30 s.
     #[serde(rename = "hold_ms")]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub visibility_timeout_ms: u32,
     /// The delay in milliseconds, for messages that do not set their own.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub delay_ms: u32,
     /// The milliseconds after which a message is deleted, unless it is in flight. By default it is kept for ever.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ttl_ms: Option<u64>,
-    /// The number of attempts after which a message becomes a dead letter, or `None` for no limit. The default is 5.
+    /// The number of attempts after which a message becomes a dead letter, or null for no limit. The default is 5.
     #[serde(rename = "attempts")]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub max_attempts: Option<u32>,
     /// The queue that receives the messages that have used up their attempts (dead letters). The default is this
     /// queue's name plus `.dead`. If the name already ends in `.dead`, there is no default, and attempts are unlimited.
     #[serde(rename = "dead")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, required))]
     pub dead_letter_queue: Option<QueueName>,
     /// Values that the broker only stores, such as the tags and attributes of an SQS queue.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub labels: BTreeMap<String, String>,
 }
 
@@ -319,6 +326,7 @@ impl QueueSettings {
 
 /// The number of a queue's messages in each state. `sent` always equals the sum of the other fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QueueCounts {
     /// Messages that the queue has accepted since it was created. Duplicates are not counted.
     pub sent: u64,
@@ -338,8 +346,10 @@ pub struct QueueCounts {
 
 /// The description of a queue that clients get: its settings and its current counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QueueView {
     /// The name.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub name: QueueName,
     /// The partition that holds the queue.
     pub partition: u32,
@@ -354,6 +364,7 @@ pub struct QueueView {
     /// The size of the unacknowledged messages in bytes, as it is counted against the queue's space limit.
     pub bytes: u64,
     /// When the oldest unacknowledged message was sent, in Unix milliseconds, to within a second.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub oldest_ms: Option<u64>,
 }
 

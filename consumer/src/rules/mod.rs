@@ -29,6 +29,7 @@ mod values;
 use std::collections::BTreeSet;
 
 use aklight_common::Pattern;
+pub use aklight_protocol::api::Severity;
 pub use condition::{Condition, Predicate, ValueCondition, Window};
 pub use container::{Container, Subject};
 pub use duplicate_ids::DUPLICATES_FIELD;
@@ -49,34 +50,6 @@ pub struct RuleSet {
     pub disabled: BTreeSet<String>,
     /// The quiet hours: the time of day during which messages about alerts are suppressed.
     pub quiet_hours: Option<QuietHours>,
-}
-
-/// The severity of an alert, from the lowest to the highest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// For information only.
-    Info,
-    /// Somebody should check the problem.
-    Warning,
-    /// Somebody should be woken.
-    Critical,
-}
-
-impl Severity {
-    /// All severities with their names.
-    pub const BY_NAME: [(&'static str, Self); 3] =
-        [("info", Self::Info), ("warning", Self::Warning), ("critical", Self::Critical)];
-
-    /// Returns the name of the severity.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
 }
 
 /// A channel through which users are notified.

@@ -1,8 +1,8 @@
 //! An account: a person with a password, or a program with a key. An account stores no secret, only a hash.
 
-use std::num::NonZeroU32;
 use std::sync::OnceLock;
 
+pub use aklight_protocol::api::{AccountKind, AccountLimits};
 use serde::{Deserialize, Serialize};
 
 use crate::acl::{Acl, Grant};
@@ -24,42 +24,6 @@ pub(crate) const ANONYMOUS: &str = "anybody";
 
 /// The maximum number of accounts. Every checkpoint of the metadata holds all of them.
 pub(crate) const ACCOUNTS_MAX: usize = 10_000;
-
-/// How an account logs in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AccountKind {
-    /// A user, with a password or a link.
-    User,
-    /// A program, with an id and a secret.
-    Key,
-}
-
-impl AccountKind {
-    /// Returns `user` or `key`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::User => "user",
-            Self::Key => "key",
-        }
-    }
-}
-
-/// The limits of an account at each broker. `None` means that only the broker's own limits apply.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AccountLimits {
-    /// The maximum number of requests per second. Each HTTP request and each line of the line protocol counts as one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub requests_per_second: Option<NonZeroU32>,
-    /// The maximum number of bytes that the account may send per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_per_second: Option<NonZeroU32>,
-    /// The maximum number of open connections.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connections: Option<NonZeroU32>,
-}
 
 /// A user or a key.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -5,30 +5,15 @@
 //! finds that out by [`Directory::has_applied`].
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use aklight_protocol::api::Session;
 use serde::{Deserialize, Serialize};
 
 use crate::account::{Account, CONSUMER_KEY, PRODUCER_KEY};
 
 /// The maximum number of sessions of one account. A further login ends the oldest.
 const SESSIONS_MAX: usize = 32;
-
-/// The login session of a user in a browser.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    /// The id. It is not a secret: the browser's cookie is a signed token that names it.
-    pub id: String,
-    /// The name of the account.
-    pub name: String,
-    /// The address from which the account logged in.
-    pub from: IpAddr,
-    /// The time of the login, in Unix seconds.
-    pub since: u64,
-    /// The time at which the session ends, in Unix seconds.
-    pub until: u64,
-}
 
 /// A change of the accounts or sessions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

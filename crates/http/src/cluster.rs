@@ -4,6 +4,7 @@
 
 use aklight_auth::AuthError;
 use aklight_common::BrokerId;
+use aklight_protocol::api::ClusterView;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use axum::body::Bytes;
@@ -54,9 +55,9 @@ struct FaultRequest {
 
 /// Shows brokers, Raft groups, leaders, and replica positions.
 #[utoipa::path(get, path = "/cluster",
-    responses((status = 200, description = "The cluster as this broker sees it", body = Object)))]
-pub(super) async fn status(AuthenticatedStore(store): AuthenticatedStore) -> Response {
-    Json(store.cluster()).into_response()
+    responses((status = 200, description = "The cluster as this broker sees it", body = ClusterView)))]
+pub(super) async fn status(AuthenticatedStore(store): AuthenticatedStore) -> Json<ClusterView> {
+    Json(store.cluster())
 }
 
 async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Response, Problem> {

@@ -1,6 +1,7 @@
-//! What brokers and clients exchange: the codec of the line protocol ([`wire`]), and the JSON records of jobs and
-//! workers. This crate does no I/O.
+//! What brokers and clients exchange: the codec of the line protocol ([`wire`]), the types of the HTTP API ([`api`]),
+//! and the JSON records of jobs and workers. This crate does no I/O.
 
+pub mod api;
 pub mod jobs;
 pub mod wire;
 pub mod worker;

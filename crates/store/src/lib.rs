@@ -39,15 +39,13 @@ mod telemetry;
 mod timestamp;
 mod writer;
 
+pub use aklight_protocol::api::{BrokerState, ClusterView};
 pub use blocking::{BlockingExecutor, run_blocking};
 pub use cluster::{
     BrokerStatus, Fault, FaultInjector, GroupStatus, PeerRpcHandler, SharedPeerRpcHandler,
 };
 pub use config::StoreConfig;
-pub use control::{
-    AlertingCheck, BrokerState, BrokerView, ClusterChange, ClusterView, GroupView, PartitionView,
-    ReadinessFailure, ReplicaView,
-};
+pub use control::{AlertingCheck, ClusterChange, PartitionView, ReadinessFailure};
 pub use error::{Gap, StoreError};
 pub use handle::{
     ClientStateHandle, ClientStateWatch, Consumer, ConsumerView, OffsetRange, OutgoingMessage,

@@ -4,12 +4,12 @@
 //! Each request has a connection of its own, so that a slow one does not delay the others. If the broker
 //! cannot be reached, the request fails, and the caller repeats it if it still needs the reply.
 
-use aklight_cli_support::cluster_view::ClusterView;
 use aklight_cli_support::http::HttpArgs;
 use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message};
 use aklight_common::Pattern;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_consumer::removed_hosts::RemovedHosts;
+use aklight_protocol::api::{BrokerView, ClusterView};
 use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::worker::{REPORT_TTL_MS, REPORTS_PATTERN};
 
@@ -177,10 +177,10 @@ impl Requester {
     async fn view(&self, info: &ClusterInfo) -> Option<ClusterView> {
         let view: ClusterView =
             serde_json::from_value(self.http.polling().ok()?.get("/cluster").await.ok()?).ok()?;
-        let is_member = |(id, address): (u64, &str)| {
-            info.brokers.iter().any(|broker| broker.id.get() == id && broker.address == address)
+        let is_member = |BrokerView { id, address, .. }: &BrokerView| {
+            info.brokers.iter().any(|broker| broker.id.get() == *id && broker.address == *address)
         };
-        let same = view.members().all(is_member);
+        let same = view.brokers.iter().all(is_member);
         same.then_some(view)
     }
 }

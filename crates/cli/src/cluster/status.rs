@@ -7,11 +7,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use aklight_cli_support::cluster_view::ClusterView;
+use aklight_cli_support::cluster_view::{brokers_table, changes_since, groups_table};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::{AdminClient, HttpArgs};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_protocol::api::ClusterView;
 use anyhow::Context;
 use clap::Args;
 use serde::Deserialize;
@@ -72,7 +73,7 @@ async fn watch(http: &mut AdminClient, output: &mut Output) -> anyhow::Result<()
             Format::Table => {
                 if let Some(before) = &before {
                     output.line("")?;
-                    for change in view.changes_since(before) {
+                    for change in changes_since(&view, before) {
                         output.line(&format!("* {change}"))?;
                     }
                 }
@@ -91,7 +92,7 @@ async fn fetch_status(http: &mut AdminClient) -> anyhow::Result<(Value, ClusterV
 }
 
 fn tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
-    for (header, rows) in [view.brokers_table(), view.groups_table()] {
+    for (header, rows) in [brokers_table(view), groups_table(view)] {
         let header: Vec<&str> = header.iter().map(String::as_str).collect();
         output.table(&header, &rows, &Value::Null)?;
     }

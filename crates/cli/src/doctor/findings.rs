@@ -2,6 +2,7 @@
 
 use aklight_cli_support::output::printable;
 use aklight_consumer::notify::format::format_time;
+use aklight_protocol::api::{BrokerState, ClusterView};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -27,7 +28,7 @@ const DISK_FULL_PERCENT: f64 = 95.0;
 #[derive(Debug, Default)]
 pub struct Diagnostics {
     /// The response to `/cluster`, which lists the brokers and the leaders.
-    pub cluster: Value,
+    pub cluster: ClusterView,
     /// The response to `/auth/me`, which shows whether the broker runs with `--insecure`. Null if the request failed,
     /// as it does with an older broker.
     pub me: Value,
@@ -111,18 +112,18 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
     findings
 }
 
-fn brokers(cluster: &Value, version: &str) -> Vec<Finding> {
-    let brokers = list(&cluster["brokers"]);
+fn brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
+    let brokers = &cluster.brokers;
     let mut findings = Vec::new();
-    for broker in brokers.iter().filter(|broker| broker["state"] != "alive") {
-        let (id, address) = (&broker["id"], text(&broker["address"]));
+    for broker in brokers.iter().filter(|broker| broker.state != BrokerState::Alive) {
+        let (id, address) = (broker.id, printable(broker.address.as_bytes()));
         let text = format!("broker {id} ({address}) does not respond: start it again");
         findings.push(Finding::problem("broker", text));
     }
-    for group in list(&cluster["groups"]).iter().filter(|group| group["leader"].is_null()) {
+    for group in cluster.groups.iter().filter(|group| group.leader.is_none()) {
         let text = format!(
             "{} has no leader and accepts no records: start the brokers that do not respond",
-            text(&group["group"])
+            printable(group.group.as_bytes())
         );
         findings.push(Finding::problem("broker", text));
     }
@@ -131,7 +132,7 @@ fn brokers(cluster: &Value, version: &str) -> Vec<Finding> {
         let text = if count == 1 { "responding".into() } else { format!("all {count} responding") };
         findings.push(Finding::ok("broker", text));
     }
-    let remote = text(&cluster["version"]);
+    let remote = printable(cluster.version.as_bytes());
     findings.push(if remote == version {
         Finding::ok("version", remote)
     } else {
@@ -355,11 +356,12 @@ mod tests {
         let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
         Diagnostics {
             me: Value::Null,
-            cluster: json!({
+            cluster: serde_json::from_value(json!({
                 "version": "1.2.3",
                 "brokers": [{ "id": 1, "address": "h:7000", "state": "alive" }],
                 "groups": [{ "group": "partition 0", "leader": 1 }],
-            }),
+            }))
+            .expect("a cluster"),
             requested_ms: NOW - 5,
             costs: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
             infos: json!({ "now": NOW, "records": [] }),
@@ -394,12 +396,9 @@ mod tests {
         };
         type Change = fn(&mut Diagnostics);
         let cases: [(Change, &str); 14] = [
-            (|it| it.cluster["brokers"][0]["state"] = json!("dead"), "does not respond: start it"),
-            (|it| it.cluster["groups"][0]["leader"] = Value::Null, "partition 0 has no leader"),
-            (
-                |it| it.cluster["version"] = json!("1.3.0"),
-                "the broker is 1.3.0, this program 1.2.3",
-            ),
+            (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: start it"),
+            (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
+            (|it| it.cluster.version = "1.3.0".into(), "the broker is 1.3.0, this program 1.2.3"),
             (|it| it.requested_ms = NOW + 180_000, "180 s ahead of the broker's"),
             (|it| it.costs["records"] = json!([]), "no host is reporting"),
             (

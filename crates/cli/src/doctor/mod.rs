@@ -76,7 +76,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn collect(http: &mut AdminClient) -> anyhow::Result<Diagnostics> {
-    let cluster = http.get("/cluster").await?;
+    let cluster = serde_json::from_value(http.get("/cluster").await?)?;
     let me = http.get("/auth/me").await.unwrap_or_default();
     for _ in 0..CONSUMER_START_SECONDS {
         if !is_consumer_starting(&http.get("/api/last?match=consumers/%2B").await?) {

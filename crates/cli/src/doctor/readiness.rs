@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use aklight_cli_support::output::printable;
+use aklight_protocol::api::{BrokerState, ClusterView};
 use reqwest::{Client, StatusCode};
-use serde_json::Value;
 
 use super::findings::Finding;
 
@@ -13,13 +13,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a finding for each reason why a live broker of `cluster` is not ready. `address` is the HTTP address at
 /// which `cluster` was received. The other brokers are contacted at the addresses that they advertise.
-pub async fn findings(cluster: &Value, address: &str) -> Vec<Finding> {
-    let brokers = cluster["brokers"].as_array().into_iter().flatten();
+pub async fn findings(cluster: &ClusterView, address: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for broker in brokers.filter(|broker| broker["state"] == "alive") {
-        let id = &broker["id"];
-        let advertised = broker["http"].as_str().unwrap_or_default();
-        let address = if *id == cluster["answered_by"] { address } else { advertised };
+    for broker in cluster.brokers.iter().filter(|broker| broker.state == BrokerState::Alive) {
+        let id = broker.id;
+        let address = if id == cluster.reported_by { address } else { &broker.http };
         match reasons(address).await {
             Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
                 Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))

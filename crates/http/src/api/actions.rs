@@ -5,6 +5,7 @@
 
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
+use aklight_protocol::api::Severity;
 use axum::Json;
 use axum::body::Bytes;
 use axum::http::HeaderMap;
@@ -14,7 +15,6 @@ use utoipa::ToSchema;
 use super::{AuthenticatedStore, UnixMillis};
 use crate::body::{DoneResponse, read_json};
 use crate::problem::Problem;
-use crate::schemas::Severity;
 
 pub(crate) const TOPIC: &str = "actions/alerts";
 const KEY: &[u8] = b"alerts";
@@ -66,8 +66,7 @@ struct Action {
     #[serde(skip_serializing_if = "Option::is_none")]
     r#for: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Severity>)]
-    severity: Option<String>,
+    severity: Option<Severity>,
 }
 
 fn default_user() -> String {
@@ -134,9 +133,6 @@ impl Action {
         let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
         if !r#for.as_deref().is_none_or(is_duration) {
             return Err(Problem::bad_request("for must be a duration above 0, as in 5m"));
-        }
-        if !matches!(severity.as_deref(), None | Some("info" | "warning" | "critical")) {
-            return Err(Problem::bad_request("severity must be info, warning or critical"));
         }
         Ok(())
     }

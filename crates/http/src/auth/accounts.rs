@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 use crate::body::{DoneResponse, read_json, read_secret_json};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
-use crate::schemas::{Kind, Limits, Permissions};
+use crate::schemas::Permissions;
 use crate::{AuthenticatedStore, SharedState};
 
 /// The role of a user who is registered without permissions.
@@ -30,7 +30,6 @@ struct NewUser {
     password: Option<String>,
     #[schema(value_type = Option<Permissions>)]
     rights: Option<Vec<String>>,
-    #[schema(value_type = Option<Limits>)]
     limits: Option<AccountLimits>,
 }
 
@@ -41,7 +40,6 @@ struct NewKey {
     id: String,
     #[schema(value_type = Permissions)]
     rights: Vec<Grant>,
-    #[schema(value_type = Option<Limits>)]
     limits: Option<AccountLimits>,
 }
 
@@ -53,7 +51,6 @@ struct AccountUpdate {
     password: Option<String>,
     #[schema(value_type = Option<Permissions>)]
     rights: Option<Vec<String>>,
-    #[schema(value_type = Option<Limits>)]
     limits: Option<AccountLimits>,
     /// Ends a user's sessions, tokens and links, or gives a key a new secret.
     #[serde(default)]
@@ -79,11 +76,10 @@ pub(crate) struct LoginLink {
 #[schema(as = Account)]
 pub(crate) struct AccountResponse {
     name: String,
-    #[schema(value_type = Kind, inline)]
+    #[schema(inline)]
     kind: AccountKind,
     #[schema(value_type = Permissions)]
     rights: Vec<Grant>,
-    #[schema(value_type = Limits)]
     limits: AccountLimits,
     has_password: bool,
     /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.

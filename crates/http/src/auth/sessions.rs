@@ -68,7 +68,7 @@ pub(crate) async fn log_out(
 
 /// Lists the current account's sessions. With the permission `admin #`, lists all sessions.
 #[utoipa::path(get, path = "/auth/sessions",
-    responses((status = 200, description = "The sessions, the oldest first", body = Vec<schemas::Session>)))]
+    responses((status = 200, description = "The sessions, the oldest first", body = Vec<Session>)))]
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Vec<Session>>, Problem> {

@@ -1,7 +1,6 @@
 //! `/messages/queues`: creates, shows, changes, empties and deletes queues.
 //!
-//! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read. Its OpenAPI schema is in
-//! `schemas`.
+//! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read.
 
 use aklight_common::queue::{QueueName, QueueSettings, QueueView};
 use aklight_store::StoreError;
@@ -16,7 +15,6 @@ use super::content::parse_object;
 use crate::AuthenticatedStore;
 use crate::body::DoneResponse;
 use crate::problem::Problem;
-use crate::schemas::Queue;
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -74,7 +72,6 @@ impl QueueChange {
 
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Queues {
-    #[schema(value_type = Vec<Queue>)]
     queues: Vec<QueueView>,
 }
 
@@ -111,7 +108,7 @@ pub(crate) async fn list(
 ///
 /// The first message also creates its queue, with the default settings.
 #[utoipa::path(post, path = "/messages/queues", request_body = QueueChange,
-    responses((status = 201, description = "The new queue", body = Queue),
+    responses((status = 201, description = "The new queue", body = QueueView),
         (status = 404, description = "The queue was deleted at once"),
         (status = 409, description = "The queue exists, or a broker runs a release without queues")))]
 pub(crate) async fn create(
@@ -134,7 +131,7 @@ pub(crate) async fn create(
 
 /// Shows the settings of a queue and the numbers of its messages.
 #[utoipa::path(get, path = "/messages/queues/{name}", params(QueuePath),
-    responses((status = 200, description = "The queue", body = Queue)))]
+    responses((status = 200, description = "The queue", body = QueueView)))]
 pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,
@@ -144,7 +141,7 @@ pub(crate) async fn get(
 
 /// Changes the settings of a queue.
 #[utoipa::path(patch, path = "/messages/queues/{name}", params(QueuePath), request_body = QueueChange,
-    responses((status = 200, description = "The changed queue", body = Queue)))]
+    responses((status = 200, description = "The changed queue", body = QueueView)))]
 pub(crate) async fn update(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(QueuePath { name }): Path<QueuePath>,

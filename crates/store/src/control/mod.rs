@@ -42,7 +42,4 @@ pub use membership::{ClusterChange, apply_change};
 pub use ready::{AlertingCheck, ReadinessFailure, readiness_failures};
 pub use reconciler::run_reconciler;
 pub use topics::change_topic;
-pub use view::{
-    BrokerState, BrokerView, ClusterView, GroupView, PartitionView, ReplicaView, partitions,
-    partitions_with_live_leaders, status,
-};
+pub use view::{PartitionView, partitions, partitions_with_live_leaders, status};

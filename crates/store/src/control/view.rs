@@ -6,7 +6,7 @@
 //! shows the other brokers as dead.
 
 use aklight_common::{BrokerId, Offset, PartitionId};
-use serde::Serialize;
+use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, GroupView, ReplicaView};
 
 use crate::cluster::{GroupStatus, short_name};
 use crate::metadata::BrokerInfo;
@@ -14,88 +14,6 @@ use crate::partition::Partition;
 use crate::read::barrier;
 use crate::replication::GroupId;
 use crate::store::Store;
-
-/// The cluster, as one of its brokers sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ClusterView {
-    /// The cluster's name: the first digits of its id. Only the cluster's brokers know the whole id.
-    pub cluster: String,
-    /// The broker that replied.
-    pub answered_by: u64,
-    /// The version of the broker that replied.
-    pub version: &'static str,
-    /// The brokers in the order of their ids, including those that are expected to join.
-    pub brokers: Vec<BrokerView>,
-    /// The Raft group of the metadata, followed by those of the partitions.
-    pub groups: Vec<GroupView>,
-}
-
-/// A broker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct BrokerView {
-    /// The id of the broker.
-    pub id: u64,
-    /// The broker's address for clients; empty until the broker has announced it.
-    pub address: String,
-    /// The broker's address for other brokers.
-    pub peer: String,
-    /// The broker's address for HTTP.
-    pub http: String,
-    /// Whether the broker replies.
-    pub state: BrokerState,
-    /// Whether the broker votes in the Raft group of the metadata.
-    pub voter: bool,
-    /// The size of the broker's records on disk in bytes, if the broker has reported it.
-    pub disk_bytes: Option<u64>,
-    /// The fault that a test injected into the broker. `None` if the broker has no fault or does not reply.
-    pub fault: Option<String>,
-}
-
-/// Whether a broker replies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BrokerState {
-    /// The broker replies.
-    Alive,
-    /// The broker does not reply.
-    Dead,
-    /// The broker was added, but has not joined yet.
-    Expected,
-}
-
-/// A Raft group (a partition or the metadata), as its leader knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GroupView {
-    /// The name of the group: `metadata`, or `partition` and its number.
-    pub group: String,
-    /// The broker that leads.
-    pub leader: Option<u64>,
-    /// The current Raft term.
-    pub term: u64,
-    /// The brokers that vote.
-    pub voters: Vec<u64>,
-    /// The brokers that receive all entries but do not vote.
-    pub learners: Vec<u64>,
-    /// The index of the last committed entry.
-    pub committed: Option<u64>,
-    /// The offset of the first record that is kept.
-    pub start: u64,
-    /// The high watermark: the offset after the last record that readers may see.
-    pub end: u64,
-    /// The replicas of the group's log; empty if no leader has reported them.
-    pub replicas: Vec<ReplicaView>,
-}
-
-/// A broker's replica of a Raft group's log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ReplicaView {
-    /// The broker that has the replica.
-    pub broker: u64,
-    /// The index of the last entry in the replica, as far as the leader knows.
-    pub last: Option<u64>,
-    /// The number of entries that the leader has and this replica lacks.
-    pub behind: u64,
-}
 
 /// A partition, as this broker sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,8 +67,8 @@ pub fn status(store: &Store) -> ClusterView {
     let voters = groups.first().map(|group| group.voters.clone()).unwrap_or_default();
     ClusterView {
         cluster: short_name(&store.peers.cluster()),
-        answered_by: store.broker.0,
-        version: env!("CARGO_PKG_VERSION"),
+        reported_by: store.broker.0,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         brokers: brokers(store, &voters),
         groups: groups.into_iter().map(group).collect(),
     }
@@ -209,7 +127,7 @@ fn group(status: GroupStatus) -> GroupView {
     let replicas = last_indexes.into_iter().map(|(broker, last_index)| ReplicaView {
         broker,
         last: last_index,
-        behind: last.saturating_sub(last_index.unwrap_or(0)),
+        lag: last.saturating_sub(last_index.unwrap_or(0)),
     });
     GroupView {
         group: GroupId::from_number(status.group).to_string(),
@@ -240,7 +158,7 @@ mod tests {
         };
         let view = group(leader.clone());
         assert_eq!(view.group, "partition 0");
-        let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.behind)).collect();
+        let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let follower = GroupStatus { is_leader: false, ..leader };
         assert!(group(follower).replicas.is_empty(), "a follower does not know the other replicas");

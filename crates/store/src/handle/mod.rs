@@ -32,6 +32,7 @@ use std::sync::Arc;
 use aklight_auth::{Acl, Permission, Principal};
 use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
+use aklight_protocol::api::ClusterView;
 pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
 pub use consumers::{Consumer, ConsumerView};
 pub use offsets::OffsetRange;
@@ -40,9 +41,7 @@ pub use read::TimeRangeReader;
 use tokio_util::sync::CancellationToken;
 pub use topics::StartPosition;
 
-use crate::control::{
-    self, AlertingCheck, ClusterChange, ClusterView, PartitionView, ReadinessFailure,
-};
+use crate::control::{self, AlertingCheck, ClusterChange, PartitionView, ReadinessFailure};
 use crate::error::StoreError;
 use crate::partition::AppendOutcome;
 use crate::read::latest;

@@ -1,6 +1,7 @@
 //! The page of the cluster. It shows the brokers and, for each partition, the leader and the new records
 //! per second. Like `aklight cluster status`, it also shows how far each replica is behind the leader.
 
+use aklight_cli_support::cluster_view::{brokers_table, groups_table};
 use aklight_cli_support::output::printable;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -22,8 +23,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let Some((snapshot, before)) = &app.cluster else {
         return placeholder(theme, frame, area, &["Loading…".to_owned()]);
     };
-    let replicas =
-        snapshot.view.as_ref().map(aklight_cli_support::cluster_view::ClusterView::groups_table);
+    let replicas = snapshot.view.as_ref().map(groups_table);
     let sections = [
         ("Brokers", Some(brokers(snapshot))),
         ("Partitions", Some(partitions(snapshot, before.as_deref()))),
@@ -53,7 +53,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 
 fn brokers(snapshot: &ClusterSnapshot) -> TableText {
     if let Some(view) = &snapshot.view {
-        return view.brokers_table();
+        return brokers_table(view);
     }
     let header = ["BROKER", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
     let row = |broker: &aklight_client::BrokerInfo| {

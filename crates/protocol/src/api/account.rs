@@ -1,0 +1,64 @@
+//! Accounts and their sessions. Brokers also store these types in the cluster's metadata.
+
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+
+use serde::{Deserialize, Serialize};
+
+/// How an account logs in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum AccountKind {
+    /// A user, with a password or a link.
+    User,
+    /// A program, with an id and a secret.
+    Key,
+}
+
+impl AccountKind {
+    /// Returns `user` or `key`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Key => "key",
+        }
+    }
+}
+
+/// The limits of an account at each broker. Without a limit, only the broker's own limits apply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AccountLimits {
+    /// The maximum number of requests per second. Each HTTP request and each line of the line protocol counts as one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub requests_per_second: Option<NonZeroU32>,
+    /// The maximum number of bytes that the account may send per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub bytes_per_second: Option<NonZeroU32>,
+    /// The maximum number of open connections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub connections: Option<NonZeroU32>,
+}
+
+/// The login session of a user in a browser.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Session {
+    /// The id. It is not a secret: the browser's cookie is a signed token that names it.
+    pub id: String,
+    /// The name of the account.
+    pub name: String,
+    /// The address from which the account logged in.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub from: IpAddr,
+    /// The time of the login, in Unix seconds.
+    pub since: u64,
+    /// The time at which the session ends, in Unix seconds.
+    pub until: u64,
+}

@@ -1,0 +1,116 @@
+//! The response to `GET /cluster`.
+//!
+//! Unknown fields are ignored, and missing fields are treated as empty. So a client also works with a broker of the
+//! previous or the next release.
+
+use serde::{Deserialize, Serialize};
+
+/// The cluster, as one of its brokers sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct ClusterView {
+    /// The cluster's name: the first digits of its id. Only the cluster's brokers know the whole id.
+    pub cluster: String,
+    /// The broker that replied.
+    #[serde(rename = "answered_by")]
+    pub reported_by: u64,
+    /// The version of the broker that replied.
+    pub version: String,
+    /// The brokers in the order of their ids, including those that are expected to join.
+    pub brokers: Vec<BrokerView>,
+    /// The Raft group of the metadata, followed by those of the partitions.
+    pub groups: Vec<GroupView>,
+}
+
+/// A broker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct BrokerView {
+    /// The id of the broker.
+    pub id: u64,
+    /// The broker's address for clients; empty until the broker has announced it.
+    pub address: String,
+    /// The broker's address for other brokers.
+    pub peer: String,
+    /// The broker's address for HTTP.
+    pub http: String,
+    /// Whether the broker replies.
+    pub state: BrokerState,
+    /// Whether the broker votes in the Raft group of the metadata.
+    pub voter: bool,
+    /// The size of the broker's records on disk in bytes, if the broker has reported it.
+    pub disk_bytes: Option<u64>,
+    /// The fault that a test injected into the broker. Null if the broker has no fault or does not reply.
+    pub fault: Option<String>,
+}
+
+/// Whether a broker replies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum BrokerState {
+    /// The broker replies.
+    Alive,
+    /// The broker does not reply.
+    Dead,
+    /// The broker was added, but has not joined yet.
+    Expected,
+    /// A state that only a later release knows. Brokers never send this value.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl BrokerState {
+    /// Returns the state as it is written in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Dead => "dead",
+            Self::Expected => "expected",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// A Raft group (a partition or the metadata), as its leader knows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct GroupView {
+    /// The name of the group: `metadata`, or `partition` and its number.
+    pub group: String,
+    /// The broker that leads.
+    pub leader: Option<u64>,
+    /// The current Raft term.
+    pub term: u64,
+    /// The brokers that vote.
+    pub voters: Vec<u64>,
+    /// The brokers that receive all entries but do not vote.
+    pub learners: Vec<u64>,
+    /// The index of the last committed entry.
+    pub committed: Option<u64>,
+    /// The offset of the first record that is kept.
+    pub start: u64,
+    /// The high watermark: the offset after the last record that readers may see.
+    pub end: u64,
+    /// The replicas of the group's log; empty if no leader has reported them.
+    pub replicas: Vec<ReplicaView>,
+}
+
+/// A broker's replica of a Raft group's log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct ReplicaView {
+    /// The broker that has the replica.
+    pub broker: u64,
+    /// The index of the last entry in the replica, as far as the leader knows.
+    pub last: Option<u64>,
+    /// The number of entries that the leader has and this replica lacks.
+    #[serde(rename = "behind")]
+    pub lag: u64,
+}

@@ -1,0 +1,12 @@
+//! The JSON types of the HTTP API that brokers and other programs share. Those of queues are in
+//! [`aklight_common::queue`].
+//!
+//! With the feature `openapi`, the types also describe themselves for `/openapi.json`. Their comments appear there.
+
+mod account;
+mod cluster;
+mod severity;
+
+pub use account::{AccountKind, AccountLimits, Session};
+pub use cluster::{BrokerState, BrokerView, ClusterView, GroupView, ReplicaView};
+pub use severity::Severity;
