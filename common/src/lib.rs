@@ -16,6 +16,7 @@ pub mod partitioner;
 pub mod pattern;
 pub mod queue;
 pub mod record;
+mod renamed_field;
 pub mod series;
 pub mod text;
 pub mod tls;

@@ -324,7 +324,7 @@ impl QueueSettings {
     }
 }
 
-/// The number of a queue's messages in each state. `sent` always equals the sum of the other fields.
+/// The number of a queue's messages in each state. `sent` always equals the sum of the other counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QueueCounts {
@@ -336,13 +336,16 @@ pub struct QueueCounts {
     /// Messages whose delay has not passed.
     pub delayed: u64,
     /// Messages that were received and are not acknowledged yet.
-    #[serde(rename = "in_hand")]
+    #[serde(flatten, with = "InFlightField")]
+    #[cfg_attr(feature = "openapi", schema(value_type = InFlightField, inline))]
     pub in_flight: u64,
     /// Messages on their way to another queue.
     pub moving: u64,
     /// Messages that have left the queue: acknowledged, moved, expired or purged.
     pub done: u64,
 }
+
+crate::renamed_field!(InFlightField, "in_flight", "in_hand");
 
 /// The description of a queue that clients get: its settings and its current counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -393,6 +396,18 @@ mod tests {
         let too_high = "18446744073709551615.1";
         for invalid in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
             assert!(invalid.parse::<Receipt>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn the_in_flight_count_is_written_under_both_names_and_read_from_either() {
+        let counts = QueueCounts { in_flight: 7, ..QueueCounts::default() };
+        let both = serde_json::json!(counts);
+        assert_eq!([&both["in_flight"], &both["in_hand"]], [7, 7]);
+        for removed in ["in_flight", "in_hand", "neither"] {
+            let mut json = both.clone();
+            json.as_object_mut().expect("an object").remove(removed);
+            assert_eq!(QueueCounts::deserialize(json).expect(removed), counts);
         }
     }
 

@@ -138,13 +138,13 @@ impl TestBroker {
 
     /// Creates a key, and returns it as `id.secret`.
     fn key(&self, id: &str, permissions: &[&str]) -> String {
-        let key = json!({"id": id, "rights": permissions});
+        let key = json!({"id": id, "permissions": permissions});
         self.request_json("POST /auth/keys", &self.root(), key).expect_status(201).field("key")
     }
 
     /// Creates a user, and returns the response to a login with a session.
     fn user(&self, name: &str, permissions: &[&str]) -> HttpResponse {
-        let user = json!({"username": name, "password": PASSWORD, "rights": permissions});
+        let user = json!({"username": name, "password": PASSWORD, "permissions": permissions});
         self.request_json("POST /auth/register", &self.root(), user).expect_status(201);
         self.log_in(name, PASSWORD).expect_status(200)
     }
@@ -595,7 +595,7 @@ fn nobody_grants_more_than_they_have() {
     key("read shop/a").expect_status(409);
     for (request, body) in [
         ("POST /auth/register", json!({"username": "a-viewer"})),
-        ("PATCH /auth/keys/shop", json!({"rights": ["admin"]})),
+        ("PATCH /auth/keys/shop", json!({"permissions": ["admin"]})),
         ("PATCH /auth/keys/producer", json!({"renew": true})),
         ("GET /auth/keys/producer", json!({})),
         ("PATCH /auth/users/ada", json!({"password": "taken over"})),
@@ -768,7 +768,9 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
     assert_eq!(login.header("set-cookie"), None);
     let users = fixture.request("GET /auth/users", &bearer(&login.field("access_token"))).json();
     assert_eq!((&users[0]["username"], &users[0]["rights"]), (&json!("ada"), &json!(["viewer"])));
+    assert_eq!(users[0]["permissions"], users[0]["rights"]);
     let me = fixture.request("GET /auth/me", "Authorization: anything\r\n").json();
+    assert_eq!(me["allows_anonymous"], true);
     assert_eq!([&me["open"], &me["unlimited"], &me["insecure"]], [true, true, false]);
     fixture.raw("POST /oauth/token", "", "grant_type=client_credentials").expect_status(200);
     let insecure = TestBroker::start(&["--insecure"]);

@@ -223,7 +223,7 @@ fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
     let broker = BrokerProcess::start(dir.path());
     let mut nc = broker.connect();
     let events = support::get(broker.http, "/debug/events").1;
-    assert!(events.contains("damage"), "{events}");
+    assert!(events.contains(r#""kind":"corruption""#), "{events}");
     let aside = fs::read_dir(path.parent().expect("a directory"))
         .expect("listed")
         .any(|entry| entry.expect("read").file_name().to_string_lossy().contains(".damaged-"));

@@ -90,13 +90,13 @@ fn last_shows_the_newest_record_of_each_topic() {
     assert_eq!(payloads, [json!({"value": 2}), json!("<b>no JSON</b>"), json!({"value": 4})]);
     assert_eq!(returned[0]["topic"], "a/x");
     assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
-    assert_eq!(last["left_out"], 0);
+    assert_eq!(last["omitted"], 0);
     // With a limit, the topics with the newest records are shown, still sorted by name.
     produce(&mut nc, "a/x", &json!({"value": 5}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
     let returned = last["records"].as_array().expect("a list").iter();
     let returned: Vec<_> = returned.map(|record| record["topic"].clone()).collect();
-    assert_eq!((returned, &last["left_out"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
+    assert_eq!((returned, &last["omitted"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
     // With a `where` condition, a topic is shown if its newest record meets the condition, however
     // old that record is.
     produce(&mut nc, "b/y", &json!({"state": "firing"}));
@@ -106,7 +106,7 @@ fn last_shows_the_newest_record_of_each_topic() {
     assert_eq!(last["records"][0]["topic"], "b/y");
     // Topics that do not meet the condition do not count towards the limit.
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring&limit=1");
-    assert_eq!((&last["records"][0]["topic"], &last["left_out"]), (&json!("b/y"), &json!(0)));
+    assert_eq!((&last["records"][0]["topic"], &last["omitted"]), (&json!("b/y"), &json!(0)));
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn a_query_over_the_read_budget_is_marked_partial() {
     (0..72).for_each(|n| assert_eq!(nc.line(), Some(format!("ACK|t|{n}|{}", partition_of("k")))));
     let records = json(broker.http, "/api/records?match=t&limit=1000");
     assert_eq!(records["whole"], false);
-    assert!(records["left_out"].as_u64() > Some(0), "{}", records["left_out"]);
+    assert!(records["omitted"].as_u64() > Some(0), "{}", records["omitted"]);
     let from = now_ms() - 3_600_000;
     let history = json(broker.http, &format!("/api/history?match=t&points=4&from={from}"));
     assert_eq!(history["series"][0]["source"], "sampled");
@@ -780,7 +780,7 @@ fn records_over_the_read_budget_come_with_the_next_request() {
     let page = json(broker.http, "/api/records?match=t&limit=20");
     let returned = page["records"].as_array().expect("a list").len();
     // If the writes were slow, the read limit ends the search at the border of a period, before 20 records are found.
-    let omitted = page["left_out"].as_u64().expect("a count") as usize;
+    let omitted = page["omitted"].as_u64().expect("a count") as usize;
     assert!(returned < 20 && returned + omitted <= 20, "{returned} and {omitted}");
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
     let oldest = number(&page["records"][returned - 1]);
@@ -802,9 +802,9 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     let reply = json(broker.http, "/api/last?match=t/%23");
     let topics = reply["records"].as_array().expect("a list").iter().map(|it| &it["topic"]);
     assert_eq!(json!(topics.collect::<Vec<_>>()), json!(["t/55", "t/56", "t/57", "t/58", "t/59"]));
-    assert_eq!(reply["left_out"], 55);
+    assert_eq!([&reply["omitted"], &reply["left_out"]], [55, 55]);
     let reply = json(broker.http, "/api/records?match=t/%23");
-    assert_eq!((&reply["records"][0]["topic"], &reply["left_out"]), (&json!("t/59"), &json!(55)));
+    assert_eq!((&reply["records"][0]["topic"], &reply["omitted"]), (&json!("t/59"), &json!(55)));
     let after = broker.peak_kib();
     assert!(after < before + 130_000, "{before} KiB became {after}");
 }
@@ -863,6 +863,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         r#"aklight_job_tasks{job_name="words"} 6"#,
         r#"aklight_job_finished_tasks{job_name="words"} 5"#,
         r#"aklight_job_dead_letters{job_name="words"} 2"#,
+        r#"aklight_job_result_timestamp_seconds{job_name="words"} 1.5"#,
         r#"aklight_job_answer_timestamp_seconds{job_name="words"} 1.5"#,
         r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
         "aklight_jobs_server_present{} 1",

@@ -159,7 +159,7 @@ fn the_ten_lines_of_the_documentation_work() {
     wait_for("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
     let output = std::fs::read_to_string(output).expect("text");
     assert!(!output.contains("\"error\""), "{output}");
-    assert!(output.contains(r#""in_hand":0,"moving":0,"done":1"#), "{output}");
+    assert!(output.contains(r#""in_flight":0,"in_hand":0,"moving":0,"done":1"#), "{output}");
 }
 
 #[test]

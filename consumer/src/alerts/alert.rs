@@ -174,6 +174,8 @@ impl Alert {
         state: Option<&TopicState>,
         references: &[String],
     ) -> String {
+        let firing_notified = state.is_some_and(|state| state.firing_notified);
+        // `told` and `told_by` are the old names, which consumers of the previous release read at a takeover.
         let mut record = json!({
             "ts": self.at_ms,
             "state": self.state(),
@@ -185,7 +187,8 @@ impl Alert {
             "limit": self.limit,
             "since": self.since_ms,
             "late": self.late,
-            "told": state.is_some_and(|state| state.firing_notified),
+            "firing_notified": firing_notified,
+            "told": firing_notified,
             "consumer": consumer,
             "text": describe(self),
         });
@@ -199,6 +202,7 @@ impl Alert {
             record["muted_until"] = json!(until_ms);
         }
         if !actions.notified_via.is_empty() {
+            record["notified_via"] = json!(actions.notified_via);
             record["told_by"] = json!(actions.notified_via);
         }
         if !references.is_empty() {

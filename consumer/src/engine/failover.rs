@@ -63,14 +63,15 @@ struct AlertRecord {
     #[serde(default)]
     late: bool,
     /// Whether users were last notified that the alert is firing. Records from earlier versions lack this field.
-    #[serde(rename = "told")]
     firing_notified: Option<bool>,
+    #[serde(rename = "told")]
+    legacy_firing_notified: Option<bool>,
     #[serde(default)]
     consumer: String,
     acknowledged_by: Option<String>,
-    #[serde(default)]
-    #[serde(rename = "told_by")]
-    notified_via: Vec<Channel>,
+    notified_via: Option<Vec<Channel>>,
+    #[serde(default, rename = "told_by")]
+    legacy_notified_via: Vec<Channel>,
     muted_until: Option<u64>,
 }
 
@@ -196,7 +197,8 @@ impl Engine {
             };
             let is_firing = matches!(phase, AlertPhase::Firing { .. });
             let maybe_notified = is_firing && !record.late && record.muted_until.is_none();
-            let firing_notified = record.firing_notified.unwrap_or(maybe_notified);
+            let firing_notified =
+                record.firing_notified.or(record.legacy_firing_notified).unwrap_or(maybe_notified);
             let topic_state = TopicState {
                 phase,
                 firing_notified,
@@ -213,7 +215,7 @@ impl Engine {
             if !record.messages.is_empty() && (!is_firing || record.acknowledged_by.is_none()) {
                 unconfirmed.push((record.alert(), record.messages.clone()));
             }
-            for channel in record.notified_via {
+            for channel in record.notified_via.unwrap_or(record.legacy_notified_via) {
                 let (rule, topic) = (record.rule.clone(), record.topic.clone());
                 self.parts.state.add_fallback(FallbackDelivery {
                     rule,

@@ -69,6 +69,7 @@ fn cancelled_payload(alert_event: &AlertEvent) -> String {
     };
     if alert_event.topic.starts_with("alerts/") {
         record["state"] = json!("ok");
+        record["firing_notified"] = json!(false);
         record["told"] = json!(false);
         record["messages"] = json!([]);
     } else if matches!(record["status"].as_str(), Some("queued" | "delayed")) {

@@ -322,7 +322,7 @@ fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.take_requests().len(), 2);
     let notified: Vec<_> =
-        harness.take_events("alerts/").iter().map(|r| r["told"].as_bool()).collect();
+        harness.take_events("alerts/").iter().map(|r| r["firing_notified"].as_bool()).collect();
     assert_eq!(notified, [Some(false), Some(true)], "recorded again when users are notified");
     assert_eq!(harness.printed().lines().count(), 1);
 }
@@ -1618,14 +1618,32 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
         first.engine.on_event(DeliveryEvent::Delivered { id, confirmed: true }, NOW_MS + 1);
     }
     first.engine.commit(NOW_MS + 1);
-    let dir = tempfile::tempdir().expect("another");
-    let mut second = Harness::with_recipients(dir.path(), BY_MAIL, vec![anna()]);
-    second.engine.take_over(&predecessor_state(&mut first), NOW_MS + 30_000);
-    second.engine.commit(NOW_MS + 30_000);
-    assert_eq!(whatsapp_kinds(&second.take_requests()), []);
-    second.sample_at(CPU, 1, NOW_MS + 40_000, 10.0);
-    second.engine.commit(NOW_MS + 40_000);
-    assert_eq!(whatsapp_kinds(&second.take_requests()), [ChangeKind::Resolved]);
+    let stored = predecessor_state(&mut first);
+    // The records of the previous release have only the old names, and those of the next one only the new names.
+    for removed in [&[][..], &["firing_notified", "notified_via"], &["told", "told_by"]] {
+        let mut alerts = stored.alerts.clone();
+        for alert in &mut alerts {
+            let mut record: serde_json::Map<_, _> =
+                serde_json::from_slice(&alert.payload).expect("JSON");
+            record.retain(|name, _| !removed.contains(&name.as_str()));
+            alert.payload = serde_json::to_vec(&record).expect("JSON").into();
+        }
+        let dir = tempfile::tempdir().expect("another");
+        let mut second = Harness::with_recipients(dir.path(), BY_MAIL, vec![anna()]);
+        second.engine.take_over(
+            &PredecessorState {
+                alerts,
+                deliveries: stored.deliveries.clone(),
+                ..PredecessorState::default()
+            },
+            NOW_MS + 30_000,
+        );
+        second.engine.commit(NOW_MS + 30_000);
+        assert_eq!(whatsapp_kinds(&second.take_requests()), []);
+        second.sample_at(CPU, 1, NOW_MS + 40_000, 10.0);
+        second.engine.commit(NOW_MS + 40_000);
+        assert_eq!(whatsapp_kinds(&second.take_requests()), [ChangeKind::Resolved]);
+    }
 }
 
 /// If a message is delayed and its rule has no fallback channel, the alert is printed on the

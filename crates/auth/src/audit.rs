@@ -56,8 +56,10 @@ pub struct AuditEntry {
     pub reason: Option<String>,
     /// The number of entries that were dropped just before this one, because of a rate limit or a full queue.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "left_out")]
     pub omitted: Option<u64>,
+    /// The old name of `omitted`.
+    #[serde(rename = "left_out", skip_serializing_if = "Option::is_none")]
+    legacy_omitted: Option<u64>,
 }
 
 #[derive(Default)]
@@ -165,6 +167,7 @@ impl AuditLog {
             allowed: error.is_none(),
             reason: error.map(|error| truncate(&error.to_string())),
             omitted,
+            legacy_omitted: omitted,
         });
         self.queued.notify_one();
     }
@@ -204,5 +207,6 @@ mod tests {
         assert_eq!(entries.len(), QUEUE_MAX / 2 + 1);
         let last = entries.last().expect("entries");
         assert_eq!((last.allowed, last.omitted), (true, Some(100_000 - QUEUE_MAX as u64 / 2)));
+        assert_eq!(last.legacy_omitted, last.omitted);
     }
 }

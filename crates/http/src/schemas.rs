@@ -27,7 +27,10 @@ pub(super) struct Records {
     /// The broker's time, in Unix milliseconds.
     now: u64,
     /// The number of records that did not fit into the response.
-    left_out: u64,
+    omitted: u64,
+    /// The old name of `omitted`.
+    #[schema(rename = "left_out", deprecated)]
+    legacy_omitted: u64,
     records: Vec<Record>,
     /// Only from `/api/records`: false if the search ended early, because a request may read only so much.
     #[schema(nullable = false)]

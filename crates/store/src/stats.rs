@@ -50,7 +50,7 @@ impl Stats {
             &self.connections_refused,
         );
         counter(
-            "clients_cut_off",
+            "slow_clients_disconnected",
             "Clients disconnected because they stopped reading",
             &self.slow_clients_disconnected,
         );
@@ -60,8 +60,18 @@ impl Stats {
             &self.scrub_read,
         );
         counter(
-            "scrub_damaged_segments",
+            "scrub_corrupt_segments",
             "Closed segments that the scrubber found corrupt",
+            &self.scrub_corrupt,
+        );
+        counter(
+            "clients_cut_off",
+            "Deprecated: use aklight_slow_clients_disconnected_total",
+            &self.slow_clients_disconnected,
+        );
+        counter(
+            "scrub_damaged_segments",
+            "Deprecated: use aklight_scrub_corrupt_segments_total",
             &self.scrub_corrupt,
         );
         registry.register(

@@ -135,7 +135,8 @@ impl MetricList {
             })
         };
         let rows = response["records"].as_array().into_iter().flatten().filter_map(row).collect();
-        Self { rows, omitted: response["left_out"].as_u64().unwrap_or_default(), chart: None }
+        let omitted = response["omitted"].as_u64().or(response["left_out"].as_u64());
+        Self { rows, omitted: omitted.unwrap_or_default(), chart: None }
     }
 
     /// Sets the chart from the broker's response to the request that [`MetricRow::chart_path`] describes.

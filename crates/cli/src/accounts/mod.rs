@@ -105,6 +105,7 @@ impl GrantArgs {
         let mut fields = json!({ "limits": limits });
         let permissions = [&self.role[..], &self.right, &self.machine].concat();
         if !permissions.is_empty() {
+            // Brokers of the previous release reject the new name, `permissions`.
             fields["rights"] = permissions.into();
         }
         fields
@@ -197,7 +198,7 @@ fn text(value: &Value) -> String {
 }
 
 fn permissions(account: &Value) -> String {
-    joined(items(&account["rights"]).iter().map(text))
+    joined(items(account.get("permissions").unwrap_or(&account["rights"])).iter().map(text))
 }
 
 fn joined(parts: impl Iterator<Item = String>) -> String {

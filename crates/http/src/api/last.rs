@@ -4,7 +4,7 @@
 //! With `from`, only topics that have a record since that time are returned. With `where`, a record is
 //! returned only if the field FIELD of its payload holds TEXT. For example, `state=firing` finds all alerts
 //! that are firing, however old they are. If the records exceed `limit` or the maximum size of a response, only
-//! the most recent ones are returned. `left_out` is then the number of omitted records.
+//! the most recent ones are returned. `omitted` is then the number of the others.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

@@ -65,7 +65,9 @@ impl RecordList {
 
     /// Returns the complete JSON response, with this broker's time in milliseconds and the number of omitted records.
     pub(super) fn into_response_body(self, now_ms: u64) -> Vec<u8> {
-        let head = format!("{{\"now\":{now_ms},\"left_out\":{},\"records\":", self.omitted);
+        let omitted = self.omitted;
+        let head =
+            format!(r#"{{"now":{now_ms},"omitted":{omitted},"left_out":{omitted},"records":"#);
         [head.as_bytes(), &self.into_list(), b"}"].concat()
     }
 }

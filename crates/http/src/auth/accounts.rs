@@ -28,8 +28,10 @@ struct NewUser {
     username: String,
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
-    rights: Option<Vec<String>>,
+    permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
 }
 
@@ -38,8 +40,10 @@ struct NewUser {
 struct NewKey {
     #[schema(example = "shop")]
     id: String,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Permissions)]
-    rights: Vec<Grant>,
+    permissions: Vec<Grant>,
     limits: Option<AccountLimits>,
 }
 
@@ -49,8 +53,10 @@ struct AccountUpdate {
     /// Only for a user.
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
-    rights: Option<Vec<String>>,
+    permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
     /// Ends a user's sessions, tokens and links, or gives a key a new secret.
     #[serde(default)]
@@ -79,7 +85,11 @@ pub(crate) struct AccountResponse {
     #[schema(inline)]
     kind: AccountKind,
     #[schema(value_type = Permissions)]
-    rights: Vec<Grant>,
+    permissions: Vec<Grant>,
+    /// The old name of `permissions`.
+    #[serde(rename = "rights")]
+    #[schema(value_type = Vec<String>, deprecated)]
+    legacy_permissions: Vec<Grant>,
     limits: AccountLimits,
     has_password: bool,
     /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
@@ -106,8 +116,11 @@ pub(crate) async fn register(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewUser { username, password, rights: permissions, limits } =
-        read_secret_json(&headers, &body, "username, and optionally password, rights and limits")?;
+    let NewUser { username, password, permissions, limits } = read_secret_json(
+        &headers,
+        &body,
+        "username, and optionally password, permissions and limits",
+    )?;
     let permissions =
         Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
     let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: false };
@@ -124,7 +137,7 @@ pub(crate) async fn create_key(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewKey { id, rights: permissions, limits } = read_json(&headers, &body)?;
+    let NewKey { id, permissions, limits } = read_json(&headers, &body)?;
     let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
     store.create_account(AccountKind::Key, &id, edit).await?;
     let (account, key) = store.reveal_key(&id).await?;
@@ -203,8 +216,8 @@ async fn edit(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Json<AccountResponse>, Problem> {
-    let AccountUpdate { password, rights: permissions, limits, renew } =
-        read_secret_json(headers, body, "any of password, rights, limits and renew")?;
+    let AccountUpdate { password, permissions, limits, renew } =
+        read_secret_json(headers, body, "any of password, permissions, limits and renew")?;
     let permissions = permissions.as_deref().map(parse_grants).transpose()?;
     let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: renew };
     if renew && kind == AccountKind::Key {
@@ -277,7 +290,8 @@ fn account_response(account: &Account) -> AccountResponse {
     AccountResponse {
         name: account.name.clone(),
         kind: account.kind,
-        rights: account.grants.clone(),
+        permissions: account.grants.clone(),
+        legacy_permissions: account.grants.clone(),
         limits: account.limits,
         has_password: account.has_password(),
         built_in: account.is_built_in(),

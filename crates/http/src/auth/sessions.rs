@@ -18,11 +18,19 @@ use crate::{AuthenticatedStore, SharedState, schemas};
 pub(crate) struct CurrentAccount {
     name: String,
     #[schema(value_type = schemas::Permissions)]
-    rights: Vec<Grant>,
+    permissions: Vec<Grant>,
+    /// The old name of `permissions`.
+    #[serde(rename = "rights")]
+    #[schema(value_type = Vec<String>, deprecated)]
+    legacy_permissions: Vec<Grant>,
     /// True for root, and when authentication is off.
     unlimited: bool,
     /// Whether the broker serves clients without a login.
-    open: bool,
+    allows_anonymous: bool,
+    /// The old name of `allows_anonymous`.
+    #[serde(rename = "open")]
+    #[schema(deprecated)]
+    legacy_allows_anonymous: bool,
     /// Whether the broker was started with `--insecure`.
     insecure: bool,
     /// The id of the current session, if any.
@@ -36,11 +44,15 @@ pub(crate) async fn me(
     State(state): State<SharedState>,
     Extension(principal): Extension<Principal>,
 ) -> Result<Json<CurrentAccount>, Problem> {
+    let grants = principal.account()?.map(|account| account.grants.clone()).unwrap_or_default();
+    let allows_anonymous = state.authenticator.allows_anonymous();
     Ok(Json(CurrentAccount {
         name: principal.name().to_owned(),
-        rights: principal.account()?.map(|account| account.grants.clone()).unwrap_or_default(),
+        permissions: grants.clone(),
+        legacy_permissions: grants,
         unlimited: principal.acl()?.is_unlimited(),
-        open: state.authenticator.allows_anonymous(),
+        allows_anonymous,
+        legacy_allows_anonymous: allows_anonymous,
         insecure: state.config.is_insecure,
         session: principal.session().map(str::to_owned),
     }))

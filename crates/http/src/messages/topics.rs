@@ -57,7 +57,11 @@ pub(crate) struct TopicsQuery {
 pub(crate) struct Topics {
     topics: Vec<ListedTopic>,
     /// The number of topics that did not fit into the response. A narrower pattern shows them.
-    left_out: usize,
+    omitted: usize,
+    /// The old name of `omitted`.
+    #[serde(rename = "left_out")]
+    #[schema(deprecated)]
+    legacy_omitted: usize,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -75,9 +79,9 @@ pub(crate) async fn list(
     Query(params): Query<TopicsQuery>,
 ) -> Result<Json<Topics>, Problem> {
     let all = store.listed_topics(&pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
-    let left_out = all.len().saturating_sub(LISTED_MAX);
+    let omitted = all.len().saturating_sub(LISTED_MAX);
     let topics = all.into_iter().map(|(name, records)| ListedTopic { name, records });
-    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), left_out }))
+    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted, legacy_omitted: omitted }))
 }
 
 #[derive(Deserialize, ToSchema)]

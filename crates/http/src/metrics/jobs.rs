@@ -25,8 +25,12 @@ const RETRIES: Family = (
 const DEAD: Family =
     ("aklight_job_dead_letters", "Inputs for which a program has failed in every attempt.");
 const RESULT_TIMESTAMP: Family = (
-    "aklight_job_answer_timestamp_seconds",
+    "aklight_job_result_timestamp_seconds",
     "When the input of the last published run was frozen, in Unix time.",
+);
+const LEGACY_RESULT_TIMESTAMP: Family = (
+    "aklight_job_answer_timestamp_seconds",
+    "Deprecated: use aklight_job_result_timestamp_seconds.",
 );
 const PRESENT: Family = ("aklight_jobs_server_present", "1 if a jobs server runs.");
 const QUERIES: Family = ("aklight_jobs_running_queries", "Queries that the server runs.");
@@ -86,7 +90,9 @@ fn add_job(all: &mut Snapshot, record: &Record<'_>) {
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         all.add(family, &labels, Some(count as f64));
     }
-    all.add(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
+    for family in [RESULT_TIMESTAMP, LEGACY_RESULT_TIMESTAMP] {
+        all.add(family, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
+    }
 }
 
 fn add_server(all: &mut Snapshot, lease: Option<Lease>) {

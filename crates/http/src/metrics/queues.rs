@@ -58,7 +58,7 @@ fn add_queue(all: &mut Snapshot, queue: &QueueView, now_ms: u64) {
     let labels = Labels::new([("queue", queue.name.as_str())]);
     let QueueCounts { sent, ready: waiting, delayed, in_flight, moving, done } = queue.counts;
     let states =
-        [("waiting", waiting), ("delayed", delayed), ("in_hand", in_flight), ("moving", moving)];
+        [("waiting", waiting), ("delayed", delayed), ("in_flight", in_flight), ("moving", moving)];
     for (state, count) in states {
         all.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }

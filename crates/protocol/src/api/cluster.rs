@@ -3,7 +3,11 @@
 //! Unknown fields are ignored, and missing fields are treated as empty. So a client also works with a broker of the
 //! previous or the next release.
 
+use aklight_common::renamed_field;
 use serde::{Deserialize, Serialize};
+
+renamed_field!(ReportedByField, "reported_by", "answered_by");
+renamed_field!(LagField, "lag", "behind");
 
 /// The cluster, as one of its brokers sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +17,8 @@ pub struct ClusterView {
     /// The cluster's name: the first digits of its id. Only the cluster's brokers know the whole id.
     pub cluster: String,
     /// The broker that replied.
-    #[serde(rename = "answered_by")]
+    #[serde(flatten, with = "ReportedByField")]
+    #[cfg_attr(feature = "openapi", schema(value_type = ReportedByField, inline))]
     pub reported_by: u64,
     /// The version of the broker that replied.
     pub version: String,
@@ -111,6 +116,7 @@ pub struct ReplicaView {
     /// The index of the last entry in the replica, as far as the leader knows.
     pub last: Option<u64>,
     /// The number of entries that the leader has and this replica lacks.
-    #[serde(rename = "behind")]
+    #[serde(flatten, with = "LagField")]
+    #[cfg_attr(feature = "openapi", schema(value_type = LagField, inline))]
     pub lag: u64,
 }

@@ -116,7 +116,7 @@ impl ReplicaRepair<'_> {
             if last_logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
                 last_logged_at = Some(now);
                 self.events.warn(
-                    "mend",
+                    "repair",
                     format!(
                         "{id} is corrupt on this broker, and the replica stays offline until another broker has sent the lost entries: {reason}; if this broker has the only replica, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
                         self.peers.me()
@@ -181,7 +181,7 @@ impl ReplicaRepair<'_> {
             "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the corrupt records",
             last.end_offset
         );
-        self.events.info("mend", text);
+        self.events.info("repair", text);
         Ok(true)
     }
 
@@ -216,7 +216,7 @@ impl ReplicaRepair<'_> {
         let report = spawn_blocking_io(move || Ok(work(&*disk, &dir))).await;
         report.unwrap_or_else(|source| {
             let path = "the log".into();
-            Err(RepairError::Io { operation: "mend", path, source })
+            Err(RepairError::Io { operation: "repair", path, source })
         })
     }
 
@@ -357,14 +357,14 @@ impl ReplicaRepair<'_> {
             let text = format!(
                 "{id}: the entries from {index} on were never committed, and the cluster has replaced them while this broker was down: they are deleted"
             );
-            self.events.info("mend", text);
+            self.events.info("repair", text);
         }
         for gap in &report.repaired {
             let Some(entries) = fetched.iter().find(|entries| entries.gap == *gap) else {
                 continue;
             };
             self.events.info(
-                "mend",
+                "repair",
                 format!(
                     "{id}: {} is repaired: offsets {} to {} (exclusive) were copied from broker {}; the corrupt bytes are kept in {}",
                     gap.segment.display(),

@@ -79,7 +79,7 @@ impl StartupContext<'_> {
     fn report_recovery(&self, name: &str, report: &OpenReport) {
         for corruption in &report.corruptions {
             self.events.error(
-                "damage",
+                "corruption",
                 format!(
                     "{name}: {} is corrupt at byte {} for {} bytes: offsets {} to {} (exclusive) are lost on this broker; the corrupt bytes are kept in {}",
                     corruption.segment.display(),
@@ -104,7 +104,7 @@ impl StartupContext<'_> {
             let text = format!(
                 "{name}: the commit hint file is missing or corrupt: if records were lost at the end of the log, that loss looks like an unfinished write and is not detected"
             );
-            self.events.warn("damage", text);
+            self.events.warn("corruption", text);
         }
     }
 }
