@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 use crate::body::{DoneResponse, read_json, read_secret_json};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
-use crate::schemas::{Kind, Limits, Permissions};
+use crate::schemas::Permissions;
 use crate::{AuthenticatedStore, SharedState};
 
 /// The role of a user who is registered without permissions.
@@ -28,9 +28,10 @@ struct NewUser {
     username: String,
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
-    rights: Option<Vec<String>>,
-    #[schema(value_type = Option<Limits>)]
+    permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
 }
 
@@ -39,9 +40,10 @@ struct NewUser {
 struct NewKey {
     #[schema(example = "shop")]
     id: String,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Permissions)]
-    rights: Vec<Grant>,
-    #[schema(value_type = Option<Limits>)]
+    permissions: Vec<Grant>,
     limits: Option<AccountLimits>,
 }
 
@@ -51,9 +53,10 @@ struct AccountUpdate {
     /// Only for a user.
     #[schema(min_length = 8, max_length = 256)]
     password: Option<String>,
+    /// The old name `rights` is also accepted.
+    #[serde(alias = "rights")]
     #[schema(value_type = Option<Permissions>)]
-    rights: Option<Vec<String>>,
-    #[schema(value_type = Option<Limits>)]
+    permissions: Option<Vec<String>>,
     limits: Option<AccountLimits>,
     /// Ends a user's sessions, tokens and links, or gives a key a new secret.
     #[serde(default)]
@@ -79,11 +82,14 @@ pub(crate) struct LoginLink {
 #[schema(as = Account)]
 pub(crate) struct AccountResponse {
     name: String,
-    #[schema(value_type = Kind, inline)]
+    #[schema(inline)]
     kind: AccountKind,
     #[schema(value_type = Permissions)]
-    rights: Vec<Grant>,
-    #[schema(value_type = Limits)]
+    permissions: Vec<Grant>,
+    /// The old name of `permissions`.
+    #[serde(rename = "rights")]
+    #[schema(value_type = Vec<String>, deprecated)]
+    legacy_permissions: Vec<Grant>,
     limits: AccountLimits,
     has_password: bool,
     /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
@@ -110,8 +116,11 @@ pub(crate) async fn register(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewUser { username, password, rights: permissions, limits } =
-        read_secret_json(&headers, &body, "username, and optionally password, rights and limits")?;
+    let NewUser { username, password, permissions, limits } = read_secret_json(
+        &headers,
+        &body,
+        "username, and optionally password, permissions and limits",
+    )?;
     let permissions =
         Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
     let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: false };
@@ -128,7 +137,7 @@ pub(crate) async fn create_key(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let NewKey { id, rights: permissions, limits } = read_json(&headers, &body)?;
+    let NewKey { id, permissions, limits } = read_json(&headers, &body)?;
     let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
     store.create_account(AccountKind::Key, &id, edit).await?;
     let (account, key) = store.reveal_key(&id).await?;
@@ -207,8 +216,8 @@ async fn edit(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Json<AccountResponse>, Problem> {
-    let AccountUpdate { password, rights: permissions, limits, renew } =
-        read_secret_json(headers, body, "any of password, rights, limits and renew")?;
+    let AccountUpdate { password, permissions, limits, renew } =
+        read_secret_json(headers, body, "any of password, permissions, limits and renew")?;
     let permissions = permissions.as_deref().map(parse_grants).transpose()?;
     let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: renew };
     if renew && kind == AccountKind::Key {
@@ -281,7 +290,8 @@ fn account_response(account: &Account) -> AccountResponse {
     AccountResponse {
         name: account.name.clone(),
         kind: account.kind,
-        rights: account.grants.clone(),
+        permissions: account.grants.clone(),
+        legacy_permissions: account.grants.clone(),
         limits: account.limits,
         has_password: account.has_password(),
         built_in: account.is_built_in(),
