@@ -478,7 +478,7 @@ pub async fn run_lease_task(
                     last_login_error = Some(error);
                 }
                 login_failures = login_failures.saturating_add(1);
-                POLL_INTERVAL.max(Backoff::default().ceiling(login_failures))
+                POLL_INTERVAL.max(Backoff::default().delay(login_failures))
             }
             Err(error) => {
                 // The error is logged once, because the check is repeated every second and the reason seldom changes.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX};
 use aklight_protocol::wire::Command;
+use backon::{BackoffBuilder, ExponentialBuilder};
 
-use super::backoff::Backoff;
 use super::login::{Credentials, Login, LoginError};
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
@@ -25,6 +25,38 @@ pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 /// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
 /// alive.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The limits of the delays between attempts. The limit doubles with every failure in a row. Each delay is a random time
+/// between half of the limit and the limit, so that clients do not all reconnect at once after a broker restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backoff {
+    /// The limit of the delay before the first retry.
+    pub initial: Duration,
+    /// The limit of every delay.
+    pub max: Duration,
+}
+
+impl Default for Backoff {
+    /// Returns 100 ms, which is too short for users to notice, and 5 s, so that a client soon finds a restarted broker.
+    fn default() -> Self {
+        Self { initial: Duration::from_millis(100), max: Duration::from_secs(5) }
+    }
+}
+
+impl Backoff {
+    /// Returns the delay before the next attempt. `failures` is the number of consecutive failures before the latest.
+    #[must_use]
+    pub fn delay(&self, failures: u32) -> Duration {
+        // backon's jitter adds up to 100 % to a delay.
+        let delays = ExponentialBuilder::new()
+            .with_min_delay(self.initial.min(self.max) / 2)
+            .with_max_delay(self.max / 2)
+            .with_jitter()
+            .without_max_times();
+        // After 64 doublings, every delay has reached the maximum.
+        delays.build().nth(failures.min(64) as usize).unwrap_or(self.max)
+    }
+}
 
 /// The configuration with which every type of client in this module is created.
 #[derive(Debug, Clone)]

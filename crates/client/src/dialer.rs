@@ -8,10 +8,7 @@
 //!
 //! [`ConnectionLog`] decides what is logged about the connections. The attempts themselves are logged at debug level.
 
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
-
-use super::backoff::Backoff;
+use super::config::Backoff;
 use super::connection_log::{ConnectionEvent, ConnectionLog};
 
 /// Chooses the broker that a client connects to next, and counts failed attempts.
@@ -21,16 +18,14 @@ pub(crate) struct Dialer {
     next: usize,
     failures: u32,
     backoff: Backoff,
-    rng: SmallRng,
     log: ConnectionLog,
 }
 
 impl Dialer {
     /// Starts with the first broker.
     pub(crate) fn new(brokers: Vec<String>, backoff: Backoff) -> Self {
-        let rng = SmallRng::from_os_rng();
         let log = ConnectionLog::new(brokers.len());
-        Self { brokers, next: 0, failures: 0, backoff, rng, log }
+        Self { brokers, next: 0, failures: 0, backoff, log }
     }
 
     /// Returns the current broker: the one in use or the next to try. `None` only if the list is empty.
@@ -69,7 +64,7 @@ impl Dialer {
         self.next = (self.next + 1) % self.brokers.len().max(1);
         self.failures = self.failures.saturating_add(1);
         let wait_ms = if self.failures.is_multiple_of(count) {
-            self.backoff.wait_ms(self.failures / count - 1, self.rng.random())
+            self.backoff.delay(self.failures / count - 1).as_millis() as u64
         } else {
             0
         };
@@ -106,6 +101,17 @@ mod tests {
                 let ceiling_ms = if broker == "c:1" { 100 << round } else { 0 };
                 assert!(wait_ms <= ceiling_ms, "{wait_ms} ms in round {round} after {broker}");
             }
+        }
+    }
+
+    #[test]
+    fn the_limit_of_a_delay_doubles_up_to_its_maximum() {
+        let limits = (0..).zip([100, 200, 400, 800, 1600, 3200, 5000, 5000]);
+        for (failures, limit) in limits.chain([(u32::MAX, 5000)]) {
+            let delays = || (0..500).map(|_| Backoff::default().delay(failures).as_millis());
+            let (shortest, longest) = (delays().min().unwrap_or(0), delays().max().unwrap_or(0));
+            assert!((limit / 2..limit * 6 / 10).contains(&shortest), "{shortest} of {limit}");
+            assert!((limit * 9 / 10..=limit).contains(&longest), "{longest} of {limit}");
         }
     }
 

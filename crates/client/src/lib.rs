@@ -20,7 +20,6 @@
 //!
 //! The client does not support client certificates, and does not renew tokens.
 
-pub mod backoff;
 pub mod blocking;
 pub mod config;
 mod connection;
@@ -43,8 +42,7 @@ mod subscription;
 mod tls;
 pub mod types;
 
-pub use backoff::Backoff;
-pub use config::{BrokersError, ClientConfig, parse_brokers};
+pub use config::{Backoff, BrokersError, ClientConfig, parse_brokers};
 pub use connection::Client;
 pub use dial::can_connect;
 pub use error::ClientError;

@@ -403,7 +403,7 @@ impl Pipeline {
         // If sending is already paused, the pause is not extended. When many records are in flight, the broker rejects
         // many in a row, and these rejections should cause only one pause.
         if self.paused_until_ms.is_none() {
-            let wait_ms = self.config.backoff.wait_ms(self.retryable_errors, rand::random());
+            let wait_ms = self.config.backoff.delay(self.retryable_errors).as_millis() as u64;
             self.retryable_errors = self.retryable_errors.saturating_add(1);
             self.paused_until_ms = Some(now_ms + wait_ms);
         }

@@ -20,7 +20,7 @@ use super::{
 
 /// The pauses between the attempts of a request. They are short, because brokers elect a new leader in about a second.
 const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(500) };
+    Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(350) };
 
 /// The maximum number of times that a request is repeated. The pauses in between add up to about 20 s.
 const ATTEMPTS_MAX: u32 = 80;
@@ -221,7 +221,7 @@ impl ConnectionPool {
         // Close the idle connections too, because they probably go to the broker that has just failed.
         self.0.idle.lock().clear();
         self.0.failures.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(Duration::from_millis(BACKOFF.wait_ms(attempt, rand::random()))).await;
+        tokio::time::sleep(BACKOFF.delay(attempt)).await;
         Ok(())
     }
 }

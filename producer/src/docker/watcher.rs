@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use nix::unistd::getuid;
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
@@ -156,7 +157,9 @@ impl<'a> EngineWatcher<'a> {
 
     /// Runs forever. Connects again when the connection to the container engine is lost.
     pub async fn run(mut self) -> Infallible {
-        let mut backoff = BACKOFF_MIN;
+        let backoff = ExponentialBuilder::new().with_min_delay(BACKOFF_MIN);
+        let backoff = backoff.with_max_delay(BACKOFF_MAX).without_max_times();
+        let mut delays = backoff.build();
         loop {
             let Some(address) = self.address() else {
                 if self.logged_state != ConnectionState::NoSocket {
@@ -182,14 +185,13 @@ impl<'a> EngineWatcher<'a> {
             let reason = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
             self.send_update(DockerUpdate::Disconnected(reason)).await;
             if self.logged_state == ConnectionState::Connected {
-                backoff = BACKOFF_MIN;
+                delays = backoff.build();
             }
             if self.logged_state != ConnectionState::Disconnected {
                 warn!("the container engine is unavailable: {error}; retrying with backoff");
                 self.logged_state = ConnectionState::Disconnected;
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(delays.next().unwrap_or(BACKOFF_MAX)).await;
         }
     }
 

@@ -11,7 +11,7 @@ use std::process::{Child, ChildStderr, ChildStdout, ExitStatus, Stdio};
 use std::time::Duration;
 
 use aklight_cli_support::child;
-use aklight_client::Backoff;
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -20,11 +20,12 @@ use super::console::LineSplitter;
 
 /// How long to wait before a dead process is restarted. The wait is half a second at first, so that a single failure is
 /// hardly noticed. It is ten seconds at most, so that the process is back soon after a lasting problem is solved.
-const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(500), max: Duration::from_secs(10) };
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(500))
+    .with_max_delay(Duration::from_secs(10))
+    .without_max_times();
 
-/// How long a process must run to count as healthy again. Its count of failures and its restart delay
-/// are then reset.
+/// How long a process must run to count as healthy again. Its restart delay is then reset.
 const HEALTHY_AFTER_MS: u64 = 30_000;
 
 /// The number of bytes that are read from a pipe at once.
@@ -45,7 +46,7 @@ pub struct Service {
     args: Vec<String>,
     running: Option<RunningProcess>,
     due_ms: Option<u64>,
-    failures: u32,
+    restart_delays: ExponentialBackoff,
 }
 
 struct RunningProcess {
@@ -74,7 +75,7 @@ impl Service {
             args,
             running: None,
             due_ms: None,
-            failures: 0,
+            restart_delays: BACKOFF.build(),
         }
     }
 
@@ -173,10 +174,9 @@ impl Service {
     /// Schedules a restart after the process has ended. Returns the delay until the restart.
     pub fn plan_restart(&mut self, exit_reason: &ExitReason, now_ms: u64) -> Duration {
         if now_ms.saturating_sub(exit_reason.since_ms) >= HEALTHY_AFTER_MS {
-            self.failures = 0;
+            self.restart_delays = BACKOFF.build();
         }
-        let wait = BACKOFF.ceiling(self.failures);
-        self.failures = self.failures.saturating_add(1);
+        let wait = self.restart_delays.next().unwrap_or_default();
         self.due_ms = Some(now_ms + u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
         wait
     }

@@ -7,7 +7,9 @@ use aklight_cli_support::connect::BrokerListArgs;
 use aklight_common::queue::{QueueName, VISIBILITY_TIMEOUT_MS_MAX};
 use clap::{Args, value_parser};
 
-use super::backoff::DELAY_MS_MAX;
+/// The longest delay of a failed message, before the jitter: one hour. In a queue without a limit of attempts, a message
+/// would otherwise wait for weeks after the cause of its failures is gone.
+pub const DELAY_MS_MAX: u32 = 3_600_000;
 
 /// The maximum value of `--jobs`, the number of commands that run at a time. Each job needs up to four file
 /// descriptors, and a process is often limited to 1,024.

@@ -57,8 +57,7 @@ impl FailoverConnection {
 
     /// Returns how long to wait before the next attempt. It is zero unless the last attempt has failed.
     pub fn retry_delay(&self) -> Duration {
-        let Some(earlier) = self.failures.checked_sub(1) else { return Duration::ZERO };
-        Duration::from_millis(self.config.backoff.wait_ms(earlier, rand::random()))
+        self.failures.checked_sub(1).map_or(Duration::ZERO, |n| self.config.backoff.delay(n))
     }
 
     async fn connected(&mut self) -> Result<&mut Client, ClientError> {

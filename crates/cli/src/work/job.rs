@@ -14,12 +14,12 @@ use aklight_client::{Client, ClientError, QueueMessage};
 use aklight_common::queue::{REASON_BYTES_MAX, Receipt};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Context;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use nix::sys::signal::{Signal, killpg};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::args::WorkArgs;
-use super::backoff::delay_ms;
+use super::args::{DELAY_MS_MAX, WorkArgs};
 use super::breaker::Outcome;
 use super::connection::{FailoverConnection, is_transient};
 use super::environment::MessageEnv;
@@ -293,4 +293,34 @@ fn is_permanent(error: &io::Error) -> bool {
 /// Truncates a failure reason to the length that the broker stores.
 fn truncate_reason(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]
+}
+
+/// Returns the delay of a message after the failure of `attempt`, which counts from 1. `random` is from 0 to 1, and
+/// shortens or lengthens the delay by up to 20 %, which separates messages that failed together. backon's own jitter
+/// would add half of the configured delay on average.
+fn delay_ms(base_ms: u32, attempt: u32, random: f64) -> u32 {
+    let delays = ExponentialBuilder::new()
+        .with_min_delay(Duration::from_millis(base_ms.into()))
+        .with_max_delay(Duration::from_millis(DELAY_MS_MAX.into()))
+        .without_max_times();
+    // After 32 doublings, every delay has reached the maximum.
+    let delay = delays.build().nth(attempt.clamp(1, 33) as usize - 1).unwrap_or_default();
+    (delay.as_secs_f64() * (800.0 + 400.0 * random)).round() as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_delay_doubles_up_to_an_hour() {
+        let delays = [1, 2, 3, 4, 12, 13, 33, u32::MAX].map(|attempt| delay_ms(1000, attempt, 0.5));
+        assert_eq!(delays, [1000, 2000, 4000, 8000, 2_048_000, 3_600_000, 3_600_000, 3_600_000]);
+        assert_eq!(delay_ms(0, 40, 1.0), 0);
+    }
+
+    #[test]
+    fn the_jitter_is_a_fifth_in_each_direction() {
+        assert_eq!([0.0, 0.25, 1.0].map(|random| delay_ms(1000, 3, random)), [3200, 3600, 4800]);
+    }
 }

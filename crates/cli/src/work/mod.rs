@@ -2,14 +2,12 @@
 //!
 //! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`connection`) and at most
 //! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
-//! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
-//! commands if the worker dies.
+//! worker reports to the brokers (`reports`). A second process (`guard`) kills the commands if the worker dies.
 //!
 //! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
 //! messages are returned. A message is never lost, but a command may run more than once for it.
 
 mod args;
-mod backoff;
 mod breaker;
 mod connection;
 mod environment;

@@ -43,8 +43,8 @@ const RETRY_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(5) };
 
 /// A job that runs only once fails after this many temporary failures in a row. The pauses between these attempts add
-/// up to two minutes. A continuous job keeps trying.
-const FAILURES_MAX: u32 = 30;
+/// up to about two minutes. A continuous job keeps trying.
+const FAILURES_MAX: u32 = 38;
 
 /// How often a run's progress is checked. If it has changed, the job's status is written to the log.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -127,7 +127,7 @@ impl Runner {
             });
             if should_retry {
                 tracing::warn!(job = self.job.id, error, "retrying a run");
-                sleep(RETRY_BACKOFF.ceiling(failures - 1)).await;
+                sleep(RETRY_BACKOFF.delay(failures - 1)).await;
             }
         }
         let Status { state, error, .. } = self.status();
