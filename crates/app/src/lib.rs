@@ -2,6 +2,7 @@
 //! ports.
 
 pub mod atomic_file;
+pub mod circuit_breaker;
 pub mod file_mode;
 pub mod logging;
 pub mod ports;

@@ -22,7 +22,6 @@
 //! is limited. Nothing is sent while the circuit breaker is open. Before a message is sent, its age, the circuit
 //! breaker and the rate limit are checked. Each request has a timeout.
 
-pub mod breaker;
 pub mod job;
 pub mod retry_policy;
 
@@ -30,13 +29,13 @@ use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use aklight_app::circuit_breaker::{BreakerPolicy, BreakerState, CircuitBreaker, Outcome, Permit};
 use aklight_common::clock::SharedClock;
 use governor::clock::{Clock as _, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use self::breaker::CircuitBreaker;
 use self::job::{DeliveryJob, DeliveryStage, JobOutcome, milliseconds};
 pub use self::retry_policy::RetryPolicy;
 use super::delivery::{DeliveryError, OutgoingMessage};
@@ -147,11 +146,12 @@ impl NotificationSender {
             consumer: consumer.to_owned(),
             ui_url: None,
             limiter: RateLimiter::direct(Quota::per_minute(per_minute).allow_burst(burst)),
-            breaker: CircuitBreaker::new(
-                policy.breaker_failures,
-                policy.breaker_open,
-                policy.breaker_open_max,
-            ),
+            breaker: CircuitBreaker::new(BreakerPolicy {
+                failures_to_open: policy.breaker_failures,
+                successes_to_close: 1,
+                pause: policy.breaker_open,
+                pause_max: policy.breaker_open_max,
+            }),
             notifier,
             policy,
             clock,
@@ -331,7 +331,11 @@ impl NotificationSender {
             self.jobs.push(job);
             return Ok(());
         }
-        let step = self.request(&mut job).await;
+        let Some(permit) = self.breaker.try_acquire(now_ms) else {
+            self.jobs.push(job);
+            return Ok(());
+        };
+        let step = self.request(&mut job, permit).await;
         let sid = match &job.stage {
             DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
                 Some(sid.clone())
@@ -356,7 +360,7 @@ impl NotificationSender {
         }
     }
 
-    async fn request(&mut self, job: &mut DeliveryJob) -> JobOutcome {
+    async fn request(&mut self, job: &mut DeliveryJob, permit: Permit) -> JobOutcome {
         let notification = job.notification.clone();
         let to = notification.destination.display_name();
         let reference = notification.reference(&self.consumer);
@@ -399,13 +403,19 @@ impl NotificationSender {
         if job.template {
             self.outside_window.insert(to.clone());
         }
-        self.record_outcome(&to, failure.as_ref(), &step);
+        self.record_outcome(permit, &to, failure.as_ref(), &step);
         step
     }
 
     /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A temporary failure is also
     /// kept in `last_error`, to explain why other messages wait.
-    fn record_outcome(&mut self, to: &str, failure: Option<&DeliveryError>, step: &JobOutcome) {
+    fn record_outcome(
+        &mut self,
+        permit: Permit,
+        to: &str,
+        failure: Option<&DeliveryError>,
+        step: &JobOutcome,
+    ) {
         let now_ms = self.clock.monotonic_ms();
         let outage = matches!(
             failure,
@@ -424,16 +434,15 @@ impl NotificationSender {
         if let Some(DeliveryError::Transient { retry_after: Some(after), .. }) = failure {
             self.paused_until_ms = now_ms + milliseconds(*after);
         }
-        if !outage {
-            if self.breaker.record_success() {
-                info!("{} responds again", self.notifier.name());
-            }
-        } else if let Some(open) = self.breaker.record_failure(now_ms) {
-            warn!(
-                seconds = open.as_secs_f64(),
-                "{} fails repeatedly: nothing is sent to it for a while",
-                self.notifier.name()
-            );
+        let was_closed = self.breaker.state() == BreakerState::Closed;
+        let outcome = if outage { Outcome::Failure } else { Outcome::Success };
+        self.breaker.record(permit, outcome, now_ms);
+        let name = self.notifier.name();
+        if self.breaker.state() == BreakerState::Open {
+            let seconds = (self.breaker.allowed_from(now_ms) - now_ms) as f64 / 1000.0;
+            warn!(seconds, "{name} fails repeatedly: nothing is sent to it for a while");
+        } else if !was_closed {
+            info!("{name} responds again");
         }
     }
 }

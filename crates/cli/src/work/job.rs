@@ -10,6 +10,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use aklight_app::circuit_breaker::Outcome;
 use aklight_client::{Client, ClientError, QueueMessage};
 use aklight_common::queue::{REASON_BYTES_MAX, Receipt};
 use aklight_protocol::wire::ErrorCode;
@@ -20,7 +21,6 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::args::{DELAY_MS_MAX, WorkArgs};
-use super::breaker::Outcome;
 use super::connection::{FailoverConnection, is_transient};
 use super::environment::MessageEnv;
 use super::guard::ProcessGuard;

@@ -8,7 +8,6 @@
 //! messages are returned. A message is never lost, but a command may run more than once for it.
 
 mod args;
-mod breaker;
 mod connection;
 mod environment;
 mod guard;
@@ -27,7 +26,6 @@ use aklight_client::{Client, ClientConfig, ClientError};
 use aklight_common::clock::SystemClock;
 use anyhow::{Context, anyhow};
 pub use args::WorkArgs;
-use breaker::CircuitBreaker;
 use connection::FailoverConnection;
 use futures_util::future::join_all;
 use guard::ProcessGuard;
@@ -72,8 +70,7 @@ async fn work(
     guard: &ProcessGuard,
     reports: &StatusReporter,
 ) -> anyhow::Result<u8> {
-    let breaker = CircuitBreaker::new(args.breaker_failures, args.breaker_pause_ms.into());
-    let state = WorkerState::new(SystemClock::shared(), breaker, args.jobs);
+    let state = WorkerState::new(SystemClock::shared(), args);
     let job = WorkerJob { args, state: &state, guard };
     let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
     let signals = handle_signals(&state, &code)?;

@@ -3,13 +3,18 @@
 //! All jobs run on one thread. Changes that an operator should know of are logged here, once for all jobs.
 
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
+use aklight_app::circuit_breaker::{BreakerPolicy, CircuitBreaker, Outcome, Permit};
 use aklight_client::ClientError;
 use aklight_common::clock::SharedClock;
 use aklight_protocol::worker::{BreakerState, WorkerReport};
 use tokio::sync::{Notify, watch};
 
-use super::breaker::{CircuitBreaker, Outcome, Permit, SUCCESSES_TO_CLOSE};
+use super::WorkArgs;
+
+/// The number of successes in a row that close a half-open breaker. One success may be luck.
+const SUCCESSES_TO_CLOSE: u32 = 3;
 
 /// The stages of a worker's life, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,11 +42,18 @@ pub struct WorkerState {
 
 impl WorkerState {
     /// Returns the state of a worker that has done nothing yet.
-    pub fn new(clock: SharedClock, breaker: CircuitBreaker, jobs: u32) -> Self {
+    pub fn new(clock: SharedClock, args: &WorkArgs) -> Self {
+        let pause = Duration::from_millis(args.breaker_pause_ms.into());
+        let breaker = CircuitBreaker::new(BreakerPolicy {
+            failures_to_open: args.breaker_failures,
+            successes_to_close: SUCCESSES_TO_CLOSE,
+            pause,
+            pause_max: pause,
+        });
         let report = WorkerReport {
             ts: 0,
             breaker: breaker.state(),
-            jobs,
+            jobs: args.jobs,
             running: 0,
             done: 0,
             failed: 0,

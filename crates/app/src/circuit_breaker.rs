@@ -1,20 +1,40 @@
-//! The circuit breaker: keeps a worker whose commands all fail from using up the attempts of the queue's messages.
+//! A circuit breaker: after several failures in a row, no attempt is made for a while.
 //!
 //! ```text
 //!            failures in a row           the pause is over
-//! closed ───────────────────────▶ open ─────────────────────▶ half-open ──▶ closed, after three successes
+//! closed ───────────────────────▶ open ─────────────────────▶ half-open ──▶ closed, after successes in a row
 //!                                  ▲────────── a failure ─────────┘
 //! ```
 //!
-//! A job needs a [`Permit`] to take a message. While the breaker is half-open, there is only one permit. A permit's
-//! outcome is ignored after a state change, so a slow command that started before the breaker opened cannot close it.
+//! Each attempt needs a [`Permit`]. While the breaker is half-open, there is only one permit. A permit's outcome is
+//! ignored after a state change, so a slow attempt that started before the breaker opened cannot close it.
 //!
-//! This module does no I/O. The caller passes the time.
+//! This module does no I/O. The caller passes the time, in milliseconds of a monotonic clock.
 
-use aklight_protocol::worker::BreakerState;
+use std::time::Duration;
 
-/// The number of successes in a row that close a half-open breaker. One success may be luck.
-pub const SUCCESSES_TO_CLOSE: u32 = 3;
+pub use aklight_protocol::worker::BreakerState;
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+
+/// When a circuit breaker opens and closes.
+#[derive(Debug, Clone, Copy)]
+pub struct BreakerPolicy {
+    /// The number of failures in a row that open the breaker; 0 means never.
+    pub failures_to_open: u32,
+    /// The number of successes in a row that close a half-open breaker.
+    pub successes_to_close: u32,
+    /// How long the breaker stays open at first. The pause doubles with each failure in the half-open state.
+    pub pause: Duration,
+    /// The longest pause.
+    pub pause_max: Duration,
+}
+
+impl BreakerPolicy {
+    fn pauses(&self) -> ExponentialBackoff {
+        let pauses = ExponentialBuilder::new().with_min_delay(self.pause);
+        pauses.with_max_delay(self.pause_max).without_max_times().build()
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 enum CircuitState {
@@ -23,7 +43,7 @@ enum CircuitState {
     HalfOpen { successes: u32, is_probing: bool },
 }
 
-/// The permission to take one message. It must be returned with [`CircuitBreaker::record`].
+/// The permission for one attempt. It must be returned with [`CircuitBreaker::record`].
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
@@ -33,31 +53,34 @@ pub struct Permit {
 /// The result of the work for which a [`Permit`] was issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command succeeded.
+    /// The attempt succeeded.
     Success,
-    /// The command failed.
+    /// The attempt failed.
     Failure,
-    /// The command neither succeeded nor failed: there was no message, or the command was killed or could not start.
+    /// The attempt neither succeeded nor failed, for example because it was cancelled.
     Unknown,
 }
 
-/// The circuit breaker of one worker. All its jobs share it.
+/// A circuit breaker. Concurrent attempts may share it.
 #[derive(Debug)]
 pub struct CircuitBreaker {
-    failures_max: u32,
-    pause_ms: u64,
+    policy: BreakerPolicy,
+    pauses: ExponentialBackoff,
     state: CircuitState,
     /// The number of state changes so far, by which a permit from an earlier state is recognized.
     generation: u64,
 }
 
 impl CircuitBreaker {
-    /// Returns a closed breaker. It opens for `pause_ms` after `failures_max` failures in a row (0 means never).
-    pub fn new(failures_max: u32, pause_ms: u64) -> Self {
-        Self { failures_max, pause_ms, state: CircuitState::Closed { failures: 0 }, generation: 0 }
+    /// Returns a closed breaker.
+    #[must_use]
+    pub fn new(policy: BreakerPolicy) -> Self {
+        let state = CircuitState::Closed { failures: 0 };
+        Self { policy, pauses: policy.pauses(), state, generation: 0 }
     }
 
-    /// Returns the breaker's state in the form that the worker's reports use.
+    /// Returns the breaker's state.
+    #[must_use]
     pub fn state(&self) -> BreakerState {
         match self.state {
             CircuitState::Closed { .. } => BreakerState::Closed,
@@ -66,7 +89,16 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns a permit if a message may be taken now.
+    /// Returns the end of the pause, or `now_ms` if the breaker is not open or the pause is over.
+    #[must_use]
+    pub fn allowed_from(&self, now_ms: u64) -> u64 {
+        match self.state {
+            CircuitState::Open { until_ms } => until_ms.max(now_ms),
+            _ => now_ms,
+        }
+    }
+
+    /// Returns a permit if an attempt may be made now.
     pub fn try_acquire(&mut self, now_ms: u64) -> Option<Permit> {
         match &mut self.state {
             CircuitState::Closed { .. } => {}
@@ -85,25 +117,30 @@ impl CircuitBreaker {
         if permit.generation != self.generation {
             return;
         }
-        let open = CircuitState::Open { until_ms: now_ms.saturating_add(self.pause_ms) };
         match (&mut self.state, outcome) {
             (CircuitState::Closed { failures }, Outcome::Success) => *failures = 0,
             (CircuitState::Closed { failures }, Outcome::Failure) => {
                 *failures = failures.saturating_add(1);
-                if *failures == self.failures_max {
-                    self.transition(open);
+                if *failures == self.policy.failures_to_open {
+                    self.open(now_ms);
                 }
             }
-            (CircuitState::HalfOpen { .. }, Outcome::Failure) => self.transition(open),
+            (CircuitState::HalfOpen { .. }, Outcome::Failure) => self.open(now_ms),
             (CircuitState::HalfOpen { successes, is_probing }, _) => {
                 *is_probing = false;
                 *successes += u32::from(outcome == Outcome::Success);
-                if *successes == SUCCESSES_TO_CLOSE {
+                if *successes == self.policy.successes_to_close {
+                    self.pauses = self.policy.pauses();
                     self.transition(CircuitState::Closed { failures: 0 });
                 }
             }
             (CircuitState::Closed { .. }, Outcome::Unknown) | (CircuitState::Open { .. }, _) => {}
         }
+    }
+
+    fn open(&mut self, now_ms: u64) {
+        let pause_ms = self.pauses.next().unwrap_or_default().as_millis() as u64;
+        self.transition(CircuitState::Open { until_ms: now_ms.saturating_add(pause_ms) });
     }
 
     fn transition(&mut self, state: CircuitState) {
@@ -127,23 +164,30 @@ mod tests {
         breaker.state()
     }
 
+    fn closed(failures_to_open: u32) -> CircuitBreaker {
+        let pause = Duration::from_secs(60);
+        let policy =
+            BreakerPolicy { failures_to_open, successes_to_close: 3, pause, pause_max: pause };
+        CircuitBreaker::new(policy)
+    }
+
     fn opened() -> CircuitBreaker {
-        let mut breaker = CircuitBreaker::new(5, 60_000);
+        let mut breaker = closed(5);
         assert_eq!(after(&mut breaker, &[Failure; 5], 1_000), Open);
         breaker
     }
 
     #[test]
     fn only_failures_in_a_row_open_it() {
-        let mut breaker = CircuitBreaker::new(5, 60_000);
+        let mut breaker = closed(5);
         assert_eq!(after(&mut breaker, &[Failure, Failure, Failure, Failure, Success], 0), Closed);
         assert_eq!(after(&mut breaker, &[Failure, Failure, Unknown, Failure, Failure], 0), Closed);
         assert_eq!(after(&mut breaker, &[Failure], 0), Open);
-        assert_eq!(after(&mut CircuitBreaker::new(0, 60_000), &[Failure; 100], 0), Closed);
+        assert_eq!(after(&mut closed(0), &[Failure; 100], 0), Closed);
     }
 
     #[test]
-    fn after_the_pause_one_message_is_tried_at_a_time() {
+    fn after_the_pause_one_attempt_is_made_at_a_time() {
         let mut breaker = opened();
         assert!(breaker.try_acquire(60_999).is_none());
         let permit = breaker.try_acquire(61_000).expect("a permit");
@@ -171,8 +215,32 @@ mod tests {
     }
 
     #[test]
-    fn a_command_from_before_it_opened_does_not_count() {
-        let mut breaker = CircuitBreaker::new(1, 60_000);
+    fn the_pause_doubles_up_to_its_maximum_until_the_breaker_closes() {
+        let (pause, pause_max) = (Duration::from_millis(100), Duration::from_millis(300));
+        let policy = BreakerPolicy { failures_to_open: 3, successes_to_close: 1, pause, pause_max };
+        let mut breaker = CircuitBreaker::new(policy);
+        for (outcome, now_ms, state, allowed_ms) in [
+            (Failure, 0, Closed, 0),
+            (Success, 0, Closed, 0),
+            (Failure, 1, Closed, 1),
+            (Failure, 2, Closed, 2),
+            (Failure, 3, Open, 103),
+            (Failure, 200, Open, 400),
+            (Failure, 500, Open, 800),
+            (Success, 800, Closed, 800),
+            (Failure, 801, Closed, 801),
+            (Failure, 802, Closed, 802),
+            (Failure, 803, Open, 903),
+        ] {
+            assert_eq!(after(&mut breaker, &[outcome], now_ms), state, "at {now_ms}");
+            assert_eq!(breaker.allowed_from(now_ms), allowed_ms, "at {now_ms}");
+        }
+        assert_eq!(breaker.allowed_from(1_000), 1_000);
+    }
+
+    #[test]
+    fn an_attempt_from_before_it_opened_does_not_count() {
+        let mut breaker = closed(1);
         let slow = breaker.try_acquire(0).expect("a permit");
         after(&mut breaker, &[Failure], 0);
         let _trial = breaker.try_acquire(60_000).expect("a permit");
