@@ -14,21 +14,28 @@ use std::path::Path;
 /// failure of the last step, which syncs the directory. In that case the file already has the new content,
 /// but a power loss may bring back the old content.
 pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".new");
-    let temp_path = Path::new(&temp_path);
-    let result = (|| {
+    replace(path, &path.with_added_extension("new"), |temp_path| {
         let mut file = File::create(temp_path)?;
         file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(temp_path, path)
-    })();
-    if result.is_err() {
-        // Remove the partly written temporary file.
-        let _ = fs::remove_file(temp_path);
-        return result;
-    }
+        file.sync_all()
+    })?;
     sync_parent_dir(path)
+}
+
+/// Lets `create` write the file `temp_path`, and renames it to `path`. The result is durable only if `create` syncs the
+/// file and the caller then calls [`sync_parent_dir`].
+///
+/// # Errors
+/// Returns the error of `create` or of the rename. The temporary file is then removed, and `path` is unchanged.
+pub fn replace(
+    path: &Path,
+    temp_path: &Path,
+    create: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    create(temp_path).and_then(|()| fs::rename(temp_path, path)).inspect_err(|_| {
+        // The first error is reported, so a failure to remove the unfinished file is ignored.
+        let _ = fs::remove_file(temp_path);
+    })
 }
 
 /// Makes a rename, a creation or a removal of `path` durable.
@@ -63,5 +70,10 @@ mod tests {
         let path = dir.path().join("missing").join("state");
         assert!(write(&path, b"x").is_err());
         assert!(!path.exists());
+        let (path, temp_path) = (dir.path().join("state"), dir.path().join("temp"));
+        write(&path, b"old").expect("written");
+        let fail = |temp_path: &Path| fs::write(temp_path, "ne").and(Err(io::Error::other("full")));
+        assert!(replace(&path, &temp_path, fail).is_err() && !temp_path.exists());
+        assert_eq!(fs::read(&path).expect("read"), b"old");
     }
 }

@@ -19,7 +19,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use aklight_app::atomic_file::sync_parent_dir;
+use aklight_app::atomic_file;
 use aklight_auth::{CONSUMER_KEY, PRODUCER_KEY, Secrets};
 use anyhow::Context;
 
@@ -101,13 +101,8 @@ pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(&path).ok();
     let temp_path = path.with_added_extension(format!("{:x}.new", rand::random::<u64>()));
-    let written =
-        create(&temp_path, text, old.as_ref()).and_then(|()| fs::rename(&temp_path, &path));
-    if written.is_err() {
-        // The first error is reported, so a failure to remove the unfinished file is ignored.
-        let _ = fs::remove_file(&temp_path);
-    }
-    written.and_then(|()| sync_parent_dir(&path))
+    atomic_file::replace(&path, &temp_path, |temp_path| create(temp_path, text, old.as_ref()))?;
+    atomic_file::sync_parent_dir(&path)
 }
 
 fn create(path: &Path, text: &str, template: Option<&Metadata>) -> io::Result<()> {

@@ -9,14 +9,14 @@
 //! crash leaves the previous one. A corrupt checkpoint is treated as absent, which only costs the state machine a
 //! longer replay.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use aklight_common::RaftIndex;
 
-use crate::disk::{Disk, read_exact_at, write_all_at};
-use crate::double_write::temp_path;
+use crate::disk::{Disk, read_exact_at, replace_file};
 
+const FILE_NAME: &str = "checkpoint";
 const MAGIC: [u8; 4] = *b"AKC1";
 const HEADER_BYTES: usize = 24;
 const CRC_FROM: usize = 8;
@@ -29,14 +29,7 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
     header[16..24].copy_from_slice(&(bytes.len() as u64).to_le_bytes());
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header[CRC_FROM..]), bytes);
     header[4..8].copy_from_slice(&crc.to_le_bytes());
-
-    let path = path(dir);
-    let temp_path = temp_path(&path);
-    let file = disk.create(&temp_path)?;
-    write_all_at(&*file, &mut [IoSlice::new(&header), IoSlice::new(bytes)], 0)?;
-    file.sync()?;
-    disk.rename(&temp_path, &path)?;
-    disk.sync_dir(dir)
+    replace_file(disk, dir, FILE_NAME, &[&header, bytes])
 }
 
 /// Reads the checkpoint. Returns `None` if it is absent or corrupt.
@@ -58,7 +51,7 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex,
 }
 
 pub(crate) fn path(dir: &Path) -> PathBuf {
-    dir.join("checkpoint")
+    dir.join(FILE_NAME)
 }
 
 fn decode(bytes: &[u8]) -> Option<(RaftIndex, Vec<u8>)> {

@@ -178,5 +178,20 @@ pub(crate) fn write_all_at(
     Ok(())
 }
 
+/// Replaces the file `name` in `dir` with the concatenation of `parts`, and returns when the new content is durable.
+/// After a crash, the file has either its old or its new content.
+///
+/// # Errors
+/// Returns the file system's error.
+pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, parts: &[&[u8]]) -> io::Result<()> {
+    let temp_path = dir.join(format!("{name}.new"));
+    let file = disk.create(&temp_path)?;
+    let mut parts: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    write_all_at(&*file, &mut parts, 0)?;
+    file.sync()?;
+    disk.rename(&temp_path, &dir.join(name))?;
+    disk.sync_dir(dir)
+}
+
 /// The maximum number of parts that one call of `pwritev` can write: Linux's `IOV_MAX`.
 const PARTS_MAX: usize = 1024;

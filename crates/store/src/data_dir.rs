@@ -19,7 +19,7 @@ use std::sync::Arc;
 use aklight_auth::SECRET_FILE;
 use aklight_common::{BrokerId, PartitionId};
 use aklight_log::Disk;
-use aklight_log::disk::DiskLock;
+use aklight_log::disk::{DiskLock, replace_file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -295,7 +295,7 @@ impl DataDir {
         }
         let written = serde_json::to_vec(&identity)
             .map_err(io::Error::from)
-            .and_then(|bytes| replace(&*self.disk, &self.dir, IDENTITY_FILE, &bytes));
+            .and_then(|bytes| replace_file(&*self.disk, &self.dir, IDENTITY_FILE, &[&bytes]));
         written.map_err(|cause| DataDirError::Io {
             dir: self.dir.clone(),
             what: "broker.json cannot be written",
@@ -390,18 +390,4 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     }
     bytes.truncate(at);
     Ok(bytes)
-}
-
-/// Replaces a small file, and returns when the new content is durable. After a crash, the file has either the old or
-/// the new content.
-pub(crate) fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, temp_path) = (dir.join(name), dir.join(format!("{name}.new")));
-    let file = disk.create(&temp_path)?;
-    let mut at = 0;
-    while at < bytes.len() {
-        at += file.write_at(&[IoSlice::new(&bytes[at..])], at as u64)?;
-    }
-    file.sync()?;
-    disk.rename(&temp_path, &path)?;
-    disk.sync_dir(dir)
 }

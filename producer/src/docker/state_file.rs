@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
+use aklight_app::atomic_file;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
@@ -132,8 +133,8 @@ impl StateFile {
     }
 
     fn replace(&self, all: &SavedContainers) -> io::Result<()> {
-        let temp_path = self.path.with_extension("new");
-        fs::write(&temp_path, serde_json::to_vec(all)?)?;
-        fs::rename(&temp_path, &self.path)
+        atomic_file::replace(&self.path, &self.path.with_extension("new"), |temp_path| {
+            fs::write(temp_path, serde_json::to_vec(all)?)
+        })
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use aklight_auth::Directory;
 use aklight_common::clock::SharedClock;
+use aklight_log::disk::replace_file;
 use aklight_log::{BatchKind, Disk, Log, LogOptions, MemoryDisk};
 
 use super::{Metadata, read_checkpoint};
@@ -23,7 +24,7 @@ pub fn read_accounts(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Res
     let copy = MemoryDisk::new();
     copy.create_dir_all(dir)?;
     for name in disk.list(dir)?.iter().filter(|name| *name != "lock") {
-        data_dir::replace(&copy, dir, name, &data_dir::read(disk, &dir.join(name))?)?;
+        replace_file(&copy, dir, name, &[&data_dir::read(disk, &dir.join(name))?])?;
     }
     let (log, _) =
         Log::open(copy.shared(), dir, LogOptions::default(), clock).map_err(io::Error::other)?;
