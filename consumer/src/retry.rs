@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::file_mode;
+use aklight_app::format::format_time;
 use aklight_common::clock::{SharedClock, SystemClock};
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
@@ -21,7 +22,6 @@ use crate::RetryArgs;
 use crate::alerts::dead_letter::{DeadLetter, DeadLetterFile};
 use crate::alerts::{Alert, ConsumerState, Destination, PendingNotification, describe, store};
 use crate::notify::ChannelArgs;
-use crate::notify::format::format_time;
 use crate::notify::notifier::Notifier;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
 use crate::rules::{ChangeKind, Channel};

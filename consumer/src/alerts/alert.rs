@@ -1,5 +1,6 @@
 //! Describes a change of an alert, such as its start or its end, for notifications and for records at the broker.
 
+use aklight_app::format::{format_duration, format_value};
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};
 use serde::{Deserialize, Serialize};
@@ -9,12 +10,11 @@ use super::actions;
 use crate::notify::fields::{
     describe_condition as condition_in_words, describe_equality, describe_field,
 };
-use crate::notify::format::format_value;
 use crate::notify::subject::{self, subject};
 use crate::rules::state_machine::TopicState;
 use crate::rules::{
     AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
-    ValueCondition, Window, format_duration,
+    ValueCondition, Window,
 };
 use crate::sample::VALUE;
 

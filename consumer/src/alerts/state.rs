@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use aklight_app::format::format_time;
 use aklight_common::{Offset, PartitionId, Topic};
 use serde::{Deserialize, Serialize};
 
 use super::Alert;
 use super::actions::{Acknowledgement, MUTES_MAX, Mute};
-use crate::notify::format::format_time;
 use crate::notify::whatsapp::masked;
 use crate::rules::container_names::NamedContainer;
 use crate::rules::evaluator::ContainerLabels;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use aklight_app::format::format_time;
 use aklight_common::Topic;
 use tracing::{error, info};
 
 use super::{Engine, LatestRecords, ProcessedRecord};
 use crate::alerts::state::AlertState;
-use crate::notify::format::format_time;
 use crate::rules::Rule;
 use crate::rules::state_machine::TopicState;
 

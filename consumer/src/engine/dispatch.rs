@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use aklight_app::format::format_time;
 use aklight_common::Topic;
 use serde_json::{Value, json};
 use tracing::{error, info, warn};
@@ -18,7 +19,6 @@ use super::{Engine, NotifierHandle};
 use crate::alerts::dead_letter::DeadLetter;
 use crate::alerts::state::{ALERT_EVENTS_MAX, AlertEvent, GROUP_MAX, NOTIFICATIONS_MAX};
 use crate::alerts::{Alert, Destination, PendingNotification, describe};
-use crate::notify::format::format_time;
 use crate::notify::message::banner;
 use crate::notify::sender::SendRequest;
 use crate::rules::{

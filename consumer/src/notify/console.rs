@@ -5,12 +5,12 @@
 
 use std::io::{self, Write};
 
+use aklight_app::format::{format_time, format_value};
 use aklight_client::Message;
 use aklight_common::text::{one_line, shorten};
 use anstyle::{AnsiColor, Style};
 use serde_json::json;
 
-use super::format::{format_time, format_value};
 use super::message::banner;
 use crate::alerts::{Alert, describe};
 use crate::rules::{ChangeKind, Severity, Subject};

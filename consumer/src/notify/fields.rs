@@ -6,7 +6,7 @@
 //! its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in percent.
 
 /// The known fields, each with its description and its unit. The units are written in the form that
-/// [`super::format::number`] expects.
+/// [`aklight_app::format::format_value`] expects.
 const KNOWN_FIELDS: [(&str, &str, &str); 31] = [
     ("bytes", "used memory", "bytes"),
     ("containers", "number of containers", ""),

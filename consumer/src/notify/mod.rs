@@ -14,7 +14,6 @@ pub mod console;
 pub mod delivery;
 pub mod email;
 pub mod fields;
-pub mod format;
 pub mod heartbeat;
 mod http;
 pub mod message;

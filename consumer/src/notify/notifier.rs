@@ -6,9 +6,10 @@
 //! message is sent again if the result of an attempt is unknown, so it may arrive twice. To let the receiver detect the
 //! duplicate, every attempt carries the same message id (`Idempotency-Key`, `Message-ID`).
 
+use aklight_app::format::format_time;
+
 use super::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use super::email::EmailClient;
-use super::format::format_time;
 use super::message;
 use super::webhook::Webhook;
 use super::whatsapp::{MessageContent, Twilio};

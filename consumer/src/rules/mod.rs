@@ -142,9 +142,3 @@ impl Rule {
         self.notify.as_ref().is_none_or(|channels| channels.contains(&channel))
     }
 }
-
-/// Formats a duration for humans.
-#[must_use]
-pub fn format_duration(ms: u64) -> String {
-    humantime::format_duration(std::time::Duration::from_millis(ms)).to_string()
-}

@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_app::format::format_duration;
 use aklight_common::clock::SharedClock;
 use aklight_protocol::wire::command::check_client_id;
 use detector::{OutageDetector, OutageTransition};
@@ -42,7 +43,7 @@ use crate::alerts::{Alert, Destination, store};
 use crate::notify::console::Console;
 use crate::notify::notifier::Notifier;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
-use crate::rules::{ChangeKind, Severity, format_duration};
+use crate::rules::{ChangeKind, Severity};
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,9 +1,10 @@
-//! What AKLight's programs share: settings from flags, variables and files, logging, and safe handling of files and
-//! ports.
+//! What AKLight's programs share: settings from flags, variables and files, logging, formatting, a circuit breaker,
+//! and safe handling of files and ports.
 
 pub mod atomic_file;
 pub mod circuit_breaker;
 pub mod file_mode;
+pub mod format;
 pub mod logging;
 pub mod ports;
 pub mod settings;

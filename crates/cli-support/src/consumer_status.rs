@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, Pattern};
-use aklight_consumer::notify::format::format_time;
 use serde_json::Value;
 
 use crate::output::printable;

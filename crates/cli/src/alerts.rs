@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use actions::{ActionArgs, MuteArgs};
+use aklight_app::format::{format_time, format_value};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{
     ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers, format_mute,
@@ -19,7 +20,6 @@ use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
 use aklight_common::Pattern;
 use aklight_consumer::RetryArgs;
-use aklight_consumer::notify::format::{format_time, format_value};
 use aklight_consumer::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
 use send_test::TestArgs;

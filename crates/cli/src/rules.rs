@@ -4,13 +4,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use aklight_app::format::format_time;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::merge_reader;
 use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::Pattern;
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
-use aklight_consumer::notify::format::format_time;
 use aklight_consumer::notify::message::line;
 use clap::{Args, Subcommand};
 use serde_json::json;

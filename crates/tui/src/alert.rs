@@ -1,5 +1,6 @@
 //! An alert, read from the newest record of its topic, and the actions that users can take on it. Does no I/O.
 
+use aklight_app::format::compact::in_unit;
 use aklight_consumer::notify::subject::subject;
 use serde_json::json;
 
@@ -47,7 +48,7 @@ impl Alert {
             explicit => explicit,
         };
         let limit = payload.text("limit");
-        let value = payload.number("value").map(|value| format_value(value, &payload.text("unit")));
+        let value = payload.number("value").map(|value| in_unit(value, &payload.text("unit")));
         let value = match (value.unwrap_or_default(), limit.is_empty()) {
             (value, true) => value,
             (value, false) => format!("{value} / {limit}"),
@@ -114,16 +115,6 @@ impl Alert {
     pub fn description(&self) -> &str {
         let text = self.text.strip_prefix(&subject(&self.topic)).unwrap_or(&self.text);
         text.trim_start_matches(':').trim_start()
-    }
-}
-
-/// Formats a value in a short form that depends on its unit.
-fn format_value(value: f64, unit: &str) -> String {
-    match unit {
-        "percent" => format!("{}%", super::format::percent(value)),
-        "bytes/s" => format!("{}/s", super::format::bytes(value)),
-        "bytes" => super::format::bytes(value),
-        _ => super::format::number(value),
     }
 }
 

@@ -22,7 +22,6 @@ mod container;
 mod detail;
 mod draw;
 mod event_loop;
-mod format;
 mod jobs;
 mod metrics;
 mod model;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use aklight_app::format::compact::{bytes, clock_skew, duration, percent};
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::Subscription;
@@ -16,7 +17,6 @@ use tokio::time::timeout;
 
 use super::app::App;
 use super::container::Throughput;
-use super::format::{bytes, clock_skew, duration, percent};
 use super::requests::{BrokerResponse, latest_records};
 use super::rows::{ContainerRow, Sort, SortColumn};
 use super::sync_clock;

@@ -3,11 +3,11 @@
 
 use std::cmp::Ordering;
 
+use aklight_app::format::compact;
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
 
 use super::container::Container;
-use super::format;
 use super::model::Model;
 use super::record::ContainerKey;
 
@@ -86,7 +86,7 @@ impl<'a> ContainerRow<'a> {
 /// Returns the status of a container in one or two words, and whether it is good or bad.
 pub fn status(container: &Container, now_ms: u64) -> (String, Tone) {
     if let Some(ms) = container.usage.stale_ms(now_ms) {
-        return (format!("stale {}", format::duration(ms)), Tone::Neutral);
+        return (format!("stale {}", compact::duration(ms)), Tone::Neutral);
     }
     let Some(state) = container.state.get() else { return ("?".to_owned(), Tone::Neutral) };
     let (label, tone) = match (state.name.as_str(), state.health.as_str()) {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
@@ -15,7 +16,6 @@ use aklight_client::Client;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
-use aklight_consumer::notify::format::format_time;
 use aklight_consumer::rules::container::container_of;
 use anyhow::bail;
 use clap::Args;

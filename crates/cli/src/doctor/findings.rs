@@ -1,7 +1,7 @@
 //! Derives findings about hosts, disks, consumers and notifications from a broker's responses. Does no input or output.
 
+use aklight_app::format::format_time;
 use aklight_cli_support::output::printable;
-use aklight_consumer::notify::format::format_time;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use aklight_app::format::compact::duration;
 use aklight_cli_support::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, format_mute};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -15,7 +16,6 @@ use super::theme::Theme;
 use super::{placeholder, section_title};
 use crate::alert::Alert;
 use crate::app::App;
-use crate::format::duration;
 use crate::rows::Tone;
 
 /// The height, in lines, of the area that shows the full text of the selected alert, including the separator line.

@@ -1,5 +1,6 @@
 //! A chart over time: its lines, axes with round numbers, and gaps where nothing was measured.
 
+use aklight_app::format::compact;
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -8,7 +9,6 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Axis, Block, Borders, Chart, Dataset, GraphType};
 
 use super::theme::Theme;
-use crate::format;
 use crate::series::Series;
 
 /// The minimum values for the top of the vertical axis. They keep small values near the bottom of the chart, so that an
@@ -31,9 +31,9 @@ impl Scale {
     /// Returns the label of a value on the axis.
     fn label(self, value: f64) -> String {
         match self {
-            Self::Percent => format!("{:>5}", format!("{}%", format::number(value))),
-            Self::Bytes => format!("{:>5}", format::bytes(value)),
-            Self::Plain => format!("{:>6}", format::short(value)),
+            Self::Percent => format!("{:>5}", format!("{}%", compact::number(value))),
+            Self::Bytes => format!("{:>5}", compact::bytes(value)),
+            Self::Plain => format!("{:>6}", compact::short(value)),
         }
     }
 

@@ -1,6 +1,8 @@
 //! The page of one container: its description, four charts, its events, and the CPU and memory use in the minute before
 //! the selected event.
 
+use aklight_app::format::compact::{bytes, duration, in_unit, percent};
+use aklight_app::format::format_decimal;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span, Text};
@@ -13,7 +15,6 @@ use super::{ago, placeholder, section_title};
 use crate::app::App;
 use crate::container::{Container, ContainerEvent, ContainerInfo};
 use crate::detail::{ContainerDetail, RxTxSeries, TIME_RANGES, TimeRange as Reach};
-use crate::format::{bytes, cpus, duration, in_unit, percent};
 use crate::rows;
 use crate::rows::Tone;
 use crate::series::Series;
@@ -160,8 +161,8 @@ fn chart_specs<'a>(
         ));
         cpu.extend(bar(theme, now.utilization(), 8));
         let of = match info.map_or(now.limit_cpus, |info| info.limit_cpus) {
-            limit if limit > 0.0 => format!(" limit {} CPUs ", cpus(limit)),
-            _ => format!(" of {} CPUs ", cpus(now.cpus)),
+            limit if limit > 0.0 => format!(" limit {} CPUs ", format_decimal(limit)),
+            _ => format!(" of {} CPUs ", format_decimal(now.cpus)),
         };
         cpu.push(Span::styled(of, quiet));
     }

@@ -1,5 +1,7 @@
 //! The hosts, one line for each, above the list of containers.
 
+use aklight_app::format::compact::{bytes, clock_skew, percent};
+use aklight_app::format::format_decimal;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Rect};
 use ratatui::text::{Line, Span};
@@ -9,7 +11,6 @@ use super::bars::{bar, fit_name, fit_names, sparkline};
 use super::theme::Theme;
 use crate::app::App;
 use crate::container::{Host, Throughput};
-use crate::format::{bytes, clock_skew, cpus, percent};
 use crate::record::unescape;
 use crate::rows::Tone;
 
@@ -126,7 +127,7 @@ fn row<'a>(
                 right(format!(
                     "{}% of {}",
                     percent(100.0 * cpu.utilization()),
-                    cpus(cpu.available())
+                    format_decimal(cpu.available())
                 )),
                 sparkline(&sparkline_data, PERCENT_AXIS_MIN * cpu.available(), theme.sparkline())
                     .into(),

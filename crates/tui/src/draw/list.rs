@@ -1,6 +1,7 @@
 //! The list of containers, below the hosts. If the screen is too narrow for all columns, the least
 //! useful columns are left out.
 
+use aklight_app::format::compact::{bytes, duration, percent};
 use aklight_common::metrics::Metric;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -13,7 +14,6 @@ use super::theme::Theme;
 use super::{hosts, placeholder, section_title};
 use crate::app::App;
 use crate::container::Throughput;
-use crate::format::{bytes, duration, percent};
 use crate::rows;
 use crate::rows::{SortColumn, Tone};
 

@@ -1,5 +1,6 @@
 //! The page of application and custom metrics: their list, and below it the selected metric's labels and chart.
 
+use aklight_app::format::compact;
 use aklight_cli_support::output::printable;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,7 +13,6 @@ use super::queues::{Columns, table};
 use super::theme::Theme;
 use super::{placeholder, section_title};
 use crate::app::App;
-use crate::format;
 use crate::metrics::{CHART_MS, MetricRow};
 use crate::rows::Tone;
 
@@ -87,7 +87,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         max: None,
         span_ms: CHART_MS,
         gap_ms: selected.interval_ms.saturating_mul(GAP_INTERVALS).max(GAP_MS_MIN),
-        start_label: format!("-{}", format::duration(CHART_MS)),
+        start_label: format!("-{}", compact::duration(CHART_MS)),
     };
     charts::draw(theme, spec, app.now_ms, frame, chart);
     let text = Line::styled(printable(selected.labels.as_bytes()), theme.quiet());
@@ -97,7 +97,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 fn value(row: &MetricRow) -> String {
     match (row.value, row.unit.as_str()) {
         (None, _) => "-".to_owned(),
-        (Some(value), unit @ ("percent" | "bytes")) => format::in_unit(value, unit),
-        (Some(value), _) => format::short(value),
+        (Some(value), unit @ ("percent" | "bytes")) => compact::in_unit(value, unit),
+        (Some(value), _) => compact::short(value),
     }
 }

@@ -17,6 +17,7 @@ mod metrics;
 mod queues;
 mod theme;
 
+use aklight_app::format::compact;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::text::{Line, Span, Text};
@@ -24,7 +25,6 @@ use ratatui::widgets::Paragraph;
 pub use theme::Theme;
 
 use super::app::{App, ConnectionState};
-use super::format;
 use super::metrics::InputMode;
 use super::pages::{PAGES, Page};
 use super::rows::{self, Tone};
@@ -226,5 +226,5 @@ fn placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[String]
 
 /// Returns how long ago something happened, as text.
 fn ago(now_ms: u64, then_ms: u64) -> String {
-    format!("{} ago", format::duration(now_ms.saturating_sub(then_ms)))
+    format!("{} ago", compact::duration(now_ms.saturating_sub(then_ms)))
 }

@@ -1,5 +1,6 @@
 //! The page of queues. It shows the message counts of each queue, and each worker with its circuit breaker.
 
+use aklight_app::format::compact;
 use aklight_cli_support::output::printable;
 use aklight_common::queue::{QueueCounts, QueueView};
 use aklight_protocol::worker::BreakerState;
@@ -13,7 +14,6 @@ use super::bars::fit_name;
 use super::theme::Theme;
 use super::{placeholder, section_title};
 use crate::app::App;
-use crate::format;
 use crate::queues::{QueueWorker, QueuesSnapshot};
 use crate::rows::Tone;
 
@@ -97,7 +97,7 @@ fn queue(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<
     cells.extend(
         [waiting, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())),
     );
-    let age = view.oldest_ms.map(|ms| format::duration(now_ms.saturating_sub(ms)));
+    let age = view.oldest_ms.map(|ms| compact::duration(now_ms.saturating_sub(ms)));
     cells.push(Span::raw(age.unwrap_or_default()));
     cells
 }

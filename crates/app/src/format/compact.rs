@@ -1,4 +1,4 @@
-//! Formats numbers for display: short, and where possible with a constant width. Does no I/O.
+//! Formats numbers for tables and charts: short, and where possible with a constant width.
 
 /// The factor between a unit of bytes and the next larger one.
 const BYTES_PER_UNIT: f64 = 1024.0;
@@ -67,6 +67,7 @@ pub fn in_unit(value: f64, unit: &str) -> String {
     match unit {
         "percent" => format!("{}%", percent(value)),
         "bytes" => bytes(value),
+        "bytes/s" => format!("{}/s", bytes(value)),
         _ => number(value),
     }
 }
@@ -85,12 +86,6 @@ pub fn short(value: f64) -> String {
     format!("{text}{suffix}")
 }
 
-/// Formats a number of CPUs, as in `0.5` or `4`.
-pub fn cpus(value: f64) -> String {
-    let text = format!("{value:.2}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,7 +100,6 @@ mod tests {
             format_all(&[0.0, 999.0, 1000.0, 1536.0, 402_653_184.0, 16_750_372_454.0], bytes),
             "0B 999B 1.0K 1.5K 384M 15.6G"
         );
-        assert_eq!(format_all(&[0.5, 4.0, 0.25, 10.0], cpus), "0.5 4 0.25 10");
         let times = [900, 45_000, 720_000, 11_100_000, 1_040_000_000, 9_000_000_000];
         let times: Vec<String> = times.into_iter().map(duration).collect();
         assert_eq!(times, ["0s", "45s", "12m", "3h05m", "12d00h", "104d"]);

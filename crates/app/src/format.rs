@@ -1,4 +1,6 @@
-//! Formats numbers and times for humans.
+//! Formats numbers and times for humans: in sentences, and in [`compact`] form for tables and charts.
+
+pub mod compact;
 
 use aklight_common::text::{one_line, shorten};
 use jiff::Timestamp;
@@ -9,6 +11,12 @@ pub fn format_time(ms: u64) -> String {
     let ms = i64::try_from(ms).unwrap_or(i64::MAX);
     Timestamp::from_millisecond(ms - ms.rem_euclid(1000))
         .map_or_else(|_| format!("{ms} ms"), |timestamp| timestamp.to_string())
+}
+
+/// Formats a duration as it is written in settings and rules: `1m 30s`.
+#[must_use]
+pub fn format_duration(ms: u64) -> String {
+    humantime::format_duration(std::time::Duration::from_millis(ms)).to_string()
 }
 
 /// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
@@ -30,7 +38,9 @@ pub fn format_value(value: f64, unit: &str) -> String {
 /// The maximum number of characters of a unit. A unit is one word, and a longer text would hide the rest of the line.
 const UNIT_CHARS_MAX: usize = 24;
 
-fn format_decimal(value: f64) -> String {
+/// Formats a number with at most two decimals: `0.25`, `4`.
+#[must_use]
+pub fn format_decimal(value: f64) -> String {
     let text = format!("{value:.2}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -58,6 +68,10 @@ mod tests {
             (93.14, "percent", "93.1 %"),
             (12.0, "", "12"),
             (0.126, "", "0.13"),
+            (0.5, "", "0.5"),
+            (4.0, "", "4"),
+            (0.25, "", "0.25"),
+            (10.0, "", "10"),
             (3.0, "processes", "3 processes"),
             (999.0, "bytes/s", "999 B/s"),
             (1_500_000.0, "bytes/s", "1.5 MB/s"),
