@@ -270,7 +270,7 @@ pub(super) mod tests {
             topic: topic.clone(),
             by: "anna".to_owned(),
         });
-        state.add_fallback(FallbackDelivery {
+        state.fallbacks.push_back(FallbackDelivery {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             channel: Channel::Email,

@@ -28,7 +28,7 @@
 //! Of several consumers with the same id, on any hosts, only one is active at a time: see [`crate::lease`]. When the
 //! first consumer stops, a second one continues its work. The second consumer gets the offsets from the broker, and the
 //! states of the alerts from the alert records (`engine::failover`). It also sends the messages that the first consumer
-//! left unsent (`engine::resend`). It does not need the first consumer's state file for this, because the record of an
+//! left unsent. It does not need the first consumer's state file for this, because the record of an
 //! alert lists the unsent messages about that alert. This record is stored before the sample that caused it is
 //! acknowledged to the broker. The second consumer sends each message under the same reference as the first consumer
 //! would have used. So repeats are avoided or recognized in the same way as after a kill (the table above).

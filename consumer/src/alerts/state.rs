@@ -11,13 +11,13 @@ use aklight_common::{Offset, PartitionId, Topic};
 use serde::{Deserialize, Serialize};
 
 use super::Alert;
-use super::actions::{Acknowledgement, MUTES_MAX, Mute};
+use super::actions::{Acknowledgement, Mute};
 use crate::notify::whatsapp::masked;
+use crate::rules::Channel;
 use crate::rules::container_names::NamedContainer;
 use crate::rules::evaluator::ContainerLabels;
 use crate::rules::runtime_rules::RuntimeRule;
 use crate::rules::state_machine::TopicState;
-use crate::rules::{Channel, Container};
 
 /// The maximum number of pending notifications of one channel. Further ones become dead letters, because nobody would
 /// read that many. Each channel is counted separately, so that an unreachable channel cannot use up the capacity of the
@@ -350,27 +350,6 @@ impl ConsumerState {
         self.processed.retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
     }
 
-    /// Moves what is remembered about a container's alerts to the container's new name. Mutes are copied instead of
-    /// moved, so they also apply to any container that takes the old name.
-    pub fn rename(&mut self, from: &Container, to: &Container) {
-        for acknowledged in &mut self.acknowledged {
-            if let Some(topic) = from.renamed(&acknowledged.topic, to) {
-                acknowledged.topic = topic;
-            }
-        }
-        for fallback in &mut self.fallbacks {
-            let topic = Topic::new(&fallback.topic).ok();
-            if let Some(topic) = topic.and_then(|topic| from.renamed(&topic, to)) {
-                fallback.topic = topic.to_string();
-            }
-        }
-        let renamed = |mute: &Mute| {
-            Some(Mute { pattern: to.rename_in_pattern(&mute.pattern, from)?, ..mute.clone() })
-        };
-        let more: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
-        self.mutes.extend(more.into_iter().take(MUTES_MAX - self.mutes.len().min(MUTES_MAX)));
-    }
-
     /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
     /// replaced, for example after the broker's data was deleted.
     pub fn reset_partition(&mut self, partition: PartitionId, offset: Offset) {
@@ -386,23 +365,6 @@ impl ConsumerState {
         id
     }
 
-    /// Remembers that an alert was reported through a fallback channel, because its usual notification channel had
-    /// failed.
-    pub fn add_fallback(&mut self, fallback: FallbackDelivery) {
-        self.fallbacks.push_back(fallback);
-        if self.fallbacks.len() > FALLBACKS_MAX {
-            self.fallbacks.pop_front();
-        }
-    }
-
-    /// Adds a message under its existing id, and returns that id. This is used, for example, for a message that was
-    /// taken over from another consumer.
-    pub fn restore_notification(&mut self, notification: PendingNotification) -> u64 {
-        let id = notification.id;
-        self.notifications.push(notification);
-        id
-    }
-
     /// Replaces each e-mail that is addressed to all recipients together with one e-mail for each recipient. Only
     /// state files of earlier versions contain such e-mails.
     pub fn split_legacy_emails(&mut self, recipients: &[Destination]) {
@@ -413,21 +375,6 @@ impl ConsumerState {
                 self.add_notification(notification);
             }
         }
-    }
-
-    /// Removes a message from the list of undelivered messages, and returns it.
-    pub fn remove_notification(&mut self, id: u64) -> Option<PendingNotification> {
-        let at = self.notifications.iter().position(|notification| notification.id == id)?;
-        Some(self.notifications.remove(at))
-    }
-
-    /// Returns the number of messages that wait to be sent through a channel.
-    #[must_use]
-    pub fn pending_count(&self, channel: Channel) -> usize {
-        self.notifications
-            .iter()
-            .filter(|notification| notification.destination.channel() == channel)
-            .count()
     }
 }
 

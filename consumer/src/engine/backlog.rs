@@ -1,5 +1,4 @@
-//! Compares this consumer's offsets with the broker's, and handles the backlog: the records that were stored while no
-//! consumer was running.
+//! Tracks the backlog: the records that were stored while no consumer was running.
 //!
 //! The backlog is read first, as fast as it arrives, and evaluated like all other records. A problem may begin and end
 //! within the backlog. So notifications wait until the whole backlog is read, and report only what is still true then.
@@ -12,9 +11,6 @@
 use std::collections::BTreeMap;
 
 use aklight_common::{Offset, PartitionId};
-
-use super::checkpoint::DirtyState;
-use super::{Engine, ProcessedRecord};
 
 /// The maximum time for reading the backlog, in ticks of half a second (two minutes in total). The backlog consists of
 /// the records that were stored while no consumer was running. When this time is up, users are notified of the current
@@ -44,6 +40,11 @@ impl Backlog {
         }
     }
 
+    /// Creates a backlog whose end offsets a broker has yet to report.
+    pub(super) fn awaiting_ends() -> Self {
+        Self { awaiting_ends: true, ..Self::new(&[]) }
+    }
+
     /// Notes that a record has arrived. Returns whether it belongs to the backlog, which means that it was stored
     /// before the consumer connected.
     pub(super) fn on_record(&mut self, partition: PartitionId, offset: Offset) -> bool {
@@ -67,65 +68,6 @@ impl Backlog {
 
     pub(super) fn is_drained(&self) -> bool {
         self.ends.is_empty() && !self.awaiting_ends
-    }
-}
-
-impl Engine {
-    /// Sets the backlog: the records that were already stored when the consumer connected. `ends` holds the backlog's
-    /// end offset in each partition. Notifications wait until the whole backlog is read.
-    pub fn set_backlog(&mut self, ends: &[(PartitionId, Offset)]) {
-        self.backlog = Backlog::new(ends);
-    }
-
-    /// Defers notifications until the backlog is read, because the backlog may change their content.
-    pub fn await_backlog(&mut self) {
-        self.backlog = Backlog { awaiting_ends: true, has_progress: true, ..Backlog::default() };
-    }
-
-    /// Checks whether the backlog has been read. Called every half second, even on a standby consumer.
-    pub fn tick_backlog(&mut self) {
-        self.backlog.tick();
-    }
-
-    /// Returns the partitions in which the broker would resend records that this consumer has already processed.
-    /// `positions` holds the offset at which the broker will start in each partition. Each result is (partition, the
-    /// broker's start offset, the first unprocessed offset).
-    #[must_use]
-    pub fn lagging_partitions(
-        &self,
-        positions: &[(PartitionId, Offset)],
-    ) -> Vec<(PartitionId, Offset, Offset)> {
-        let next = |partition| self.parts.state.next_offsets.get(partition).copied();
-        positions
-            .iter()
-            .filter_map(|(p, position)| Some((*p, *position, next(p).filter(|n| position < n)?)))
-            .collect()
-    }
-
-    /// Sets the read position of a partition to `position`. It is called when the partition's log ends
-    /// before the last processed offset, which shows that the log was replaced.
-    pub fn reset_partition(&mut self, partition: PartitionId, position: Offset) {
-        self.parts.state.reset_partition(partition, position);
-        self.unacknowledged.remove(&partition);
-        if let Some((_, processed)) = &mut self.awaiting_publish {
-            processed.remove(&partition);
-        }
-        self.dirty.mark_dirty();
-    }
-
-    /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
-    /// file is written and the broker has stored all records about alerts. This ensures that a record is acknowledged
-    /// only when the results of processing it would survive the loss of this host.
-    #[must_use]
-    pub fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
-        let is_durable =
-            self.dirty == DirtyState::Clean && self.parts.state.alert_events.is_empty();
-        if !is_durable || self.parts.store.is_none() {
-            return None;
-        }
-        let in_partition = self.parts.state.processed.iter().filter(|((_, p), _)| *p == partition);
-        let ((topic, _), offset) = in_partition.max_by_key(|(_, offset)| **offset)?;
-        Some((topic.clone(), *offset, partition))
     }
 }
 

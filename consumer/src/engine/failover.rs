@@ -1,26 +1,33 @@
-//! Takes over from another consumer with the same id. The states of the other consumer's alerts are read from the
-//! records that it stored at the broker, because its state file is on another host or lost.
+//! Reads the state of another consumer with the same id from the records that it stored at the broker. This is needed
+//! for a takeover, because its state file is on another host or lost.
 //!
-//! The records of alerts do not say which topics were receiving samples. So a rule that fires on missing samples
+//! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing samples
 //! watches every matching topic that has a stored sample. The time without samples is counted from the takeover. State
 //! that is not in the records is lost: the increase of counters within a window, and the CPU and memory use of
 //! containers in the last minute.
+//!
+//! **The predecessor's notifications.** The newest record of an alert lists the references of its notifications in the
+//! JSON field "messages". The records of each notification give its status. If it never got beyond `queued` or
+//! `delayed`, it is created again with its old id and reference, and describes the current state of the alert. The
+//! reference is used to look it up at the delivery service, and lets a receiver detect a duplicate. If several messages
+//! about one alert wait for the same recipient, only the last is sent.
+//!
+//! **This consumer's own notifications**, from when it was last active, are sent only if the log shows them as pending.
+//! The predecessor did not know of a message that is not in the log, but evaluated the same samples again and sent its
+//! own message if one was needed.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use aklight_client::Message;
-use aklight_common::{Pattern, Topic};
+use aklight_common::Topic;
 use serde::Deserialize;
-use tracing::info;
+use serde_json::{Value, json};
 
-use super::Engine;
-use super::resend::DeliveryLog;
-use crate::alerts::state::FallbackDelivery;
-use crate::alerts::{Acknowledgement, Action, Alert, ValueKind};
+use crate::alerts::{Alert, AlertEvent, ValueKind};
 use crate::notify::subject::subject;
 use crate::removed_hosts::RemovedHosts;
 use crate::rules::state_machine::{AlertPhase, TopicState};
-use crate::rules::{ChangeKind, Channel, Condition, Severity, Subject};
+use crate::rules::{ChangeKind, Channel, Container, Severity, Subject};
 use crate::sample::Sample;
 
 /// The stored records from which the state of an earlier consumer is restored.
@@ -38,12 +45,98 @@ pub struct PredecessorState {
     pub deliveries: Vec<Message>,
 }
 
+impl PredecessorState {
+    /// Returns the newest description of each container.
+    pub(super) fn containers(&self) -> impl Iterator<Item = (Container, Sample)> {
+        self.infos.iter().filter_map(|message| {
+            let Subject::Info(container) = Subject::from_topic(&message.topic)? else {
+                return None;
+            };
+            Some((container, Sample::parse(&message.payload).ok()?))
+        })
+    }
+
+    /// Returns the topics that are still expected to get samples, each with its interval in milliseconds.
+    pub(super) fn sample_intervals(&self) -> BTreeMap<Topic, u64> {
+        let removed = self.containers().filter(|(_, info)| info.value == 0.0);
+        let removed_containers: HashSet<_> = removed.map(|(container, _)| container).collect();
+        let removed_hosts = RemovedHosts::from_records(self.infos.iter().chain(&self.last_samples));
+        let intervals =
+            self.last_samples.iter().filter_map(|Message { topic, payload, .. }| {
+                let is_removed = match Subject::from_topic(topic) {
+                    Some(Subject::Sample(container, _))
+                        if removed_containers.contains(&container) =>
+                    {
+                        true
+                    }
+                    _ => removed_hosts.covers(topic.as_str()),
+                };
+                let sample = Sample::from_record(topic, payload).ok().filter(|_| !is_removed)?;
+                Some((topic.clone(), sample.interval_ms))
+            });
+        intervals.collect()
+    }
+
+    /// Returns the newest record of each alert of `consumer`, with the topic of the alert's samples.
+    pub(super) fn alert_records(&self, consumer: &str) -> Vec<(Topic, AlertRecord)> {
+        let records = self.alerts.iter().filter_map(|message| {
+            let record: AlertRecord = serde_json::from_slice(&message.payload).ok()?;
+            (record.consumer == consumer).then_some((Topic::new(&record.topic).ok()?, record))
+        });
+        records.collect()
+    }
+
+    /// Updates this consumer's unsent alert events to the state that the predecessor recorded. They cannot be dropped,
+    /// because their sequence numbers must be consecutive.
+    pub(super) fn supersede<'a>(&self, events: impl Iterator<Item = &'a mut AlertEvent>) {
+        let newest = self.alerts.iter().chain(&self.deliveries).filter_map(|message| {
+            let payload = std::str::from_utf8(&message.payload).ok()?;
+            Some((record_key(message.topic.as_str(), payload)?, payload))
+        });
+        let newest: HashMap<_, _> = newest.collect();
+        for event in events {
+            event.payload =
+                match record_key(&event.topic, &event.payload).and_then(|key| newest.get(&key)) {
+                    Some(payload) => (*payload).to_owned(),
+                    None => cancelled_payload(event),
+                };
+        }
+    }
+}
+
+/// Returns a key for the alert or the notification that a record is about. The key of an alert is the record's topic.
+/// The key of a notification is its reference, from the payload's field `reference`.
+fn record_key(topic: &str, payload: &str) -> Option<String> {
+    if topic.starts_with("alerts/") {
+        return Some(topic.to_owned());
+    }
+    let record: Value = serde_json::from_str(payload).ok()?;
+    record["reference"].as_str().map(str::to_owned)
+}
+
+/// Returns a new payload for an unsent record about an alert or a message. The new payload reports the alert as ended
+/// (`ok`), or the waiting message as `failed`. Used when the broker's log has no record of that alert or message.
+fn cancelled_payload(alert_event: &AlertEvent) -> String {
+    let Ok(mut record) = serde_json::from_str::<Value>(&alert_event.payload) else {
+        return alert_event.payload.clone();
+    };
+    if alert_event.topic.starts_with("alerts/") {
+        record["state"] = json!("ok");
+        record["told"] = json!(false);
+        record["messages"] = json!([]);
+    } else if matches!(record["status"].as_str(), Some("queued" | "delayed")) {
+        record["status"] = json!("failed");
+        record["reason"] = json!("another consumer of this name took over");
+    }
+    record.to_string()
+}
+
 /// The fields of an alert's record that are needed here.
 #[derive(Deserialize)]
-struct AlertRecord {
+pub(super) struct AlertRecord {
     ts: u64,
     state: String,
-    rule: String,
+    pub(super) rule: String,
     topic: String,
     #[serde(default)]
     value: f64,
@@ -55,7 +148,7 @@ struct AlertRecord {
     #[serde(default)]
     text: String,
     #[serde(default)]
-    messages: Vec<String>,
+    pub(super) messages: Vec<String>,
     since: Option<u64>,
     /// The time of the newest sample, by the clock of the host that measured it. Missing in records of earlier
     /// versions.
@@ -67,17 +160,55 @@ struct AlertRecord {
     firing_notified: Option<bool>,
     #[serde(default)]
     consumer: String,
-    acknowledged_by: Option<String>,
+    pub(super) acknowledged_by: Option<String>,
     #[serde(default)]
     #[serde(rename = "told_by")]
-    notified_via: Vec<Channel>,
+    pub(super) notified_via: Vec<Channel>,
     muted_until: Option<u64>,
 }
 
 impl AlertRecord {
+    pub(super) fn is_firing(&self) -> bool {
+        self.state == "firing"
+    }
+
+    /// Returns whether users may still have to be notified of the alert.
+    pub(super) fn is_unconfirmed(&self) -> bool {
+        !self.messages.is_empty() && (!self.is_firing() || self.acknowledged_by.is_none())
+    }
+
+    /// Returns the state with which the alert's rule continues. `interval_ms` is the interval of the topic's samples.
+    pub(super) fn topic_state(&self, interval_ms: u64, now_ms: u64) -> TopicState {
+        // The record may come from a consumer on another host, whose clock may be ahead.
+        let at_ms = self.ts.min(now_ms);
+        let since_ms = self.since.unwrap_or(at_ms).min(at_ms);
+        let sample_ms = self.sample_ts.unwrap_or(at_ms);
+        let phase = match self.state.as_str() {
+            "firing" => AlertPhase::Firing { since_ms, notified_ms: at_ms },
+            // Convert `since_ms` from the consumer's clock to the measured host's clock, which `AlertPhase::Pending`
+            // uses. `at_ms` and `sample_ms` are about the same time on these two clocks.
+            "pending" => {
+                AlertPhase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
+            }
+            _ => AlertPhase::Ok,
+        };
+        let maybe_notified = self.is_firing() && !self.late && self.muted_until.is_none();
+        TopicState {
+            phase,
+            firing_notified: self.firing_notified.unwrap_or(maybe_notified),
+            // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
+            // them again. It does so if the previous consumer did not acknowledge them.
+            sample_ms: sample_ms.saturating_add(1),
+            last_seen_ms: now_ms,
+            interval_ms,
+            value: self.value,
+            ..TopicState::default()
+        }
+    }
+
     /// Converts the record to an alert, so that users can be notified of it.
-    fn alert(&self) -> Alert {
-        let kind = if self.state == "firing" { ChangeKind::Fired } else { ChangeKind::Resolved };
+    pub(super) fn alert(&self) -> Alert {
+        let kind = if self.is_firing() { ChangeKind::Fired } else { ChangeKind::Resolved };
         // Here, `pending` means that an alert has ended and that the value has since crossed the limit again. The next
         // alert has not fired yet, so users are notified only that the previous one has ended. The message omits the
         // record's value and times, because they describe the next alert.
@@ -107,131 +238,86 @@ impl AlertRecord {
     }
 }
 
-impl Engine {
-    /// Returns the topic patterns of the rules that fire when samples are missing. Rules that are defined in
-    /// the labels of containers are not included.
-    #[must_use]
-    pub fn absence_patterns(&self) -> Vec<Pattern> {
-        let rules = self.rules().iter();
-        let absence_rules = rules.filter(|rule| matches!(rule.condition, Condition::Absent { .. }));
-        absence_rules.map(|rule| rule.pattern.clone()).collect()
+/// A record about the delivery of a message.
+#[derive(Deserialize)]
+struct DeliveryRecord {
+    id: String,
+    status: String,
+    #[serde(default)]
+    reference: String,
+    #[serde(default)]
+    recipient: usize,
+    #[serde(default)]
+    #[serde(rename = "instead")]
+    fallback_references: Vec<String>,
+}
+
+/// The delivery state of a message, rebuilt from the delivery records that are stored at the broker.
+pub(super) struct DeliveryState {
+    pub(super) id: u64,
+    pub(super) channel: Channel,
+    pub(super) recipient: usize,
+    pub(super) done: bool,
+    /// Whether this message's alerts were reported by a fallback channel or on the console instead.
+    pub(super) fell_back: bool,
+    /// The references of the notifications that fallback channels sent instead of this one.
+    fallback_references: Vec<String>,
+}
+
+/// The delivery state of another consumer's notifications. The key is the notification's reference.
+pub(super) struct DeliveryLog {
+    by_reference: BTreeMap<String, DeliveryState>,
+    pub(super) highest_id: u64,
+}
+
+impl DeliveryLog {
+    /// Reads the records about the delivery of a consumer's messages (`deliveries/{consumer}/…`), in any order.
+    pub(super) fn from_records(consumer: &str, records: &[Message]) -> Self {
+        let mut log = Self { by_reference: BTreeMap::new(), highest_id: 0 };
+        for Message { topic, payload, .. } in records {
+            let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else { continue };
+            let number = record.id.strip_prefix(consumer).and_then(|rest| rest.strip_prefix('-'));
+            let Some(id) = number.and_then(|number| number.parse().ok()) else { continue };
+            log.highest_id = log.highest_id.max(id);
+            let last = topic.as_str().rsplit('/').next().unwrap_or_default();
+            let by_name = Channel::BY_NAME.iter().find(|(name, _)| *name == last);
+            let Some((_, channel)) = by_name else { continue };
+            let delivery =
+                log.by_reference.entry(record.reference).or_insert_with(|| DeliveryState {
+                    id,
+                    channel: *channel,
+                    recipient: record.recipient,
+                    done: false,
+                    fell_back: false,
+                    fallback_references: Vec::new(),
+                });
+            delivery.done |= !matches!(record.status.as_str(), "queued" | "delayed");
+            delivery.fell_back |= record.status == "delayed";
+            delivery.fallback_references.extend(record.fallback_references);
+        }
+        log
     }
 
-    /// Continues where another consumer with the same id stopped. The messages that it left unsent are sent now (see
-    /// `engine::resend`). This consumer's own unsent messages may be outdated by now, so they are sent only if the
-    /// broker still lists them as pending (see `engine::resync`).
-    pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
-        self.parts.evaluator.clear_states();
-        let deliveries =
-            DeliveryLog::from_records(&self.parts.state.consumer, &predecessor.deliveries);
-        self.drop_outdated(predecessor, &deliveries);
-        let state = &mut self.parts.state;
-        // The local offsets are discarded. The broker knows where to continue, because the previously active
-        // consumer acknowledged the records that it had processed.
-        state.next_offsets.clear();
-        state.processed.clear();
-        state.acknowledged.clear();
-        state.fallbacks.clear();
-        state.mutes.clear();
-        // Apply users' actions, such as mutes, before the descriptions of containers (`predecessor.infos`). If a
-        // description then shows a rename, the container's mutes can be extended to its new name.
-        for message in &predecessor.actions {
-            match Action::parse(&message.payload, None) {
-                Ok(Action::Acknowledge { .. }) | Err(_) => {}
-                Ok(action @ (Action::AddRule(_) | Action::RemoveRule { .. })) => {
-                    self.change_rules(action);
-                }
-                Ok(action) => {
-                    self.change_mutes(action, now_ms);
-                }
-            }
-        }
-        let mut removed_containers = HashSet::new();
-        for message in &predecessor.infos {
-            if let (Some(Subject::Info(container)), Ok(info)) =
-                (Subject::from_topic(&message.topic), Sample::parse(&message.payload))
-            {
-                if info.value == 0.0 {
-                    removed_containers.insert(container.clone());
-                }
-                self.on_info(container, &info, now_ms);
-            }
-        }
-        let mut intervals = HashMap::new();
-        let removed_hosts =
-            RemovedHosts::from_records(predecessor.infos.iter().chain(&predecessor.last_samples));
-        for Message { topic, payload, .. } in &predecessor.last_samples {
-            let is_removed = match Subject::from_topic(topic) {
-                Some(Subject::Sample(container, _)) if removed_containers.contains(&container) => {
-                    true
-                }
-                _ => removed_hosts.covers(topic.as_str()),
+    /// Returns whether a message is known and not finished: neither sent nor given up.
+    pub(super) fn is_pending(&self, reference: &str) -> bool {
+        self.by_reference.get(reference).is_some_and(|delivery| !delivery.done)
+    }
+
+    /// Takes the references of the notifications about one alert, and returns the last one to each recipient. Returns
+    /// `None` if nothing is known about the delivery of any of them.
+    pub(super) fn latest_per_recipient(
+        &self,
+        references: &[String],
+    ) -> Option<impl Iterator<Item = (&str, &DeliveryState)>> {
+        let mut last = BTreeMap::new();
+        let mut rest = VecDeque::from(references.to_vec());
+        while let Some(reference) = rest.pop_front() {
+            let Some((reference, delivery)) = self.by_reference.get_key_value(&reference) else {
+                continue;
             };
-            if let (false, Ok(sample)) = (is_removed, Sample::from_record(topic, payload)) {
-                self.parts.evaluator.mark_seen(topic, sample.interval_ms, now_ms);
-                intervals.insert(topic.clone(), sample.interval_ms);
-            }
+            last.insert((delivery.channel, delivery.recipient), (reference.as_str(), delivery));
+            rest.extend(delivery.fallback_references.iter().cloned());
         }
-        let records = predecessor
-            .alerts
-            .iter()
-            .filter_map(|message| serde_json::from_slice::<AlertRecord>(&message.payload).ok());
-        let own_id = self.parts.state.consumer.clone();
-        let (mut firing, mut unconfirmed) = (0, Vec::new());
-        for record in records.filter(|record| record.consumer == own_id) {
-            let Ok(topic) = Topic::new(&record.topic) else { continue };
-            // The record may come from a consumer on another host, whose clock may be ahead. So its time is capped at
-            // now.
-            let at_ms = record.ts.min(now_ms);
-            let since_ms = record.since.unwrap_or(at_ms).min(at_ms);
-            let sample_ms = record.sample_ts.unwrap_or(at_ms);
-            let phase = match record.state.as_str() {
-                "firing" => AlertPhase::Firing { since_ms, notified_ms: at_ms },
-                // Convert `since_ms` from the consumer's clock to the measured host's clock, which
-                // `AlertPhase::Pending` uses. `at_ms` and `sample_ms` are about the same time on these two clocks.
-                "pending" => {
-                    AlertPhase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
-                }
-                _ => AlertPhase::Ok,
-            };
-            let is_firing = matches!(phase, AlertPhase::Firing { .. });
-            let maybe_notified = is_firing && !record.late && record.muted_until.is_none();
-            let firing_notified = record.firing_notified.unwrap_or(maybe_notified);
-            let topic_state = TopicState {
-                phase,
-                firing_notified,
-                // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker
-                // sends them again. The broker sends them again if the previous consumer did not acknowledge them.
-                sample_ms: sample_ms.saturating_add(1),
-                last_seen_ms: now_ms,
-                interval_ms: intervals.get(&topic).copied().unwrap_or_default(),
-                value: record.value,
-                ..TopicState::default()
-            };
-            self.parts.evaluator.restore(&record.rule, &topic, topic_state);
-            firing += usize::from(is_firing);
-            if !record.messages.is_empty() && (!is_firing || record.acknowledged_by.is_none()) {
-                unconfirmed.push((record.alert(), record.messages.clone()));
-            }
-            for channel in record.notified_via {
-                let (rule, topic) = (record.rule.clone(), record.topic.clone());
-                self.parts.state.add_fallback(FallbackDelivery {
-                    rule,
-                    topic,
-                    channel,
-                    ended: false,
-                });
-            }
-            if let Some(by) = record.acknowledged_by.filter(|_| is_firing) {
-                self.parts.state.acknowledged.push(Acknowledgement {
-                    rule: record.rule,
-                    topic,
-                    by,
-                });
-            }
-        }
-        let unconfirmed = self.restore_unconfirmed(&deliveries, unconfirmed, now_ms);
-        info!(firing, unconfirmed, "took over from another consumer with this id");
-        self.dirty.mark_dirty();
+        (!last.is_empty()).then(|| last.into_values())
     }
 }

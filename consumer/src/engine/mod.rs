@@ -1,64 +1,65 @@
 //! The rule engine, which is the core of the consumer: processes records, keeps the state of alerts, and notifies
 //! users.
 //!
+//! [`Engine`] coordinates three components, each with its own state:
+//!
+//! - The `Evaluator` has the rules and the states of alerts. It turns samples into alert transitions.
+//! - The `Dispatcher` turns transitions into notifications and alert events, and tracks them until they are delivered.
+//! - The `Checkpointer` writes the state file, and decides which records may be acknowledged to the broker.
+//!
 //! The engine has one owner and no lock. It waits only for the disk and the console. The queues to the tasks that send
 //! messages and records are filled without waiting. Module `run` provides the events and the time.
 //!
 //! Module `alerts` defines the order in which changes are written to the state file and reported to users.
 
 mod backlog;
-pub(crate) mod brokers;
-mod checkpoint;
-mod coalesce;
-mod containers;
+mod checkpointer;
 pub(crate) mod context;
-mod dispatch;
+mod dispatcher;
+mod evaluator;
 pub mod failover;
-mod fallback;
-mod mutes;
-mod resend;
-mod resync;
-mod rules;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use aklight_client::Message;
+use aklight_client::{BrokerInfo, Message};
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use backlog::Backlog;
-use checkpoint::{DirtyState, LoggedWarning};
-use context::AlertContext;
-use dispatch::{EvaluationState, LeaseRole};
-use rules::Subscriptions;
+use checkpointer::Checkpointer;
+use dispatcher::Dispatcher;
+use evaluator::Evaluator;
+use failover::{DeliveryLog, PredecessorState};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use crate::alerts::actions::{self, ALL_RULES};
 use crate::alerts::dead_letter::DeadLetterFile;
-use crate::alerts::state::{ALERT_EVENTS_MAX, AlertEvent, AlertState};
 use crate::alerts::store::StateFile;
-use crate::alerts::{ConsumerState, Destination, actions};
+use crate::alerts::{Action, AlertEvent, ConsumerState, Destination};
 use crate::notify::console::Console;
 use crate::notify::sender::{DeliveryEvent, SendRequest};
-use crate::rules::container::host_of;
-use crate::rules::container_names::ContainerNames;
-use crate::rules::evaluator::EvalResult;
-use crate::rules::{AlertTransition, Channel, QuietHours, Rule, RuleEvaluator, Subject};
-use crate::sample::{Sample, SampleError};
+use crate::rules::container::{BROKERS, belongs_to_host};
+use crate::rules::container_names::ContainerUpdate;
+use crate::rules::{
+    AlertTransition, Channel, Condition, Container, QuietHours, Rule, RuleEvaluator, RuleSet,
+    Subject,
+};
+use crate::sample::Sample;
 use crate::status::{ConsumerStatus, NAMES_MAX, mute_statuses};
 
 /// A record under `consumers/{id}` has this value in its field `state` if a user has removed the consumer from
 /// monitoring.
 pub(crate) const STATE_REMOVED: &str = "forgotten";
 
-/// The maximum number of topics for which invalid payloads are counted. One warning is logged for each
-/// such topic. The limit prevents a client from filling the memory by inventing topics.
-const INVALID_TOPICS_MAX: usize = 10_000;
-
 /// The smallest jump of the system clock, in milliseconds, that the consumer detects as somebody setting
 /// the clock. Normal drift and its correction stay below one second between two checks. Smaller jumps
 /// can be ignored, because hardly any rule uses such a short duration.
 pub const CLOCK_JUMP_MS_MIN: u64 = 1_000;
+
+/// How often the states of the brokers are sampled. This is also the progress of a consumer without a lease, so it is
+/// as frequent as a renewal.
+pub(crate) const BROKER_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The state, the settings and the outputs of the rule engine.
 pub struct EngineParts {
@@ -98,116 +99,92 @@ pub struct NotifierHandle {
 /// A processed record that may be acknowledged to the broker.
 pub type ProcessedRecord = (Topic, Offset, PartitionId);
 
-/// The newest processed record of each partition.
-type LatestRecords = BTreeMap<PartitionId, (Topic, Offset)>;
-
 /// The rule engine: processes records, keeps the state of alerts, and notifies users.
 pub struct Engine {
-    parts: EngineParts,
-    /// The built-in rules and the rules from the rules file. Rules that users added at run time are not included.
-    file_rules: Vec<Rule>,
-    subscriptions: Subscriptions,
-    /// The patterns of rules that the consumer's key may not read.
-    forbidden: Vec<Pattern>,
-    /// Why the rule that a user added last is not in effect, if it is not.
-    rejection: Option<String>,
-    context: AlertContext,
-    names: ContainerNames,
-    /// The hosts that users have removed from monitoring and that have sent no samples since.
-    removed_hosts: HashSet<String>,
+    evaluator: Evaluator,
+    dispatcher: Dispatcher,
+    checkpointer: Checkpointer,
     backlog: Backlog,
-    units: HashMap<Topic, String>,
-    invalid_payloads: HashMap<Topic, u64>,
-    /// For each partition, the newest record that is processed but not acknowledged yet. A record is acknowledged only
-    /// after the broker has stored the alerts that it caused (see `awaiting_publish`).
-    unacknowledged: LatestRecords,
-    /// Processed records (the newest of each partition) that are not acknowledged yet, because the broker must first
-    /// store the alerts that they caused. If they were acknowledged earlier, a consumer that takes over could miss
-    /// these alerts. They wait until all alert records with a sequence number below the `u64` are stored.
-    awaiting_publish: Option<(u64, LatestRecords)>,
-    /// The ids of the messages that were passed to a sending task and are neither delivered nor given up yet.
-    in_flight: HashSet<u64>,
-    /// The ids of the messages that an earlier run, or another consumer with the same id, may already have sent.
-    in_doubt: HashSet<u64>,
-    /// A background task sends the records about alerts to the broker. This is the sequence number of the last record
-    /// that was passed to that task.
-    dispatched_sequence: u64,
-    role: LeaseRole,
-    /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
-    /// Samples that were missing before that time cause no alert.
-    receiving_since_ms: Option<u64>,
-    dirty: DirtyState,
-    evaluation: EvaluationState,
-    /// The problems that have already been logged, so that each is logged only once.
-    logged_warnings: HashSet<LoggedWarning>,
-    duplicates: u64,
 }
 
 impl Engine {
     /// Creates the rule engine from the state of the last run. Nobody is notified before [`Self::activate`] is called.
     #[must_use]
-    pub fn new(mut parts: EngineParts, now_ms: u64) -> Self {
-        let file_rules: Vec<_> =
-            parts.evaluator.rules().iter().map(|rule| Rule::clone(rule)).collect();
-        parts.evaluator.replace(rules::merge(&file_rules, &parts.state.runtime_rules));
-        for labels in std::mem::take(&mut parts.state.labels) {
-            // Add the rules that a container's labels define. Any errors in the labels are ignored here, because they
-            // were reported when the labels first arrived.
-            parts.evaluator.set_labels(labels, now_ms);
-        }
-        for AlertState { rule, topic, state } in std::mem::take(&mut parts.state.alert_states) {
-            if let Ok(topic) = Topic::new(&topic) {
-                parts.evaluator.restore(&rule, &topic, state);
-            }
-        }
-        let email = parts.notifiers.iter().find(|notifier| notifier.channel == Channel::Email);
-        let recipients = email.map(|notifier| notifier.destinations.clone()).unwrap_or_default();
-        parts.state.split_legacy_emails(&recipients);
-        let restored = parts.state.notifications.iter().filter(|notification| !notification.unsent);
-        let restored: HashSet<_> = restored.map(|notification| notification.id).collect();
-        let is_full = parts.state.alert_events.len() >= ALERT_EVENTS_MAX;
-        let names = ContainerNames::from_saved(std::mem::take(&mut parts.state.names));
-        let dispatched_sequence =
-            parts.state.alert_events.front().map_or(0, |first| first.sequence - 1);
+    pub fn new(parts: EngineParts, now_ms: u64) -> Self {
+        let EngineParts { mut state, .. } = parts;
+        let outputs = dispatcher::Outputs {
+            console: parts.console,
+            notifiers: parts.notifiers,
+            alert_events: parts.alert_events,
+            dead_letter_file: parts.dead_letter_file,
+        };
         let mut engine = Self {
-            parts,
-            file_rules,
-            subscriptions: Subscriptions::Current,
-            forbidden: Vec::new(),
-            rejection: None,
-            context: AlertContext::default(),
-            names,
-            removed_hosts: HashSet::new(),
+            evaluator: Evaluator::new(parts.evaluator, &mut state, now_ms),
+            dispatcher: Dispatcher::new(
+                outputs,
+                parts.quiet_hours,
+                parts.group_wait_ms,
+                &mut state,
+            ),
+            checkpointer: Checkpointer::new(parts.store, state),
             backlog: Backlog::default(),
-            units: HashMap::new(),
-            invalid_payloads: HashMap::new(),
-            unacknowledged: BTreeMap::new(),
-            awaiting_publish: None,
-            in_flight: HashSet::new(),
-            in_doubt: HashSet::new(),
-            dispatched_sequence,
-            role: LeaseRole::Standby,
-            receiving_since_ms: None,
-            dirty: DirtyState::Clean,
-            evaluation: if is_full { EvaluationState::Paused } else { EvaluationState::Running },
-            logged_warnings: HashSet::new(),
-            duplicates: 0,
         };
         // If a stored time is in the future, it was written while the clock was ahead. All stored times are moved back,
         // so that the newest of them is the current time.
-        let ahead_ms = engine.parts.evaluator.newest_ms().saturating_sub(now_ms);
+        let ahead_ms = engine.evaluator.rules.newest_ms().saturating_sub(now_ms);
         if ahead_ms >= CLOCK_JUMP_MS_MIN {
             engine.on_clock_jump(i64::try_from(ahead_ms).map_or(i64::MIN, |ms| -ms));
         }
-        engine.in_doubt = restored;
         engine
+    }
+
+    /// Starts to send messages. Call it when no other consumer with the same id is active. Messages left over from this
+    /// consumer's previous run are sent first. Further calls do nothing.
+    pub fn activate(&mut self, now_ms: u64) {
+        if self.dispatcher.activate() {
+            self.dispatcher.dispatch(&self.evaluator, now_ms);
+            self.checkpoint(now_ms);
+        }
+    }
+
+    /// Continues where another consumer with the same id stopped: see module [`failover`].
+    pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
+        let deliveries =
+            DeliveryLog::from_records(self.dispatcher.consumer(), &predecessor.deliveries);
+        self.evaluator.rules.clear_states();
+        self.dispatcher.drop_outdated(predecessor, &deliveries);
+        self.checkpointer.clear_offsets();
+        // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
+        for message in &predecessor.actions {
+            if let Ok(action) = Action::parse(&message.payload, None) {
+                self.apply_action(action, now_ms);
+            }
+        }
+        for (container, info) in predecessor.containers() {
+            self.on_info(container, &info, now_ms);
+        }
+        let intervals = predecessor.sample_intervals();
+        for (topic, interval_ms) in &intervals {
+            self.evaluator.rules.mark_seen(topic, *interval_ms, now_ms);
+        }
+        let records = predecessor.alert_records(self.dispatcher.consumer());
+        for (topic, record) in &records {
+            let interval_ms = intervals.get(topic).copied().unwrap_or_default();
+            self.evaluator.rules.restore(
+                &record.rule,
+                topic,
+                record.topic_state(interval_ms, now_ms),
+            );
+        }
+        let firing = records.iter().filter(|(_, record)| record.is_firing()).count();
+        let unconfirmed = self.dispatcher.restore(&self.evaluator, &records, &deliveries, now_ms);
+        info!(firing, unconfirmed, "took over from another consumer with this id");
     }
 
     /// Processes a record, unless it was processed before.
     pub fn on_message(&mut self, message: &Message, now_ms: u64) {
         let Message { topic, offset, partition, payload, .. } = message;
-        if self.parts.state.has_processed(*partition, *offset) {
-            self.duplicates += 1;
+        if !self.checkpointer.mark_processed(topic, *partition, *offset) {
             return;
         }
         let delayed = self.backlog.on_record(*partition, *offset);
@@ -215,21 +192,12 @@ impl Engine {
         if let Ok(sample) = &mut sample {
             sample.delayed |= delayed;
         }
-        let result = self.parts.console.record(message, sample.as_ref().ok());
-        self.check_console_result(result);
-        self.parts.state.mark_processed(topic, *partition, *offset);
-        self.context.record_error(topic, sample.as_ref().ok());
+        self.dispatcher.print(|console| console.record(message, sample.as_ref().ok()));
+        self.evaluator.context.record_error(topic, sample.as_ref().ok());
         match (sample, Subject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
-            // The sample is ignored, because it was measured under a name that its container no longer has.
-            (Ok(_), Some(Subject::Sample(container, _)))
-                if self.names.is_former_name(&container) => {}
-            // A user has removed this host from monitoring, so its delayed samples are ignored. They can arrive after
-            // the record that announces the removal, because that record is in a different partition.
-            (Ok(sample), Some(Subject::Sample(container, _)))
-                if sample.delayed && self.removed_hosts.contains(&container.producer) => {}
             (Ok(sample), Some(Subject::Info(container))) => {
-                self.on_info(container, &sample, now_ms);
+                self.on_info(container, &sample, now_ms)
             }
             (Ok(sample), Some(Subject::Host(producer))) => {
                 if sample.value == 0.0 {
@@ -239,133 +207,205 @@ impl Engine {
             (Ok(sample), Some(Subject::Consumer(_)))
                 if sample.text("state") == Some(STATE_REMOVED) =>
             {
-                let transitions = self.parts.evaluator.remove_consumer(topic, now_ms);
+                let transitions = self.evaluator.rules.remove_consumer(topic, now_ms);
                 self.on_transitions(&transitions, now_ms);
             }
             (Ok(sample), Some(Subject::Event(container))) => {
-                self.context.record_event(container, &sample, now_ms);
+                self.evaluator.context.record_event(container, &sample, now_ms);
             }
             (Ok(sample), subject) => {
-                if subject.is_none()
-                    && let Some(producer) = host_of(topic.as_str())
-                {
-                    self.removed_hosts.remove(producer);
+                if self.evaluator.admit(topic, subject, &sample) {
+                    self.evaluate(topic, &sample, now_ms);
                 }
-                if let Some(Subject::Sample(container, metric)) = subject {
-                    self.context.record_sample(container, metric, &sample);
-                }
-                self.evaluate(topic, &sample, now_ms);
             }
-            (Err(SampleError::Stale), _) => self.parts.evaluator.mark_stale(topic),
-            (Err(error), _) if self.expects_samples(topic) => {
-                self.report_invalid_payload(topic, &error)
-            }
-            (Err(_), _) => {}
+            (Err(error), _) => self.evaluator.on_invalid_sample(topic, &error),
         }
-        self.unacknowledged.insert(*partition, (topic.clone(), *offset));
-        self.dirty.mark_dirty();
+    }
+
+    /// Evaluates the rules for all brokers of the cluster, and ends the alerts of brokers that were removed from it.
+    /// The state of each broker is a sample of the topic `cluster/brokers/{id}`, which is not stored.
+    pub fn on_brokers(&mut self, brokers: &[BrokerInfo], now_ms: u64) {
+        let mut members = Vec::new();
+        for BrokerInfo { id, state, .. } in brokers {
+            let payload = json!({
+                "value": u8::from(state == "alive"),
+                "state": state,
+                "interval_ms": BROKER_POLL_INTERVAL.as_secs() * 1000,
+            });
+            let sample = Sample::parse(payload.to_string().as_bytes());
+            if let (Ok(topic), Ok(sample)) = (Topic::new(&format!("{BROKERS}{id}")), sample) {
+                self.evaluate(&topic, &sample, now_ms);
+                members.push(topic);
+            }
+        }
+        let transitions = self.evaluator.rules.retain_brokers(&members, now_ms);
+        self.on_transitions(&transitions, now_ms);
     }
 
     /// Called every half second. Ends expired mutes. While a broker is connected, also checks the conditions that
     /// become true just as time passes, such as a host that has stopped sending samples.
     pub fn on_tick(&mut self, now_ms: u64) {
-        self.expire_mutes(now_ms);
-        let Some(since_ms) = self.receiving_since_ms else { return };
-        let transitions = self.parts.evaluator.tick(now_ms, since_ms);
+        if self.dispatcher.suppressions.expire_mutes(now_ms) {
+            self.checkpointer.mark_dirty();
+        }
+        let transitions = self.evaluator.tick(now_ms);
         self.on_transitions(&transitions, now_ms);
     }
 
     /// Moves all stored times by `by_ms` after the clock of this host was set, so that durations stay the same.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         warn!(by_ms, "the system clock jumped: durations and timeouts are unaffected");
-        self.parts.evaluator.on_clock_jump(by_ms);
-        let since_ms = &mut self.receiving_since_ms;
-        *since_ms = since_ms.map(|since_ms| since_ms.saturating_add_signed(by_ms));
-        self.dirty.mark_dirty();
+        self.evaluator.on_clock_jump(by_ms);
+        self.checkpointer.mark_dirty();
+    }
+
+    /// Processes the report of a sending task about a message, for example that it was delivered.
+    pub fn on_event(&mut self, event: DeliveryEvent, now_ms: u64) {
+        self.dispatcher.on_event(&self.evaluator, event, now_ms);
+    }
+
+    /// Called when the broker has replied to all alert records up to the sequence number `sequence`.
+    pub fn on_published(&mut self, sequence: u64) {
+        self.dispatcher.events.on_published(sequence);
+        // This is not urgent. After a crash, the alert records are sent again, but the broker stores each only once.
+        self.checkpointer.mark_dirty();
+    }
+
+    /// Writes the state file if the state has changed. Then sends the due notifications, and the alert records to the
+    /// broker. Returns the processed records that may now be acknowledged to the broker.
+    pub fn commit(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
+        self.dispatcher.reschedule(now_ms);
+        self.dispatcher.suppress_due(&mut self.evaluator, now_ms);
+        if self.backlog.is_drained() {
+            self.dispatcher.mark_due_as_sending(now_ms);
+        }
+        self.checkpoint(now_ms);
+        self.dispatcher.dispatch(&self.evaluator, now_ms);
+        // Messages that were just printed on the console must no longer be listed as unsent.
+        if self.is_urgent() {
+            self.checkpoint(now_ms);
+        }
+        let events = &self.dispatcher.events;
+        self.checkpointer.commit(events.next_sequence(), events.first_sequence())
+    }
+
+    /// Returns the incoming records that may now be acknowledged. A record may be acknowledged once it is processed and
+    /// the broker has stored all alerts that it caused.
+    pub fn take_ackable(&mut self) -> Vec<ProcessedRecord> {
+        self.checkpointer.take_ackable(self.dispatcher.events.first_sequence())
+    }
+
+    /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
+    /// file is written and the broker has stored all records about alerts. This ensures that a record is acknowledged
+    /// only when the results of processing it would survive the loss of this host.
+    #[must_use]
+    pub fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
+        let is_pending = self.dispatcher.is_dirty() || !self.dispatcher.events.is_empty();
+        if is_pending { None } else { self.checkpointer.last_processed(partition) }
+    }
+
+    /// Returns the partitions in which the broker would resend records that this consumer has already processed.
+    /// `positions` holds the offset at which the broker will start in each partition. Each result is (partition, the
+    /// broker's start offset, the first unprocessed offset).
+    #[must_use]
+    pub fn lagging_partitions(
+        &self,
+        positions: &[(PartitionId, Offset)],
+    ) -> Vec<(PartitionId, Offset, Offset)> {
+        let next = |partition| self.checkpointer.next_offset(partition);
+        positions
+            .iter()
+            .filter_map(|(p, position)| Some((*p, *position, next(*p).filter(|n| position < n)?)))
+            .collect()
+    }
+
+    /// Sets the read position of a partition to `position`. It is called when the partition's log ends
+    /// before the last processed offset, which shows that the log was replaced.
+    pub fn reset_partition(&mut self, partition: PartitionId, position: Offset) {
+        self.checkpointer.reset_partition(partition, position);
+    }
+
+    /// Sets the backlog: the records that were already stored when the consumer connected. `ends` holds the backlog's
+    /// end offset in each partition. Notifications wait until the whole backlog is read.
+    pub fn set_backlog(&mut self, ends: &[(PartitionId, Offset)]) {
+        self.backlog = Backlog::new(ends);
+    }
+
+    /// Defers notifications until the backlog is read, because the backlog may change their content.
+    pub fn await_backlog(&mut self) {
+        self.backlog = Backlog::awaiting_ends();
+    }
+
+    /// Checks whether the backlog has been read. Called every half second, even on a standby consumer.
+    pub fn tick_backlog(&mut self) {
+        self.backlog.tick();
     }
 
     /// Sets the time at which the consumer became able to receive samples; `None` if no broker is connected. Rules that
     /// fire on missing samples do not count the time during which it was not.
     pub fn set_receiving_since(&mut self, since_ms: Option<u64>) {
-        self.receiving_since_ms = since_ms;
+        self.evaluator.receiving_since_ms = since_ms;
+    }
+
+    /// The rules that are in effect.
+    #[must_use]
+    pub fn rules(&self) -> &[Arc<Rule>] {
+        self.evaluator.rules.rules()
+    }
+
+    /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
+    pub fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
+        self.evaluator.readable_patterns()
+    }
+
+    /// Returns the topic patterns of the rules that fire when samples are missing. Rules that are defined in
+    /// the labels of containers are not included.
+    #[must_use]
+    pub fn absence_patterns(&self) -> Vec<Pattern> {
+        let rules = self.rules().iter();
+        let absence_rules = rules.filter(|rule| matches!(rule.condition, Condition::Absent { .. }));
+        absence_rules.map(|rule| rule.pattern.clone()).collect()
+    }
+
+    /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
+    pub fn mark_forbidden(&mut self, pattern: Pattern) {
+        self.evaluator.mark_forbidden(pattern);
+    }
+
+    /// Replaces the rules and the quiet hours that came from the rules file.
+    pub fn replace_rules(&mut self, rules: RuleSet) {
+        self.dispatcher.suppressions.quiet_hours = rules.quiet_hours;
+        self.evaluator.replace_file_rules(rules.list);
+        self.checkpointer.mark_dirty();
+    }
+
+    /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
+    /// the consumer has not subscribed yet.
+    pub fn take_rules_changed(&mut self) -> bool {
+        std::mem::take(&mut self.evaluator.rules_changed)
     }
 
     /// Returns the status that this consumer reports about itself.
     #[must_use]
     pub fn status(&self) -> ConsumerStatus {
-        let (hosts, containers) = self.parts.evaluator.monitored_counts();
-        let notifiers = self.parts.notifiers.iter().map(|notifier| notifier.channel);
+        let (hosts, containers) = self.evaluator.rules.monitored_counts();
+        let channels = self.dispatcher.channels();
         ConsumerStatus {
             hosts,
             containers,
             rules: self.rules().len(),
             rule_names: self.rules().iter().take(NAMES_MAX).map(|rule| rule.name.clone()).collect(),
-            rule_warnings: self.rule_warnings(),
-            channels: std::iter::once(Channel::Console).chain(notifiers).collect(),
-            runtime_rules: self.parts.state.runtime_rules.clone(),
-            mutes: mute_statuses(&self.parts.state.mutes),
+            rule_warnings: self.evaluator.rule_warnings(&channels),
+            channels,
+            runtime_rules: self.evaluator.runtime_rules().to_vec(),
+            mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
         }
     }
 
-    /// Processes the report of a sending task about a message, for example that it was delivered.
-    pub fn on_event(&mut self, event: DeliveryEvent, now_ms: u64) {
-        self.dirty.mark_urgent();
-        match event {
-            DeliveryEvent::Accepted { id, sid } => {
-                let mut notifications = self.parts.state.notifications.iter_mut();
-                if let Some(notification) = notifications.find(|notification| notification.id == id)
-                {
-                    notification.sid = Some(sid);
-                }
-                self.publish_delivery(id, "sent", json!({}), now_ms);
-            }
-            DeliveryEvent::Delayed { id, reason } => self.on_delayed(id, &reason, now_ms),
-            DeliveryEvent::Changed { id, alerts } => self.update_notification(id, alerts, now_ms),
-            DeliveryEvent::Delivered { id, confirmed } => {
-                self.in_flight.remove(&id);
-                let pending = self
-                    .parts
-                    .state
-                    .notifications
-                    .iter()
-                    .find(|notification| notification.id == id);
-                // The status `sent` must not be reported twice. It was already reported if the notification has a
-                // `sid`.
-                if confirmed || pending.is_some_and(|notification| notification.sid.is_none()) {
-                    let status = if confirmed { "delivered" } else { "sent" };
-                    self.publish_delivery(id, status, json!({}), now_ms);
-                }
-                if let Some(notification) = self.parts.state.remove_notification(id) {
-                    info!(
-                        channel = notification.destination.channel().as_str(),
-                        to = notification.destination.display_name(),
-                        alerts = notification.alerts().count(),
-                        rule = notification.alert.rule,
-                        topic = notification.alert.topic,
-                        "notification sent"
-                    );
-                }
-            }
-            DeliveryEvent::Failed { id, reason } => {
-                self.in_flight.remove(&id);
-                self.dead_letter(id, &reason, now_ms);
-            }
-        }
-    }
-
-    /// Called when the broker has replied to all alert records up to the sequence number `sequence`. Removes them from
-    /// the queue of records to be stored.
-    pub fn on_published(&mut self, sequence: u64) {
-        let waiting = &mut self.parts.state.alert_events;
-        while waiting.front().is_some_and(|first| first.sequence <= sequence) {
-            waiting.pop_front();
-        }
-        if waiting.len() <= ALERT_EVENTS_MAX / 2 {
-            self.evaluation = EvaluationState::Running;
-        }
-        // The state file is written `mark_dirty`, not at once. If the consumer crashes before that, it sends the alert
-        // records again, but the broker stores each only once.
-        self.dirty.mark_dirty();
+    /// Returns whether there is a change that users must be notified of without delay.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        self.dispatcher.is_urgent()
     }
 
     /// Returns whether the consumer must pause evaluating samples, because too many alert records wait for a broker.
@@ -373,87 +413,136 @@ impl Engine {
     /// because the broker keeps them.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.evaluation == EvaluationState::Paused
+        self.dispatcher.events.is_full()
     }
 
     /// Returns whether a notification is due but has not yet been passed to the task that sends it.
     #[must_use]
     pub fn has_due(&self, now_ms: u64) -> bool {
-        let is_queued = |id: &u64| !self.in_flight.contains(id);
-        self.parts.state.notifications.iter().any(|n| n.due_ms <= now_ms && is_queued(&n.id))
+        self.dispatcher.has_due(now_ms)
     }
 
     /// Returns whether a response of a delivery service or of the broker is still outstanding.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        let has_work = !self.in_flight.is_empty() || !self.parts.state.alert_events.is_empty();
-        has_work && self.role == LeaseRole::Active
+        self.dispatcher.is_busy()
     }
 
     /// Logs totals, such as the number of invalid payloads, when the consumer stops.
     pub fn log_totals(&self) {
-        let invalid_payloads: u64 = self.invalid_payloads.values().sum();
         info!(
-            repeats_skipped = self.duplicates,
-            broken_payloads = invalid_payloads,
-            pending = self.parts.state.notifications.len(),
+            repeats_skipped = self.checkpointer.duplicates(),
+            broken_payloads = self.evaluator.invalid_payloads(),
+            pending = self.dispatcher.pending_count(),
             "consumer stopping"
         );
     }
 
     fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) {
-        match self.parts.evaluator.evaluate(topic, sample, now_ms) {
-            EvalResult::NoRule => {}
-            EvalResult::TooManyTopics => {
-                if self.logged_warnings.insert(LoggedWarning::TooManyTopics) {
-                    warn!(%topic, "too many topics: rules apply only to the topics seen so far");
-                }
-            }
-            EvalResult::Changed(transitions) => {
-                if self.units.get(topic).is_none_or(|unit| *unit != sample.unit) {
-                    self.units.insert(topic.clone(), sample.unit.clone());
-                }
-                self.on_transitions(&transitions, now_ms);
-            }
-        }
+        let transitions = self.evaluator.evaluate(topic, sample, now_ms);
+        self.on_transitions(&transitions, now_ms);
         // If a related topic, such as another metric of this container, has fallen silent, its alerts end. The check is
         // skipped for a delayed sample: while the consumer catches up on stored records, a topic may seem
         // silent only because it lags behind.
         if !sample.delayed {
-            let transitions = self.parts.evaluator.resolve_stale(topic, now_ms);
+            let transitions = self.evaluator.rules.resolve_stale(topic, now_ms);
             self.on_transitions(&transitions, now_ms);
         }
     }
 
     fn on_transitions(&mut self, transitions: &[AlertTransition], now_ms: u64) {
         for transition in transitions {
-            self.on_transition(transition, now_ms);
+            self.dispatcher.on_transition(&mut self.evaluator, transition, now_ms);
         }
     }
 
-    fn unit(&self, topic: &Topic) -> &str {
-        self.units.get(topic).map_or("", String::as_str)
-    }
-
-    fn expects_samples(&self, topic: &Topic) -> bool {
-        topic.as_str().starts_with("metrics/") || self.parts.evaluator.matches(topic)
-    }
-
-    fn report_invalid_payload(&mut self, topic: &Topic, error: &SampleError) {
-        if let Some(count) = self.invalid_payloads.get_mut(topic) {
-            *count += 1;
-        } else if self.invalid_payloads.len() < INVALID_TOPICS_MAX {
-            self.invalid_payloads.insert(topic.clone(), 1);
-            warn!(%topic, %error, "this topic has payloads that cannot be evaluated (logged once)");
+    /// Handles the record of a user's action. `delayed` is true if it was stored while no consumer was running.
+    fn on_action(&mut self, payload: &[u8], delayed: bool, now_ms: u64) {
+        match Action::parse(payload, (!delayed).then_some(now_ms)) {
+            Err(error) => warn!(%error, "a record of {} is ignored", actions::TOPIC),
+            // The user is no longer waiting for the test message.
+            Ok(Action::Test { .. }) if delayed => {}
+            Ok(Action::Test { by }) => self.dispatcher.test_channels(&by, now_ms),
+            Ok(Action::Acknowledge { rule, pattern, by }) => {
+                for (rule, topic, _) in self.evaluator.firing(&rule, &pattern) {
+                    self.dispatcher.suppressions.acknowledge(&rule.name, topic, &by);
+                }
+                self.dispatcher.republish(&self.evaluator, &rule, &pattern, now_ms);
+            }
+            Ok(action) => {
+                if let Some((rule, pattern)) = self.apply_action(action, now_ms) {
+                    self.dispatcher.republish(&self.evaluator, &rule, &pattern, now_ms);
+                }
+            }
         }
     }
 
-    /// Logs a failure of the console once. The other channels continue to work.
-    fn check_console_result(&mut self, result: io::Result<()>) {
-        if let Err(error) = result
-            && self.logged_warnings.insert(LoggedWarning::Console)
-        {
-            warn!(%error, "the console output cannot be written");
+    /// Applies an action that changes the rules or the mutes. Returns the rule name and the topic pattern of the alerts
+    /// whose mutes have changed.
+    fn apply_action(&mut self, action: Action, now_ms: u64) -> Option<(String, Pattern)> {
+        match action {
+            Action::AddRule(rule) => self.evaluator.add_rule(rule),
+            Action::RemoveRule { rule } => self.evaluator.remove_rule(&rule),
+            Action::Mute(mute) => return self.dispatcher.suppressions.mute(mute, now_ms),
+            Action::Unmute { rule, pattern } => {
+                self.dispatcher.suppressions.unmute(&rule, &pattern);
+                return Some((rule, pattern));
+            }
+            Action::Acknowledge { .. } | Action::Test { .. } => {}
         }
+        None
+    }
+
+    /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
+    /// which may define rules, or indicates that the container was removed or renamed. The alerts of a renamed
+    /// container continue under the new name, with their mutes and acknowledgements, and without a notification.
+    fn on_info(&mut self, container: Container, info: &Sample, now_ms: u64) {
+        match self.evaluator.names.on_info(&container, info) {
+            ContainerUpdate::Removed => {
+                let transitions = self.evaluator.remove_container(&container, now_ms);
+                self.remove_topics(|topic| match Subject::from_topic(topic) {
+                    Some(
+                        Subject::Sample(owner, _) | Subject::Info(owner) | Subject::Event(owner),
+                    ) => owner == container,
+                    _ => false,
+                });
+                self.on_transitions(&transitions, now_ms);
+            }
+            ContainerUpdate::Renamed(from, to) => {
+                let transitions = self.evaluator.rename(&from, &to, now_ms);
+                self.dispatcher.rename(&from, &to);
+                self.on_transitions(&transitions, now_ms);
+                if let Ok(pattern) = Pattern::new(&to.topic_of("#")) {
+                    self.dispatcher.republish(&self.evaluator, ALL_RULES, &pattern, now_ms);
+                }
+            }
+            ContainerUpdate::Present => {}
+        }
+        if info.value != 0.0 {
+            let transitions = self.evaluator.set_labels(container, info, now_ms);
+            self.on_transitions(&transitions, now_ms);
+        }
+    }
+
+    fn remove_host(&mut self, producer: &str, now_ms: u64) {
+        let transitions = self.evaluator.remove_host(producer, now_ms);
+        self.on_transitions(&transitions, now_ms);
+        self.remove_topics(|topic| belongs_to_host(topic, producer));
+    }
+
+    fn remove_topics(&mut self, is_removed: impl Fn(&Topic) -> bool) {
+        self.evaluator.remove_units(&is_removed);
+        self.checkpointer.remove_topics(&is_removed);
+    }
+
+    /// Writes the state file if there are unwritten changes.
+    fn checkpoint(&mut self, now_ms: u64) {
+        if self.dispatcher.take_dirty() {
+            self.checkpointer.mark_dirty();
+        }
+        self.checkpointer.write_if_dirty(now_ms, |state| {
+            self.evaluator.save(state);
+            self.dispatcher.save(state);
+        });
     }
 }

@@ -1,7 +1,7 @@
 //! Quiet hours: a daily period, in a given time zone, during which messages about alerts are suppressed.
 //!
 //! This module does no I/O. When the quiet hours end, a message that was suppressed is sent if what it reports is still
-//! true (see `engine::mutes`). The quiet hours may span midnight, and follow the zone's changes to and from summer
+//! true (see `engine::dispatcher`). The quiet hours may span midnight, and follow the zone's changes to and from summer
 //! time.
 
 use jiff::Timestamp;

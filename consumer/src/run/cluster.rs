@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::MainLoop;
 use super::probe::PartitionProbe;
-use crate::engine::brokers::POLL_INTERVAL;
+use crate::engine::BROKER_POLL_INTERVAL;
 use crate::rules::container::BROKERS;
 use crate::watchdog::{Component, Progress};
 
@@ -45,7 +45,7 @@ pub(super) async fn poll(
 ) {
     let mut client = None;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(BROKER_POLL_INTERVAL).await;
         let (mut error, mut is_refused) = (None, false);
         for _ in 0..config.brokers.len() {
             match request(&config, &mut client).await {

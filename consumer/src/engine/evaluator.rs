@@ -1,0 +1,408 @@
+//! Turns samples into alert transitions, and transitions into alerts. Does no I/O.
+//!
+//! The rules in effect are those of the rules file, the built-in ones, those that users added in the web UI, and those
+//! in the labels of containers.
+
+use std::collections::{HashMap, HashSet};
+use std::mem::take;
+use std::sync::Arc;
+
+use aklight_common::{Pattern, Topic};
+use tracing::{info, warn};
+
+use super::context::AlertContext;
+use crate::alerts::actions::ALL_RULES;
+use crate::alerts::state::AlertState;
+use crate::alerts::{Alert, ConsumerState};
+use crate::rules::container::host_of;
+use crate::rules::container_names::ContainerNames;
+use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
+use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
+use crate::rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
+use crate::rules::state_machine::{AlertPhase, TopicState};
+use crate::rules::{
+    AlertTransition, Audience, ChangeKind, Channel, Condition, Container, DUPLICATES_FIELD, Rule,
+    RuleEvaluator, StateChange, Subject, labels,
+};
+use crate::sample::{Sample, SampleError};
+
+/// The maximum number of topics for which invalid payloads are counted. One warning is logged for each
+/// such topic. The limit prevents a client from filling the memory by inventing topics.
+const INVALID_TOPICS_MAX: usize = 10_000;
+
+/// The explanation and advice that are added to an alert when several producers use the same name.
+const DUPLICATE_ID_HINT: &str = "another producer sends under the same name, so their numbers mix: start one of them with another --id";
+
+/// The rules, the states of their alerts, and what is known about the monitored hosts and containers.
+pub(super) struct Evaluator {
+    /// The rules in effect, and the alert state of each topic under each rule.
+    pub(super) rules: RuleEvaluator,
+    pub(super) context: AlertContext,
+    pub(super) names: ContainerNames,
+    /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
+    /// Samples that were missing before that time cause no alert.
+    pub(super) receiving_since_ms: Option<u64>,
+    /// Whether a user has added or removed a rule since the consumer subscribed.
+    pub(super) rules_changed: bool,
+    /// The built-in rules and the rules from the rules file.
+    file_rules: Vec<Rule>,
+    /// The rules that users added.
+    runtime_rules: Vec<RuntimeRule>,
+    /// The patterns of rules that the consumer's key may not read.
+    forbidden: Vec<Pattern>,
+    /// Why the rule that a user added last is not in effect, if it is not.
+    rejection: Option<String>,
+    /// The hosts that users have removed from monitoring and that have sent no samples since.
+    removed_hosts: HashSet<String>,
+    units: HashMap<Topic, String>,
+    invalid_payloads: HashMap<Topic, u64>,
+    logged_too_many_topics: bool,
+}
+
+impl Evaluator {
+    /// Creates an evaluator with the rules of the file, and takes its part of the state of the last run.
+    pub(super) fn new(rules: RuleEvaluator, state: &mut ConsumerState, now_ms: u64) -> Self {
+        let mut evaluator = Self {
+            file_rules: rules.rules().iter().map(|rule| Rule::clone(rule)).collect(),
+            rules,
+            context: AlertContext::default(),
+            names: ContainerNames::from_saved(take(&mut state.names)),
+            receiving_since_ms: None,
+            rules_changed: false,
+            runtime_rules: take(&mut state.runtime_rules),
+            forbidden: Vec::new(),
+            rejection: None,
+            removed_hosts: HashSet::new(),
+            units: HashMap::new(),
+            invalid_payloads: HashMap::new(),
+            logged_too_many_topics: false,
+        };
+        evaluator.apply_rules();
+        for labels in take(&mut state.labels) {
+            // Errors in the labels are ignored, because they were reported when the labels first arrived.
+            evaluator.rules.set_labels(labels, now_ms);
+        }
+        for AlertState { rule, topic, state } in take(&mut state.alert_states) {
+            if let Ok(topic) = Topic::new(&topic) {
+                evaluator.rules.restore(&rule, &topic, state);
+            }
+        }
+        evaluator
+    }
+
+    /// Copies the evaluator's part of the state into `state`.
+    pub(super) fn save(&self, state: &mut ConsumerState) {
+        let states = self.rules.states().map(|(rule, topic, state)| AlertState {
+            rule: rule.name.clone(),
+            topic: topic.to_string(),
+            state: state.clone(),
+        });
+        state.alert_states = states.collect();
+        state.labels = self.rules.labels().collect();
+        state.names = self.names.iter().collect();
+        state.runtime_rules.clone_from(&self.runtime_rules);
+    }
+
+    /// Notes what a sample says about its host or container. Returns false if the sample must not be evaluated.
+    pub(super) fn admit(
+        &mut self,
+        topic: &Topic,
+        subject: Option<Subject<'_>>,
+        sample: &Sample,
+    ) -> bool {
+        match subject {
+            // The sample was measured under a name that its container no longer has.
+            Some(Subject::Sample(container, _)) if self.names.is_former_name(&container) => {
+                return false;
+            }
+            // Delayed samples of a removed host can arrive after the record that announces the removal, because that
+            // record is in a different partition.
+            Some(Subject::Sample(container, _))
+                if sample.delayed && self.removed_hosts.contains(&container.producer) =>
+            {
+                return false;
+            }
+            Some(Subject::Sample(container, metric)) => {
+                self.context.record_sample(container, metric, sample)
+            }
+            Some(_) => {}
+            None => {
+                if let Some(producer) = host_of(topic.as_str()) {
+                    self.removed_hosts.remove(producer);
+                }
+            }
+        }
+        true
+    }
+
+    /// Checks a sample against the rules of its topic.
+    pub(super) fn evaluate(
+        &mut self,
+        topic: &Topic,
+        sample: &Sample,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        match self.rules.evaluate(topic, sample, now_ms) {
+            EvalResult::NoRule => {}
+            EvalResult::TooManyTopics => {
+                if !std::mem::replace(&mut self.logged_too_many_topics, true) {
+                    warn!(%topic, "too many topics: rules apply only to the topics seen so far");
+                }
+            }
+            EvalResult::Changed(transitions) => {
+                if self.units.get(topic).is_none_or(|unit| *unit != sample.unit) {
+                    self.units.insert(topic.clone(), sample.unit.clone());
+                }
+                return transitions;
+            }
+        }
+        Vec::new()
+    }
+
+    /// Handles a record that holds no sample. Counts it if its topic is expected to have samples.
+    pub(super) fn on_invalid_sample(&mut self, topic: &Topic, error: &SampleError) {
+        if matches!(error, SampleError::Stale) {
+            self.rules.mark_stale(topic);
+        } else if topic.as_str().starts_with("metrics/") || self.rules.matches(topic) {
+            if let Some(count) = self.invalid_payloads.get_mut(topic) {
+                *count += 1;
+            } else if self.invalid_payloads.len() < INVALID_TOPICS_MAX {
+                self.invalid_payloads.insert(topic.clone(), 1);
+                warn!(%topic, %error, "this topic has payloads that cannot be evaluated (logged once)");
+            }
+        }
+    }
+
+    /// Returns the number of payloads that could not be evaluated.
+    pub(super) fn invalid_payloads(&self) -> u64 {
+        self.invalid_payloads.values().sum()
+    }
+
+    /// Checks the conditions that become true as time passes, unless no broker is connected.
+    pub(super) fn tick(&mut self, now_ms: u64) -> Vec<AlertTransition> {
+        self.receiving_since_ms.map_or_else(Vec::new, |since_ms| self.rules.tick(now_ms, since_ms))
+    }
+
+    /// Moves all stored times by `by_ms`.
+    pub(super) fn on_clock_jump(&mut self, by_ms: i64) {
+        self.rules.on_clock_jump(by_ms);
+        self.receiving_since_ms = self.receiving_since_ms.map(|ms| ms.saturating_add_signed(by_ms));
+    }
+
+    /// Creates the alert for a change that a rule reports, such as beginning to fire. Adds details of the affected
+    /// container.
+    pub(super) fn alert(&self, transition: &AlertTransition, now_ms: u64) -> Alert {
+        let unit = self.units.get(&transition.topic).map_or("", String::as_str);
+        let mut alert = Alert::new(transition, unit);
+        self.context.enrich(&mut alert, now_ms);
+        if let Condition::Value(measured) = &transition.rule.condition
+            && measured.field == DUPLICATES_FIELD
+            && alert.kind != ChangeKind::Resolved
+        {
+            DUPLICATE_ID_HINT.clone_into(&mut alert.reason);
+        }
+        alert
+    }
+
+    /// Returns the firing alerts of one rule, or of all rules, whose topics match the pattern.
+    pub(super) fn firing<'a>(
+        &'a self,
+        rule: &'a str,
+        pattern: &'a Pattern,
+    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a TopicState)> {
+        self.rules.firing().filter(move |(candidate, topic, _)| {
+            (rule == ALL_RULES || candidate.name == rule) && pattern.matches(topic.as_str())
+        })
+    }
+
+    /// Describes the current state of the alerts that [`Self::firing`] returns.
+    pub(super) fn firing_alerts(&self, rule: &str, pattern: &Pattern, now_ms: u64) -> Vec<Alert> {
+        let alerts = self.firing(rule, pattern).map(|(rule, topic, state)| {
+            let change = StateChange {
+                kind: ChangeKind::Reminder,
+                audience: Audience::ConsoleOnly,
+                value: match rule.condition {
+                    Condition::Value(_) => state.value,
+                    // For missing samples, the value is the number of seconds since the last sample.
+                    Condition::Absent { .. } => {
+                        (now_ms.saturating_sub(state.last_seen_ms) / 1000) as f64
+                    }
+                },
+                since_ms: match state.phase {
+                    AlertPhase::Firing { since_ms, .. } => Some(since_ms),
+                    _ => None,
+                },
+                at_ms: now_ms,
+                late: false,
+                reason: None,
+            };
+            self.alert(
+                &AlertTransition { rule: rule.clone(), topic: topic.clone(), change },
+                now_ms,
+            )
+        });
+        alerts.collect()
+    }
+
+    /// Returns the rule of an alert, as it applies to the alert's topic.
+    pub(super) fn rule_of(&self, alert: &Alert) -> Option<&Rule> {
+        self.rules.rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
+    }
+
+    /// Returns the current state of an alert.
+    pub(super) fn state_of(&self, alert: &Alert) -> Option<&TopicState> {
+        self.rules.state(&alert.rule, &Topic::new(&alert.topic).ok()?)
+    }
+
+    /// Notes that users were not notified of this change of an alert, so that its rule reports the change again.
+    pub(super) fn mark_suppressed(&mut self, alert: &Alert) {
+        let Ok(topic) = Topic::new(&alert.topic) else { return };
+        match alert.kind {
+            ChangeKind::Reminder => self.rules.defer_reminder(&alert.rule, &topic),
+            _ => self.rules.mark_suppressed(&alert.rule, &topic),
+        }
+    }
+
+    /// Applies the rules in the labels of a container. `info` is the record that describes the container.
+    pub(super) fn set_labels(
+        &mut self,
+        container: Container,
+        info: &Sample,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        let fields = info.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
+        let labels = fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+        let (transitions, errors) =
+            self.rules.set_labels(ContainerLabels { container, labels }, now_ms);
+        for error in errors {
+            warn!("{error}");
+        }
+        transitions
+    }
+
+    /// Moves everything that is known about a container to its new name.
+    pub(super) fn rename(
+        &mut self,
+        from: &Container,
+        to: &Container,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        self.context.rename(from, to);
+        let units = take(&mut self.units).into_iter();
+        self.units =
+            units.map(|(topic, unit)| (from.renamed(&topic, to).unwrap_or(topic), unit)).collect();
+        self.rules.rename(from, to, now_ms)
+    }
+
+    /// Ends the alerts of a container that no longer exists.
+    pub(super) fn remove_container(
+        &mut self,
+        container: &Container,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        self.context.remove(|other| other == container);
+        self.rules.remove(container, now_ms)
+    }
+
+    /// Removes a host from monitoring at a user's request. Its alerts end, and its missing samples cause no alert. If
+    /// the host sends another sample, it is treated as a new host.
+    pub(super) fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
+        info!(producer, "host removed from monitoring");
+        self.context.remove(|other| other.producer == producer);
+        if self.removed_hosts.len() < CONTAINERS_MAX {
+            self.removed_hosts.insert(producer.to_owned());
+        }
+        self.rules.remove_host(producer, now_ms)
+    }
+
+    /// Discards the units of topics that get no more samples.
+    pub(super) fn remove_units(&mut self, is_removed: impl Fn(&Topic) -> bool) {
+        self.units.retain(|topic, _| !is_removed(topic));
+    }
+
+    /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
+    pub(super) fn readable_patterns(&self) -> impl Iterator<Item = &Pattern> {
+        let patterns = self.rules.rules().iter().map(|rule| &rule.pattern);
+        patterns.filter(|pattern| !self.forbidden.contains(pattern))
+    }
+
+    /// Notes that the consumer's key may not read the topics of a rule. This lasts until the rules change.
+    pub(super) fn mark_forbidden(&mut self, pattern: Pattern) {
+        warn!(%pattern, "the consumer's key may not read these topics, so their rules cannot fire");
+        self.forbidden.push(pattern);
+    }
+
+    /// Returns the warnings about rules that cannot fire, errors first. `channels` are the channels that are set up.
+    pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
+        let forbidden =
+            self.rules.rules().iter().filter(|rule| self.forbidden.contains(&rule.pattern));
+        let forbidden = forbidden.map(|rule| {
+            let Rule { name, pattern, .. } = &**rule;
+            format!(
+                "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
+            )
+        });
+        let silent =
+            self.rules.rules().iter().filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
+        let silent = silent.map(|rule| {
+            format!("rule {} notifies nobody: set up a channel of its 'notify'", rule.name)
+        });
+        let errors = forbidden
+            .chain(silent)
+            .chain(self.rejection.clone())
+            .map(|text| RuleWarning::new(&text, true));
+        errors.chain(self.rules.warnings()).take(WARNINGS_MAX).collect()
+    }
+
+    /// Returns the rules that users added.
+    pub(super) fn runtime_rules(&self) -> &[RuntimeRule] {
+        &self.runtime_rules
+    }
+
+    /// Replaces the rules that came from the rules file.
+    pub(super) fn replace_file_rules(&mut self, rules: Vec<Rule>) {
+        self.file_rules = rules;
+        self.apply_rules();
+    }
+
+    /// Adds a user's rule. If it is invalid or there are too many, the reason becomes one of the rule warnings.
+    pub(super) fn add_rule(&mut self, added: RuntimeRule) {
+        let others = self.runtime_rules.iter().filter(|other| other.rule != added.rule).count();
+        let is_full = (others >= RUNTIME_RULES_MAX).then(|| {
+            format!("there are already {RUNTIME_RULES_MAX} added rules: write it in a rules file")
+        });
+        let reason = added.parse().err().or(is_full);
+        self.rejection =
+            reason.map(|reason| format!("rule {} was not added: {reason}", added.rule));
+        if let Some(text) = &self.rejection {
+            warn!(by = added.by, "{text}");
+            return;
+        }
+        self.runtime_rules.retain(|other| other.rule != added.rule);
+        info!(rule = added.rule, fire = added.fire, by = added.by, "a rule is added");
+        self.runtime_rules.push(added);
+        self.rules_changed = true;
+        self.apply_rules();
+    }
+
+    /// Removes a rule that a user added.
+    pub(super) fn remove_rule(&mut self, rule: &str) {
+        self.rejection = None;
+        self.runtime_rules.retain(|other| other.rule != rule);
+        info!(rule, "a rule is removed");
+        self.rules_changed = true;
+        self.apply_rules();
+    }
+
+    /// Puts the rules of the file and the added rules into effect. An added rule replaces a rule of the same name, just
+    /// as a rule in the file replaces a built-in rule of the same name.
+    fn apply_rules(&mut self) {
+        let added: Vec<_> =
+            self.runtime_rules.iter().filter_map(|added| added.parse().ok()).collect();
+        let is_kept = |rule: &&Rule| added.iter().all(|added| added.name != rule.name);
+        let mut rules: Vec<_> = self.file_rules.iter().filter(is_kept).cloned().collect();
+        rules.extend(added);
+        self.rules.replace(rules);
+        self.forbidden.clear();
+    }
+}
