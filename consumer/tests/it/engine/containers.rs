@@ -1,0 +1,330 @@
+//! Tests of containers and hosts that get labels, are renamed, fail, become silent or are removed.
+
+use super::*;
+
+#[test]
+fn a_label_rule_applies_only_to_its_container_while_it_exists() {
+    let mut harness = Harness::new(GENERAL);
+    let labels = r#","aklight.alert.memory":"> 50 clear < 40","aklight.alert.notify":"email""#;
+    harness.payload("info/docker/p/web", &info(labels));
+    harness.sample(WEB, 60.0);
+    harness.feed("metrics/docker/p/db/memory", 60.0);
+    let requests = harness.expect_requests(1);
+    assert_eq!(requests[0].notification.destination, anna());
+    assert_eq!(requests[0].notification.alert.rule, "label-memory");
+    assert_eq!(requests[0].notification.alert.limit, "> 50");
+    // Restart the consumer while the alert fires, and do not send the container's labels again. The consumer must still
+    // apply the limits from the labels, so the next two samples must cause no new message.
+    let mut harness = harness.restart();
+    harness.sample(WEB, 45.0);
+    harness.feed(WEB, 99.0);
+    assert!(
+        harness.take_requests().iter().all(|request| request.maybe_sent),
+        "only messages of the last run"
+    );
+    harness.remove_web();
+    harness.engine.commit(NOW_MS);
+    let file =
+        std::fs::read_to_string(harness.setup.dir.path().join("c1.offsets")).expect("a file");
+    let listed: Vec<_> = file.lines().filter(|line| line.starts_with("topic|")).collect();
+    assert_eq!(listed, ["topic|metrics/docker/p/db/memory|0|2"]);
+    let requests = harness.expect_requests(1);
+    assert_eq!(requests[0].notification.alert.reason, "the container was removed");
+    // A new container reuses the name but has no label, so the rule from the rules file applies to
+    // it.
+    harness.payload("info/docker/p/web", &info(""));
+    harness.sample(WEB, 60.0);
+    harness.feed(WEB, 96.0);
+    let requests = harness.expect_requests(2);
+    assert_eq!(requests[0].notification.alert.rule, "container-memory");
+}
+
+/// Two records say that a container was renamed: one under its old name and one under its new name.
+/// They may be in different partitions, so they may arrive in either order.
+#[test]
+fn an_alert_follows_a_renamed_container_without_a_notification() {
+    const SHOP: &str = "metrics/docker/p/shop/memory";
+    let last = format!(r#"{{"ts":{NOW_MS},"value":0,"id":"abc","renamed":"shop"}}"#);
+    let last = ("info/docker/p/web", last);
+    let first = ("info/docker/p/shop", info(r#","formerly":"web""#));
+    for infos in [[&last, &first], [&first, &last]] {
+        let mut harness = Harness::new(GENERAL);
+        harness.payload("info/docker/p/web", &info(""));
+        harness.feed(WEB, 99.0);
+        assert_eq!(harness.deliver(NOW_MS), 2);
+        harness.act("acknowledge", "+", WEB, 0);
+        harness.act("mute", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
+        harness.engine.commit(NOW_MS);
+        harness.take_events("alerts/");
+        for (n, (topic, payload)) in (0..).zip(infos) {
+            harness.payload(topic, payload);
+            // A sample under the container's old name (`WEB`) may arrive late, after the `info` record that announces
+            // the new name (`first`). The test sends one such sample, which must not cause a second alert.
+            let is_late = infos[0] == &first && n == 0;
+            harness.sample(if is_late { WEB } else { SHOP }, 99.0);
+        }
+        harness.engine.commit(NOW_MS);
+        assert_eq!(harness.deliver(NOW_MS), 0);
+        let records = harness.take_events("alerts/container-memory/");
+        let last = |topic: &str| records.iter().rfind(|record| record["topic"] == topic);
+        assert_eq!(last(WEB).expect("its end")["state"], "ok");
+        let renamed = last(SHOP).expect("its new topic");
+        assert_eq!((&renamed["state"], &renamed["told"]), (&"firing".into(), &true.into()));
+        assert_eq!(renamed["acknowledged_by"], "anna");
+        assert_eq!(harness.printed().lines().count(), 1, "{}", harness.printed());
+        // When the renamed container's alert ends, users are notified as for any other alert.
+        harness.feed(SHOP, 5.0);
+        assert_eq!(harness.deliver(NOW_MS), 2);
+    }
+}
+
+/// In this test, a container's labels set the severity and the notification channel, but no alert threshold. These
+/// settings must apply to the alerts that the rules file raises for the container.
+#[test]
+fn severity_and_channel_labels_apply_to_general_rules() {
+    let rules = GENERAL.replace("critical", "info");
+    let mut harness = Harness::new(&rules);
+    let labels = r#","aklight.alert.severity":"critical","aklight.alert.notify":"email""#;
+    // The test covers both orders: the labels of `web` arrive before its first sample, and those of `db` after it. The
+    // container `other` has no labels, so it must keep the settings of the rule.
+    harness.payload("info/docker/p/web", &info(labels));
+    harness.sample("metrics/docker/p/db/memory", 60.0);
+    harness.payload("info/docker/p/db", &info(labels));
+    for container in ["web", "db", "other"] {
+        harness.sample(&format!("metrics/docker/p/{container}/memory"), 99.0);
+    }
+    harness.engine.commit(NOW_MS);
+    let notified: Vec<_> = harness
+        .take_requests()
+        .into_iter()
+        .map(|SendRequest { notification, .. }| {
+            let severity = notification.alert.severity.as_str();
+            (notification.alert.topic, severity, notification.destination.channel())
+        })
+        .collect();
+    let topic = |container: &str| format!("metrics/docker/p/{container}/memory");
+    let expect = [
+        (topic("web"), "critical", Channel::Email),
+        (topic("db"), "critical", Channel::Email),
+        (topic("other"), "info", Channel::WhatsApp),
+        (topic("other"), "info", Channel::Email),
+    ];
+    assert_eq!(notified, expect);
+    // The labels of `web`, which chose e-mail only, are removed while its alert fires. The alert continues, and its end
+    // is reported on both channels of the rule.
+    harness.payload("info/docker/p/web", &info(""));
+    harness.feed(WEB, 10.0);
+    assert_eq!(harness.take_requests().len(), 2);
+}
+
+#[test]
+fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
+    let mut harness = Harness::new(GENERAL);
+    harness.payload("info/docker/p/web", &info(r#","aklight.alert.memory":"off""#));
+    harness.payload("info/docker/p/db", &info(r#","aklight.alert.memory":"90""#));
+    harness.sample(WEB, 99.0);
+    harness.feed("metrics/docker/p/db/memory", 99.0);
+    let topics = harness.take_alerts(|alert| alert.topic);
+    assert_eq!(topics, ["metrics/docker/p/db/memory"; 2]);
+    // The new `info` record lacks the label that had switched off the memory rule for this container. So the rule
+    // applies again, and the sample of 99 makes it fire.
+    harness.payload("info/docker/p/web", &info(""));
+    harness.feed(WEB, 99.0);
+    assert_eq!(harness.take_requests().len(), 2);
+}
+
+#[test]
+fn an_oom_kill_fires_with_restarts_and_recent_usage() {
+    let rules = &rule("container-failed", "+/+/state", "field = 'failed'\nfire = '== 1'");
+    let mut harness = Harness::new(rules);
+    let die = r#"{"ts":1795229527000,"value":1,"unit":"event","event":"die","image":"x","restarts":2,
+        "exit_code":137,"oom_killed":1,"failed":1,"last_cpu":[1,50,99],"last_memory":[20,60,99.6],"last_ts":1795229526000}"#;
+    harness.payload("events/docker/p/web", die);
+    let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
+    harness.payload("metrics/docker/p/web/state", state);
+    harness.engine.commit(NOW_MS);
+    let expect = "web on p was OOM-killed; 2 restarts; cpu ▁▅█ 99.0 %, memory ▂▅█ 99.6 % (peak)";
+    harness.assert_printed(expect);
+    assert_eq!(harness.take_events("alerts/")[0]["text"], expect);
+    assert_eq!(
+        harness.take_requests()[0].notification.alert.context.split(';').next(),
+        Some("2 restarts")
+    );
+}
+
+#[test]
+fn an_absence_label_counts_from_the_last_sample() {
+    let general = GENERAL.replace("/memory", "/state").replace("> 95", "== 5");
+    let mut harness = Harness::new(&general);
+    harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
+    harness.sample("metrics/docker/p/web/state", 1.0);
+    harness.payload("info/docker/p/web", &info(r#","aklight.alert.absent":"5s""#));
+    harness.tick(NOW_MS + 500);
+    assert_eq!(harness.printed(), "");
+    harness.tick(NOW_MS + 5_000);
+    harness.assert_printed("sent nothing for 5 s");
+}
+
+/// A container exited before monitoring began, so there is no event about its exit. The alert takes
+/// the details, such as the exit code, from the container's `state` sample instead.
+#[test]
+fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
+    let rules =
+        GENERAL.replace("/memory", "/state").replace("> 95\"", "== 1\"\nfield = \"failed\"");
+    let mut harness = Harness::new(&rules);
+    let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
+    harness.payload("metrics/docker/p/web/state", state);
+    harness.act("acknowledge", "+", "#", 0);
+    harness.engine.commit(NOW_MS);
+    let expect = "web on p was OOM-killed";
+    harness.assert_printed(expect);
+    let records = harness.take_events("alerts/");
+    let mentions_oom = |record: &Value| {
+        record["text"].as_str().is_some_and(|text| text.contains("was OOM-killed"))
+    };
+    assert!(records.len() > 1 && records.iter().all(mentions_oom), "{records:?}");
+}
+
+/// A host stops sending samples while its CPU use is 95 percent. The alert about the CPU ends when the silence is
+/// reported, because it is unknown whether the value is still so high.
+#[test]
+fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
+    let mut harness = Harness::new(STALENESS_RULES).connected();
+    harness.sample(CPU, 95.0);
+    harness.sample("metrics/docker/web/db/memory", 95.0);
+    harness.feed("metrics/docker/other/cpu", 95.0);
+    assert_eq!(harness.deliver(NOW_MS), 6, "three alerts by WhatsApp and e-mail");
+    // Another host still sends samples, so its alert does not end.
+    harness.sample_at("metrics/docker/other/cpu", NOW_MS + 29_000, 95.0);
+    harness.tick(NOW_MS + 30_000);
+    let unknown =
+        "it sends no more samples, so it is not known whether this still holds, after 30s";
+    let expect = [
+        ("silent", "web has sent nothing for 30 s, limit 30s".to_owned()),
+        ("hot", format!("web: {unknown}")),
+        ("full", format!("db on web: {unknown}")),
+    ];
+    let expect = expect.map(|(rule, text)| (rule.to_owned(), text));
+    assert_eq!(harness.take_emails(), expect);
+    harness.tick(NOW_MS + 31_000);
+    harness.assert_sent(0, "sent once");
+    // The silent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
+    // and the alert `silent` must end.
+    harness.feed_at(CPU, NOW_MS + 40_000, 95.0);
+    let rules: Vec<_> = harness.take_emails().into_iter().map(|(rule, _)| rule).collect();
+    assert_eq!(rules, ["hot", "silent"]);
+}
+
+/// A container is stopped and a file system is unmounted, while the rest of the host is still measured. The alert about
+/// the container and the alert about the file system end.
+#[test]
+fn alerts_of_stale_containers_and_file_systems_resolve() {
+    let mut harness = Harness::new(&rule("full", "#", "fire = '> 80'"));
+    let parts = ["metrics/docker/web/db/memory", "metrics/docker/web/disk/fs/%2Fdata"];
+    let others = ["metrics/docker/web/memory", "metrics/docker/web/db-2/memory"];
+    let reporting = ["metrics/docker/web/db/state", "metrics/docker/web/disk"];
+    let send = |harness: &mut Harness, topics: [&str; 2], second: u64, value: f64| {
+        for topic in topics {
+            harness.sample_at(topic, NOW_MS + second * 1000, value);
+        }
+        harness.engine.commit(NOW_MS + second * 1000);
+    };
+    send(&mut harness, parts, 0, 95.0);
+    send(&mut harness, others, 0, 95.0);
+    assert_eq!(harness.deliver(NOW_MS), 8);
+    // After a minute without any samples, the test resumes the topics in `reporting` one second before those in
+    // `parts`. Such a short delay does not mean that `parts` have stopped for good, so their alerts must not end yet.
+    for second in [60, 61] {
+        send(&mut harness, reporting, second, 0.0);
+    }
+    send(&mut harness, parts, 61, 95.0);
+    for second in 62..=90 {
+        send(&mut harness, reporting, second, 0.0);
+    }
+    harness.assert_sent(0, "the parts have not been silent for long enough");
+    send(&mut harness, reporting, 91, 0.0);
+    let unknown =
+        "it sends no more samples, so it is not known whether this still holds, after 1m 31s";
+    let expect =
+        ["db on web", "/data on web"].map(|name| ("full".to_owned(), format!("{name}: {unknown}")));
+    assert_eq!(harness.take_emails(), expect);
+}
+
+#[test]
+fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
+    const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
+    let mut harness = Harness::new(RULES).connected();
+    // Users's own numbers may be rare, so the alert of the second topic must stay.
+    harness.sample("metrics/series/shop/web1/orders/0", 95.0);
+    harness.feed("metrics/shop/orders", 95.0);
+    assert_eq!(harness.deliver(NOW_MS), 4);
+    for (seconds, ended) in [(299, 0), (300, 1), (301, 0)] {
+        harness.tick(NOW_MS + seconds * 1000);
+        let texts = harness.take_emails();
+        assert_eq!(texts.len(), ended, "after {seconds} s: {texts:?}");
+        assert!(
+            texts.iter().all(|(_, text)| text.contains("it sends no more samples")),
+            "{texts:?}"
+        );
+    }
+}
+
+#[test]
+fn a_removed_host_has_no_alerts_until_it_reports_again() {
+    let mut harness = Harness::new(STALENESS_RULES).connected();
+    for topic in [CPU, "metrics/docker/web/db/memory", "metrics/docker/web2/cpu"] {
+        harness.sample(topic, 95.0);
+    }
+    harness.engine.commit(NOW_MS);
+    harness.deliver(NOW_MS);
+    let removal = format!("{{\"ts\":{NOW_MS},\"value\":0,\"unit\":\"present\"}}");
+    harness.payload("info/docker/web", &removal);
+    harness.engine.commit(NOW_MS);
+    let notified = harness.take_emails();
+    assert!(
+        notified.len() == 2
+            && notified.iter().all(|(_, text)| text.contains("the host was removed")),
+        "{notified:?}"
+    );
+    // A host that a user has removed from monitoring causes no alert about missing samples, not even after the consumer
+    // is restarted.
+    for restarted in [false, true] {
+        if restarted {
+            harness = harness.restart();
+            harness.take_requests();
+            harness.engine.set_receiving_since(Some(NOW_MS));
+        }
+        harness.tick(NOW_MS + 60_000);
+        assert!(harness.take_emails().iter().all(|(_, text)| text.contains("web2")), "{restarted}");
+    }
+    harness.feed_at(CPU, NOW_MS + 70_000, 95.0);
+    assert_eq!(harness.take_emails().len(), 1);
+}
+
+#[test]
+fn a_container_that_is_renamed_while_no_consumer_runs_keeps_its_alert() {
+    const SHOP: &str = "metrics/docker/p/shop/memory";
+    let mut harness = Harness::new(GENERAL);
+    harness.payload("info/docker/p/web", &info(""));
+    harness.feed(WEB, 99.0);
+    assert_eq!(harness.deliver(NOW_MS), 2);
+    let mut harness = harness.restart();
+    harness.payload("info/docker/p/shop", &info(r#","formerly":"web""#));
+    harness.feed(SHOP, 99.0);
+    assert_eq!(harness.deliver(NOW_MS), 0, "the alert was already sent");
+    harness.feed(SHOP, 5.0);
+    assert_eq!(harness.deliver(NOW_MS), 2, "the end of the alert");
+}
+
+/// A record indicates that a host was removed from monitoring. Older samples of the host's containers may still arrive
+/// after this record, because they are in other partitions. The consumer must ignore these samples.
+#[test]
+fn earlier_samples_of_a_removed_host_are_ignored() {
+    let mut harness = Harness::new(GENERAL);
+    harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
+    harness.payload("info/docker/p", r#"{"ts":1,"value":0}"#);
+    harness.feed(WEB, 99.0);
+    assert!(harness.take_requests().is_empty());
+    harness.feed(WEB, 99.0);
+    harness.assert_sent(2, "the host sends samples again");
+}

@@ -1,0 +1,234 @@
+//! Tests of fallback channels, which report alerts that another channel does not deliver.
+
+use super::*;
+
+#[test]
+fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
+    let mut harness = Harness::new(RULES);
+    harness.feed("metrics/docker/web/memory", 90.0);
+    assert_eq!(harness.printed(), "", "this rule notifies WhatsApp only");
+    let id = harness.take_ids()[0];
+    harness.fail(id, "code 63016");
+    harness.engine.commit(NOW_MS);
+    let printed = harness.printed();
+    assert!(printed.contains("63016") && printed.contains("aklight alerts retry"), "{printed}");
+    assert!(printed.contains("whatsapp:+34*******89"), "{printed}");
+    assert_eq!(printed.matches(FIRED).count(), 1, "{printed}");
+    let dead_letters = DeadLetterFile::new(harness.setup.dir.path()).take().expect("dead letters");
+    assert_eq!((dead_letters.len(), dead_letters[0].reason.as_str()), (1, "code 63016"));
+    assert!(harness.restart().take_requests().is_empty(), "a dead letter is not sent again");
+}
+
+#[test]
+fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
+    let rules = &rule(
+        "hot",
+        "+/cpu",
+        "fire = '> 80'\nnotify = ['whatsapp']\nfallback = ['webhook', 'email']",
+    );
+    let mut harness = Harness::new(rules);
+    harness.feed(CPU, 90.0);
+    let id = harness.take_ids()[0];
+    harness.fail(id, "code 63016");
+    harness.flush_fallbacks();
+    let requests = harness.take_requests();
+    assert_eq!(requests.len(), 1, "the webhook is not set up: {requests:?}");
+    assert_eq!(requests[0].notification.destination, anna());
+    assert_eq!(harness.count_printed(FIRED), 0);
+    let records = harness.take_events("deliveries/c1/whatsapp");
+    assert_eq!(records.last().expect("one")["reason"], "code 63016");
+    // The e-mail, which was the fallback, fails as well, so the alert is printed on the console.
+    let id = requests[0].notification.id;
+    harness.fail(id, "refused");
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.count_printed(FIRED), 1);
+}
+
+/// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel reports it only
+/// once, even if the failing channel has several recipients. There is no second report when the failing channel later
+/// delivers its messages or gives them up.
+#[test]
+fn a_delayed_channel_falls_back_once_and_is_retried() {
+    let mut harness = Harness::with_two_recipients(BY_MAIL);
+    harness.feed(CPU, 90.0);
+    let mail_ids = harness.take_ids();
+    assert_eq!(mail_ids.len(), 2);
+    harness.delay(mail_ids[0], "refused", NOW_MS);
+    harness.flush_fallbacks();
+    let requests = harness.expect_requests(1);
+    let whatsapp = requests[0].notification.id;
+    assert_eq!(requests[0].notification.destination.channel(), Channel::WhatsApp);
+    harness.confirm(whatsapp, NOW_MS);
+    // After a restart, the consumer still knows that WhatsApp reported the alert in place of the delayed e-mail.
+    harness.engine.commit(NOW_MS + 2);
+    let records = harness.take_events("deliveries/c1/email");
+    let mut harness = harness.restart();
+    harness.assert_sent(2, "the e-mails are still tried");
+    harness.delay(mail_ids[1], "refused", NOW_MS);
+    harness.fail(mail_ids[0], "too old");
+    harness.accept(mail_ids[1], NOW_MS);
+    harness.flush_fallbacks();
+    harness.assert_sent(0, "WhatsApp has already reported the alert");
+    assert_eq!(harness.count_printed(FIRED), 0);
+    let records = [records, harness.take_events("deliveries/c1/email")].concat();
+    let statuses_to = |to: &str| statuses(records.iter().filter(|record| record["to"] == to));
+    // After the restart, the consumer resends all records that the broker had not confirmed. So
+    // this test ignores repeated records.
+    assert_eq!(without_repeats(statuses_to("anna@example.org")), ["queued", "delayed", "failed"]);
+    assert_eq!(without_repeats(statuses_to("ben@example.org")), ["queued", "delayed", "sent"]);
+}
+
+fn without_repeats(mut all: Vec<String>) -> Vec<String> {
+    let mut seen = HashSet::new();
+    all.retain(|one| seen.insert(one.clone()));
+    all
+}
+
+/// Each channel that reported the beginning of an alert also reports its end. Here, a delayed e-mail makes the consumer
+/// fall back to WhatsApp. WhatsApp must then report the end only once, even if the e-mail about the end is delayed too.
+#[test]
+fn a_fallback_channel_also_gets_the_resolution() {
+    let mut harness = Harness::new(BY_MAIL);
+    harness.feed(CPU, 90.0);
+    let mail = harness.take_ids()[0];
+    harness.delay(mail, "refused", NOW_MS);
+    harness.flush_fallbacks();
+    let whatsapp = harness.take_ids()[0];
+    for id in [whatsapp, mail] {
+        harness.confirm(id, NOW_MS);
+    }
+    harness.engine.commit(NOW_MS + 2);
+    // The test restarts the consumer, which must remember that the fallback channel reported the alert.
+    let mut harness = harness.restart();
+    harness.feed(CPU, 10.0);
+    let requests = harness.take_requests();
+    let notified: Vec<_> = requests
+        .iter()
+        .map(|request| {
+            (request.notification.destination.channel(), request.notification.alert.kind)
+        })
+        .collect();
+    assert_eq!(
+        notified,
+        [(Channel::Email, ChangeKind::Resolved), (Channel::WhatsApp, ChangeKind::Resolved)]
+    );
+    harness.confirm(requests[1].notification.id, NOW_MS);
+    harness.delay(requests[0].notification.id, "refused", NOW_MS);
+    harness.flush_fallbacks();
+    harness.assert_sent(0, "WhatsApp has already reported the end");
+    // The e-mails about the next alert are delivered without delay, so the fallback channel
+    // WhatsApp is not used.
+    harness.feed(CPU, 90.0);
+    harness.feed(CPU, 10.0);
+    assert!(
+        harness
+            .take_requests()
+            .iter()
+            .all(|it| it.notification.destination.channel() == Channel::Email)
+    );
+}
+
+/// An alert ends before the e-mail about it is known to be delayed, so the fallback channel reports
+/// nothing.
+#[test]
+fn an_already_resolved_alert_does_not_fall_back() {
+    let mut harness = Harness::new(BY_MAIL);
+    harness.feed(CPU, 90.0);
+    harness.feed(CPU, 10.0);
+    let mail_ids = harness.take_ids();
+    assert_eq!(mail_ids.len(), 2);
+    for mail in mail_ids {
+        harness.delay(mail, "refused", NOW_MS);
+        harness.flush_fallbacks();
+        assert_eq!(harness.take_whatsapp_kinds(), []);
+    }
+}
+
+/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then mutes the alert.
+/// During the mute, it ends and fires again without any message. After the mute is removed, the alert ends a second
+/// time. The fallback channel must report this end.
+#[test]
+fn a_fallback_channel_gets_the_resolution_after_a_mute() {
+    let mut harness = Harness::new(BY_MAIL);
+    harness.feed(CPU, 90.0);
+    let id = harness.take_ids()[0];
+    harness.delay(id, "refused", NOW_MS);
+    harness.flush_fallbacks();
+    assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Fired]);
+    let action_json = |action: &str, until: u64| {
+        format!(
+            r#"{{"ts":{NOW_MS},"action":"{action}","rule":"+","match":"metrics/#","by":"b","until":{until}}}"#
+        )
+    };
+    harness.payload("actions/alerts", &action_json("mute", NOW_MS + 60_000));
+    for value in [10.0, 90.0] {
+        harness.sample(CPU, value);
+        harness.engine.commit(NOW_MS + 2);
+    }
+    harness.payload("actions/alerts", &action_json("unmute", 0));
+    for value in [90.0, 10.0] {
+        harness.sample(CPU, value);
+        harness.engine.commit(NOW_MS + 3);
+    }
+    assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Resolved]);
+}
+
+/// If a message is delayed and its rule has no fallback channel, the alert is printed on the
+/// console.
+#[test]
+fn a_delayed_alert_without_a_fallback_is_printed() {
+    let rules = BY_MAIL.replace("fallback", "# fallback");
+    let mut harness = Harness::with_two_recipients(&rules);
+    harness.feed(CPU, 90.0);
+    for id in harness.take_ids() {
+        harness.delay(id, "refused", NOW_MS);
+        harness.fail(id, "too old");
+    }
+    assert_eq!(harness.count_printed(FIRED), 1);
+    harness.assert_printed("delayed (refused)");
+}
+
+/// The fallback channel sends no extra message if it is also a regular channel of the rule, because
+/// it has already reported the alert. If two channels fail, their fallback reports the alert only
+/// once.
+#[test]
+fn a_fallback_notifies_no_channel_twice() {
+    let by_all = BY_MAIL.replace("notify = [\"email\"]", "");
+    let mut harness = Harness::new(&by_all);
+    harness.feed(CPU, 90.0);
+    let ids = harness.take_ids();
+    let (whatsapp, mail) = (ids[0], ids[1]);
+    harness.confirm(whatsapp, NOW_MS);
+    harness.fail(mail, "refused");
+    harness.flush_fallbacks();
+    harness.assert_sent(0, "WhatsApp has already reported the alert");
+    assert_eq!(harness.count_printed(FIRED), 1);
+    // In the second case, both channels of a rule fail, and no other channel is left as a fallback. The console must
+    // show the alert only once.
+    let both = BY_MAIL.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
+    let mut harness = Harness::new(&both);
+    harness.feed(CPU, 90.0);
+    for id in harness.take_ids() {
+        harness.fail(id, "refused");
+        harness.engine.commit(NOW_MS);
+    }
+    harness.engine.commit(NOW_MS + 1);
+    assert!(harness.take_requests().is_empty());
+    assert_eq!(harness.count_printed(FIRED), 1);
+}
+
+#[test]
+fn a_full_channel_queue_does_not_block_other_channels() {
+    let mut harness = Setup { is_persistent: false, ..Setup::new(BY_MAIL) }.start(NOW_MS);
+    // Fill the queue of the e-mail channel to its limit, with one message for each alert. The full queue must not block
+    // the message that the fallback channel, WhatsApp, sends below.
+    for n in 0..256 {
+        harness.feed(&format!("metrics/docker/m{n}/cpu"), 90.0);
+    }
+    let requests = harness.take_requests();
+    assert_eq!(requests.len(), 256);
+    let id = requests[0].notification.id;
+    harness.delay(id, "refused", NOW_MS);
+    harness.engine.commit(NOW_MS + 1);
+    assert_eq!(harness.take_requests().len(), 1, "one message by WhatsApp: {}", harness.printed());
+}

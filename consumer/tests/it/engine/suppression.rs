@@ -1,0 +1,254 @@
+//! Tests of mutes, acknowledgements and quiet hours.
+
+use super::*;
+
+#[test]
+fn an_acknowledged_alert_sends_no_reminders() {
+    let mut harness = Harness::new(RULES).connected();
+    harness.feed(CPU, 90.0);
+    harness.take_requests();
+    let ack = r#"{"ts":1,"action":"acknowledge","rule":"hot","match":"metrics/docker/web/#","by":"anna"}"#;
+    harness.payload("actions/alerts", ack);
+    harness.engine.commit(NOW_MS);
+    let records = harness.take_events("alerts/");
+    assert_eq!(records.last().expect("one")["acknowledged_by"], "anna");
+    harness.tick(NOW_MS + 40_000);
+    harness.assert_sent(0, "no reminder");
+    // There is no reminder of an acknowledged alert after a restart either. The end of the alert is
+    // reported, and the next alert causes reminders again.
+    let mut harness = harness.restart().connected();
+    harness.tick(NOW_MS + 80_000);
+    assert!(harness.take_requests().iter().all(|request| request.maybe_sent), "no reminder");
+    for value in [10.0, 90.0] {
+        harness.sample(CPU, value);
+        harness.engine.commit(NOW_MS + 80_000);
+    }
+    harness.tick(NOW_MS + 120_000);
+    harness.assert_sent(6, "an end, an alert and a reminder, each by two channels");
+}
+
+#[test]
+fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
+    let mut harness = Harness::new(RULES);
+    let until = NOW_MS + 60_000;
+    let mute = format!(
+        r#"{{"ts":{NOW_MS},"action":"mute","rule":"+","match":"metrics/docker/#","by":"anna","until":{until}}}"#
+    );
+    harness.payload("actions/alerts", &mute);
+    harness.sample(CPU, 90.0);
+    harness.feed("metrics/docker/other/cpu", 90.0);
+    assert!(harness.take_requests().is_empty());
+    assert_eq!(harness.printed().lines().count(), 2, "the console shows muted alerts too");
+    assert_eq!(harness.take_events("alerts/")[0]["muted_until"], until);
+    harness.sample("metrics/docker/other/cpu", 10.0);
+    let mut harness = harness.restart();
+    harness.engine.on_tick(until);
+    harness.sample_at(CPU, until, 90.0);
+    harness.feed_at("metrics/docker/other/cpu", until, 10.0);
+    let topics = harness.take_alerts(|alert| alert.topic);
+    assert_eq!(topics, [CPU; 2], "an alert that is over needs no message");
+}
+
+#[test]
+fn a_resolution_without_further_samples_is_sent_after_the_mute() {
+    let mut harness = Harness::new(GENERAL);
+    harness.feed(WEB, 99.0);
+    assert_eq!(harness.take_requests().len(), 2);
+    let until = NOW_MS + 60_000;
+    harness.act("mute", "+", "#", until);
+    harness.remove_web();
+    harness.engine.commit(NOW_MS);
+    harness.assert_sent(0, "muted");
+    assert_eq!(harness.count_printed(RESOLVED), 1);
+    harness.tick(until);
+    let notified = harness.take_alerts(|alert| alert.reason);
+    assert_eq!(notified, ["the container was removed"; 2]);
+}
+
+/// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The messages that the mute suppressed
+/// are then sent without waiting for the rest of the hour.
+#[test]
+fn an_unmute_releases_a_deferred_resolution_and_reminder() {
+    let mut harness = Harness::new(&format!("{RULES}{GENERAL}")).connected();
+    harness.sample(CPU, 90.0);
+    harness.feed(WEB, 99.0);
+    assert_eq!(harness.deliver(NOW_MS), 4);
+    let until = NOW_MS + 3_600_000;
+    harness.act("mute", "+", "#", until);
+    harness.remove_web();
+    // A reminder is due every 30 s. The console shows it despite the mute, and only once.
+    for second in [30, 31, 32] {
+        harness.tick(NOW_MS + second * 1000);
+    }
+    harness.assert_sent(0, "muted");
+    assert_eq!(harness.printed().matches("for 30s now").count(), 1, "{}", harness.printed());
+    // The messages that wait for the end of the mute survive a restart.
+    let now_ms = NOW_MS + 33_000;
+    let mut harness = harness.stop().start(now_ms);
+    harness.engine.set_receiving_since(Some(now_ms));
+    let unmute = r##"{"action":"unmute","rule":"+","match":"#","by":"anna"}"##;
+    harness.payload_at("actions/alerts", unmute, now_ms);
+    for second in 33..60 {
+        harness.tick(NOW_MS + second * 1000);
+    }
+    let requests = harness.take_alerts(|alert| (alert.topic, alert.at_ms));
+    let (end, reminder) = ((WEB.to_owned(), NOW_MS), (CPU.to_owned(), now_ms));
+    assert_eq!(
+        requests,
+        [end.clone(), end, reminder.clone(), reminder],
+        "each once, without delay"
+    );
+    // The next reminder comes at the same time as if there had been no mute.
+    harness.tick(NOW_MS + 60_000);
+    assert_eq!(harness.take_requests().len(), 2);
+}
+
+#[test]
+fn an_unmute_removes_the_mute() {
+    let mut harness = Harness::new(RULES);
+    let until = NOW_MS + 60_000;
+    harness.act("mute", "hot", "#", until);
+    harness.act("unmute", "hot", "#", 0);
+    harness.payload("actions/alerts", "invalid");
+    harness.feed(CPU, 90.0);
+    assert_eq!(harness.take_requests().len(), 2);
+}
+
+#[test]
+fn quiet_hours_defer_and_group_all_but_exempt_severities() {
+    // `NOW_MS` is 02:52:07 UTC. The quiet hours are chosen so that the first samples fall within them, and the samples
+    // a minute later do not.
+    let rules = r#"
+[quiet]
+from = "02:00"
+to = "02:53"
+zone = "UTC"
+except = ["critical"]
+
+[[rule]]
+name = "bad"
+match = "metrics/docker/+/cpu"
+fire = "> 80"
+notify = ["whatsapp"]
+
+[[rule]]
+name = "worst"
+match = "metrics/docker/+/memory"
+fire = "> 80"
+severity = "critical"
+notify = ["whatsapp"]
+"#;
+    let mut harness = Harness::grouping(rules, 5_000);
+    harness.sample("metrics/docker/a/cpu", 90.0);
+    harness.sample("metrics/docker/b/cpu", 90.0);
+    harness.feed("metrics/docker/a/memory", 90.0);
+    harness.engine.commit(NOW_MS + 5_000);
+    let requests = harness.take_requests();
+    assert_eq!((requests.len(), requests[0].notification.alert.rule.as_str()), (1, "worst"));
+    let morning = NOW_MS + 60_000;
+    harness.sample_at("metrics/docker/a/cpu", morning, 91.0);
+    harness.feed_at("metrics/docker/b/cpu", morning, 91.0);
+    harness.engine.commit(morning + 5_000);
+    let requests = harness.take_requests();
+    assert_eq!((requests.len(), requests[0].notification.alerts().count()), (1, 2));
+}
+
+/// A test notification is sent at once, even in quiet hours or while everything is muted, because the user who
+/// requested it is waiting.
+#[test]
+fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
+    let mut harness = Harness::grouping(GENERAL, 5_000);
+    let until = NOW_MS + 60_000;
+    harness.act("mute", "+", "#", until);
+    harness.act("test", "+", "#", 0);
+    harness.engine.commit(NOW_MS);
+    let requests = harness.take_requests();
+    assert_eq!(requests.len(), 2, "by WhatsApp and e-mail");
+    assert!(
+        requests.iter().all(|request| request
+            .notification
+            .alert
+            .custom_text
+            .contains("requested by anna"))
+    );
+    harness.assert_printed("requested by anna");
+    assert_eq!(harness.take_events("deliveries/").len(), 2);
+}
+
+#[test]
+fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
+    let mut harness = Harness::new(RULES);
+    let until = NOW_MS + 60_000;
+    for action in ["mute", "acknowledge"] {
+        harness.act(action, "+", "#", until);
+        harness.sample(CPU, 90.0);
+    }
+    harness.engine.on_tick(until);
+    harness.feed_at(CPU, until, 90.0);
+    assert!(harness.take_requests().is_empty());
+}
+
+#[test]
+fn an_acknowledged_absence_is_recorded_with_its_current_duration() {
+    let mut harness = Harness::new(ABSENT).connected();
+    harness.sample(CPU, 37.5);
+    harness.engine.on_tick(NOW_MS + 30_000);
+    let ack = r##"{"action":"acknowledge","rule":"+","match":"#","by":"anna"}"##;
+    harness.payload_at("actions/alerts", ack, NOW_MS + 40_000);
+    harness.engine.commit(NOW_MS + 40_000);
+    let records = harness.take_events("alerts/silent/");
+    assert_eq!(records.last().expect("one")["value"], 40.0);
+}
+
+/// A message about an alert is waiting to be sent. The message is not sent if one of these things
+/// happens first: the alert is muted, the alert is acknowledged, quiet hours begin, or the rule is
+/// removed.
+#[test]
+fn a_pending_notification_is_withdrawn_when_suppressed() {
+    let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{BY_MAIL}");
+    // `rules` are the rules in effect after the user's `action`. `later` lists the messages that are expected a minute
+    // later, when a new sample is still beyond the limit.
+    for (what, action, rules, later) in [
+        ("muted", Some("mute"), BY_MAIL, vec![ChangeKind::Fired]),
+        ("acknowledged", Some("acknowledge"), BY_MAIL, vec![]),
+        ("at night", None, &night, vec![ChangeKind::Fired]),
+        ("without a rule", None, "", vec![]),
+    ] {
+        let mut harness = Harness::grouping(BY_MAIL, 5_000).connected();
+        harness.feed(CPU, 90.0);
+        if let Some(action) = action {
+            harness.act(action, "+", "#", NOW_MS + 60_000);
+        }
+        harness.engine.replace_rules(parse_rules(rules));
+        harness.engine.on_tick(NOW_MS + 1_000);
+        harness.engine.commit(NOW_MS + 5_000);
+        assert!(harness.take_requests().is_empty(), "{what}");
+        let minute = NOW_MS + 60_000;
+        harness.engine.on_tick(minute);
+        harness.feed_at(CPU, minute, 91.0);
+        harness.engine.commit(minute + 5_000);
+        let notified = harness.take_alerts(|alert| alert.kind);
+        assert_eq!(notified, later, "{what}");
+        // If users were not notified that the alert fires, they are not notified of its end.
+        harness.sample_at(CPU, minute + 6_000, 10.0);
+        harness.engine.commit(minute + 12_000);
+        assert_eq!(harness.take_requests().len(), later.len(), "{what}");
+    }
+}
+
+/// An alert ended while it was muted, and its container was removed, so no further sample can report the end. Users are
+/// notified of it when the mute ends.
+#[test]
+fn a_suppressed_resolution_is_sent_after_the_container_is_removed() {
+    let mut harness = Harness::new(GENERAL);
+    harness.feed(WEB, 99.0);
+    assert_eq!(harness.deliver(NOW_MS), 2);
+    let until = NOW_MS + 60_000;
+    harness.act("mute", "+", "#", until);
+    harness.sample(WEB, 10.0);
+    harness.remove_web();
+    harness.engine.commit(NOW_MS);
+    harness.assert_sent(0, "muted");
+    harness.tick(until);
+    assert_eq!(harness.take_emails().len(), 1);
+}
