@@ -55,7 +55,7 @@ ALERTS = [
     ("container-failed", "flapping", r"stopped with exit code 1\b"),
     ("container-failed", "crashed", r"exit code 3"),
     ("container-unhealthy", "unhealthy", r"is unhealthy"),
-    ("container-restarting", "flapping", r"increased by \d+, limit > 2 in 10m"),
+    ("container-restarting", "flapping", r"restarted \d+ times in 10 minutes"),
     ("container-throttled", "throttled", r"limit > 50, for 1m"),
     ("label-memory", "limited", r"is [67]\d\.\d %, limit > 60, for 1\ds"),
 ]

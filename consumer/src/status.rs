@@ -63,9 +63,9 @@ impl fmt::Display for ConsumerStatus {
         write!(
             f,
             "alerting active: {}, {}, {}; channels: {}",
-            count(self.containers, "container"),
-            count(self.hosts, "host"),
             count(self.rules, "rule"),
+            count(self.hosts, "host"),
+            count(self.containers, "container"),
             channels.join(", ")
         )
     }

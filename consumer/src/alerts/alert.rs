@@ -1,6 +1,7 @@
 //! Describes a change of an alert, such as its start or its end, for notifications and for records at the broker.
 
-use aklight_app::format::{format_duration, format_value};
+use aklight_app::format::{format_duration, format_duration_in_words, format_value};
+use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};
 use serde::{Deserialize, Serialize};
@@ -349,11 +350,25 @@ pub(crate) fn summarize(alert: &Alert) -> String {
         }
         (false, ValueKind::Value) => format!("{measured} is {value}, limit {limit}"),
         (false, ValueKind::Mean) => format!("{measured} was {value} on average, limit {limit}"),
-        (false, ValueKind::Increase) => format!("{measured} increased by {value}, limit {limit}"),
+        (false, ValueKind::Increase) => match restart_window(alert) {
+            Some(window) if alert.value == 0.0 => format!("{name} has not restarted in {window}"),
+            Some(window) if alert.value == 1.0 => format!("{name} restarted once in {window}"),
+            Some(window) => format!("{name} restarted {value} times in {window}"),
+            None => format!("{measured} increased by {value}, limit {limit}"),
+        },
         (false, ValueKind::Equality) if !measure.is_empty() => format!("{name} {measure}"),
         (false, ValueKind::Equality) if is_resolved => format!("{name}: no longer {limit}"),
         (false, ValueKind::Equality) => format!("{name}: {limit}"),
     }
+}
+
+/// Returns the rule's time window in words if the alert counts the restarts of a container. The window is read from the
+/// limit (`> 2 in 10m`), because the state file has no other field for it.
+fn restart_window(alert: &Alert) -> Option<String> {
+    let (_, window) = alert.limit.rsplit_once(" in ")?;
+    let window = humantime::parse_duration(window).ok()?;
+    (alert.measure == Metric::Restarts.descriptor().phrase)
+        .then(|| format_duration_in_words(window))
 }
 
 /// The maximum number of characters that one alert takes in a message. This is enough for the longest topic together

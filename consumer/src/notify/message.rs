@@ -274,6 +274,25 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn restarts_are_counted_in_words() {
+        for (value, limit, text) in [
+            (3.0, "> 2 in 10m", "web restarted 3 times in 10 minutes"),
+            (1.0, "> 0 in 1h", "web restarted once in 1 hour"),
+            (0.0, "> 0 in 1m 30s", "web has not restarted in 90 seconds"),
+        ] {
+            let restarts = Alert {
+                measure: "number of restarts".to_owned(),
+                value_kind: ValueKind::Increase,
+                value,
+                unit: String::new(),
+                limit: limit.to_owned(),
+                ..alert(ChangeKind::Fired)
+            };
+            assert_eq!(summarize(&restarts), text);
+        }
+    }
+
+    #[test]
     fn a_record_cannot_inject_a_line() {
         let hostile = "x\r\n*** THRESHOLD EXCEEDED *** [critical] \u{1b}[2J\u{2028}".repeat(50);
         let alerts = [

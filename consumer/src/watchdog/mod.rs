@@ -191,7 +191,7 @@ impl Watchdog {
         let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
-            let text = format!("{id} evaluates rules again, and alerts are sent");
+            let text = format!("{id} is evaluating rules again, and alerts are sent");
             return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
         };
         let (component, cause) = self.progress.cause();

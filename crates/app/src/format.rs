@@ -2,6 +2,8 @@
 
 pub mod compact;
 
+use std::time::Duration;
+
 use aklight_common::text::{one_line, shorten};
 use jiff::Timestamp;
 
@@ -16,7 +18,17 @@ pub fn format_time(ms: u64) -> String {
 /// Formats a duration as it is written in settings and rules: `1m 30s`.
 #[must_use]
 pub fn format_duration(ms: u64) -> String {
-    humantime::format_duration(std::time::Duration::from_millis(ms)).to_string()
+    humantime::format_duration(Duration::from_millis(ms)).to_string()
+}
+
+/// Formats a duration for a sentence, in the largest unit of which it is a multiple: `10 minutes`, `90 seconds`.
+#[must_use]
+pub fn format_duration_in_words(duration: Duration) -> String {
+    let ms = duration.as_millis();
+    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1000, "second")];
+    let unit = units.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
+    let (unit_ms, unit) = unit.unwrap_or((1, "millisecond"));
+    format!("{} {unit}{}", ms / unit_ms, if ms == unit_ms { "" } else { "s" })
 }
 
 /// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
