@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_app::format::format_duration;
 use aklight_common::clock::SharedClock;
 use aklight_protocol::wire::command::check_client_id;
 use detector::{OutageDetector, OutageTransition};
@@ -42,7 +43,7 @@ use crate::alerts::{Alert, Destination, store};
 use crate::notify::console::Console;
 use crate::notify::notifier::Notifier;
 use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
-use crate::rules::{ChangeKind, Severity, format_duration};
+use crate::rules::{ChangeKind, Severity};
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -190,7 +191,7 @@ impl Watchdog {
         let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
-            let text = format!("{id} evaluates rules again, and alerts are sent");
+            let text = format!("{id} is evaluating rules again, and alerts are sent");
             return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
         };
         let (component, cause) = self.progress.cause();

@@ -2,15 +2,12 @@
 //!
 //! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`connection`) and at most
 //! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
-//! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
-//! commands if the worker dies.
+//! worker reports to the brokers (`reports`). A second process (`guard`) kills the commands if the worker dies.
 //!
 //! After the first SIGTERM or Ctrl-C the running commands may finish. After the second they are killed, and their
 //! messages are returned. A message is never lost, but a command may run more than once for it.
 
 mod args;
-mod backoff;
-mod breaker;
 mod connection;
 mod environment;
 mod guard;
@@ -29,7 +26,6 @@ use aklight_client::{Client, ClientConfig, ClientError};
 use aklight_common::clock::SystemClock;
 use anyhow::{Context, anyhow};
 pub use args::WorkArgs;
-use breaker::CircuitBreaker;
 use connection::FailoverConnection;
 use futures_util::future::join_all;
 use guard::ProcessGuard;
@@ -74,8 +70,7 @@ async fn work(
     guard: &ProcessGuard,
     reports: &StatusReporter,
 ) -> anyhow::Result<u8> {
-    let breaker = CircuitBreaker::new(args.breaker_failures, args.breaker_pause_ms.into());
-    let state = WorkerState::new(SystemClock::shared(), breaker, args.jobs);
+    let state = WorkerState::new(SystemClock::shared(), args);
     let job = WorkerJob { args, state: &state, guard };
     let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
     let signals = handle_signals(&state, &code)?;
