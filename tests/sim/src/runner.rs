@@ -185,10 +185,7 @@ fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool
         for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
             println!("  {line}");
         }
-        println!(
-            "  to see it: cargo run --release -p aklight-sim -- {} --trace",
-            args.join(" ")
-        );
+        println!("  to see it: cargo run --release -p aklight-sim -- {} --trace", args.join(" "));
     }
     has_failed
 }

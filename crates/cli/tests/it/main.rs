@@ -6,6 +6,7 @@ mod backup;
 mod clients;
 mod cluster;
 mod commands;
+mod compatibility;
 mod docs;
 mod login;
 mod repair;
