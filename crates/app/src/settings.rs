@@ -14,12 +14,17 @@
 //! itself applies the precedence and shows the value in `--help`. Before that, each value in the file is
 //! checked separately, so that all errors in the file are reported at once, each with its line number.
 //!
+//! A flag that was renamed keeps its former name as a hidden clap `alias`. This module then accepts the former name in
+//! all three sources: as a flag, as a key, and as the variable `AKLIGHT_FORMER_NAME`. It is an error to give both names
+//! in one source, except for two variables with the same value. If the former name ends in a unit (`retention-hours`),
+//! a number gets that unit. If it is now one of the flag's values (`--csv` for `--output csv`), it selects that value.
+//!
 //! This is also the only module in the library that reads the environment. A file cannot have sections,
 //! because it belongs to one command. If arguments require each other, clap checks this for flags and
 //! variables, but not for values from the file. Settings cannot be changed while a process runs.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, fs};
@@ -44,6 +49,10 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 /// The flag that names the settings file, and the environment variable of this flag.
 const CONFIG_FLAG: &str = "config";
 const CONFIG_ENV: &str = "AKLIGHT_CONFIG";
+
+/// The last words of former flag names that state a unit, each with the unit's symbol.
+const FORMER_UNITS: [(&str, &str); 4] =
+    [("hours", "h"), ("minutes", "m"), ("seconds", "s"), ("ms", "ms")];
 
 /// Warnings about secrets that were given on the command line, where every user of the host can read
 /// them. The warnings are kept here until they can be logged, because logging is set up only after the
@@ -72,15 +81,19 @@ pub fn parse_from<T: Parser>(
 ) -> Result<T, clap::Error> {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let mut command = with_config_flag(T::command());
+    let path = subcommand_path(&command, &args);
+    let levels = levels(&command, &path);
+    let mut errors = Vec::new();
+    let mut defaults = Defaults::new();
     if let Some(file) = config_file(&args) {
-        let path = subcommand_path(&command, &args);
-        match resolve(&command, &path, &file) {
-            Ok(values) => command = with_defaults(command, &path, &values),
-            Err(errors) => {
-                return Err(command.error(ErrorKind::InvalidValue, errors.join("\n  ")));
-            }
-        }
+        defaults = read_file(&levels, &file).map_err(|all| errors = all).unwrap_or_default();
     }
+    read_former_variables(&levels, &mut defaults, &mut errors);
+    if !errors.is_empty() {
+        return Err(command.error(ErrorKind::InvalidValue, errors.join("\n  ")));
+    }
+    let args = translate_former_flags(&levels, args);
+    command = with_defaults(command, &path, &defaults);
     let mut matches = command.try_get_matches_from_mut(args)?;
     // `SECRET_WARNINGS` holds warnings about secrets on the command line. If a process reads its settings again, `set`
     // fails and the first warnings are kept.
@@ -165,10 +178,9 @@ fn subcommand_path(command: &Command, args: &[OsString]) -> Vec<String> {
     let mut args = args.iter().skip(1).filter_map(|arg| arg.to_str());
     while let Some(text) = args.next() {
         if let Some(long) = text.strip_prefix("--") {
-            let takes_next = at
-                .get_arguments()
-                .any(|arg| arg.get_long() == Some(long) && arg.get_action().takes_values());
-            if takes_next {
+            if find_arg(&[at], long).is_some_and(|(_, arg)| arg.get_action().takes_values())
+                || long == CONFIG_FLAG
+            {
                 args.next();
             }
         } else if let Some(next) = at.find_subcommand(text) {
@@ -179,12 +191,95 @@ fn subcommand_path(command: &Command, args: &[OsString]) -> Vec<String> {
     path
 }
 
-/// The values from the settings file, keyed by the long name of their argument.
-type Values = BTreeMap<String, Vec<String>>;
+/// A value that replaces the default of an argument.
+enum DefaultValue {
+    /// From the settings file.
+    File(Vec<String>),
+    /// From the argument's former environment variable.
+    FormerVariable { name: String, value: String },
+}
 
-/// Reads the settings file for the command that the user chose. `path` holds the names of the chosen subcommands, the
-/// outermost first. If the file has errors, returns all of them.
-fn resolve(command: &Command, path: &[String], file: &Path) -> Result<Values, Vec<String>> {
+/// The replaced defaults, keyed by the long name of their argument.
+type Defaults = BTreeMap<String, DefaultValue>;
+
+/// Returns `text` with `unit` appended if it is a number, and unchanged otherwise. It serves settings that took only a
+/// number in earlier releases.
+#[must_use]
+pub fn with_default_unit(text: &str, unit: &str) -> String {
+    let is_number = text.parse::<f64>().is_ok();
+    format!("{text}{}", if is_number { unit } else { "" })
+}
+
+/// Converts a value that was given under `name`, which may be a former name that ends in a unit.
+fn current_value(name: &str, value: &str) -> String {
+    let unit = FORMER_UNITS.iter().find(|(word, _)| name.rsplit('-').next() == Some(word));
+    with_default_unit(value, unit.map_or("", |(_, unit)| unit))
+}
+
+fn former_names(arg: &Arg) -> Vec<&str> {
+    arg.get_aliases().unwrap_or_default()
+}
+
+/// Whether `name` was a flag without a value, and is now a value of `arg`.
+fn is_former_switch(arg: &Arg, name: &str) -> bool {
+    former_names(arg).contains(&name)
+        && arg.get_possible_values().iter().any(|value| value.get_name() == name)
+}
+
+/// Replaces the former flags that clap's aliases cannot handle, because their values have changed too.
+fn translate_former_flags(levels: &[&Command], args: Vec<OsString>) -> Vec<OsString> {
+    let mut translated = Vec::new();
+    let mut args = args.into_iter().peekable();
+    while let Some(text) = args.next_if(|text| text != "--") {
+        let flag = text.to_str().and_then(|text| text.strip_prefix("--")).unwrap_or_default();
+        let (name, value) = flag.split_once('=').map_or((flag, None), |(n, v)| (n, Some(v)));
+        let arg = find_arg(levels, name).filter(|(_, arg)| arg.get_long() != Some(name));
+        match (arg, value) {
+            (Some(_), Some(value)) => {
+                translated.push(format!("--{name}={}", current_value(name, value)).into());
+            }
+            (Some((_, arg)), None) if is_former_switch(arg, name) => {
+                translated.push(format!("--{name}={name}").into());
+            }
+            (Some((_, arg)), None) if arg.get_action().takes_values() => {
+                let value = args.next_if(|value| value.to_str().is_some());
+                let value = value.map(|value| current_value(name, &value.to_string_lossy()));
+                translated.push(text);
+                translated.extend(value.map(OsString::from));
+            }
+            _ => translated.push(text),
+        }
+    }
+    translated.extend(args);
+    translated
+}
+
+/// Adds the values of former environment variables to `defaults`, where they replace those of the file. An empty
+/// variable yields to the other one, because Docker Compose passes variables that are not set as empty strings.
+fn read_former_variables(levels: &[&Command], defaults: &mut Defaults, errors: &mut Vec<String>) {
+    let read = |name: &OsStr| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+    for arg in levels.iter().flat_map(|command| settable(command)) {
+        let (Some(long), Some(current_name)) = (arg.get_long(), arg.get_env()) else { continue };
+        for former in former_names(arg) {
+            let name = format!("AKLIGHT_{}", former.to_uppercase().replace('-', "_"));
+            let Some(value) = read(name.as_ref()) else { continue };
+            let value = current_value(former, &value);
+            match read(current_name).filter(|current| !current.is_empty()) {
+                None => {
+                    defaults.insert(long.to_owned(), DefaultValue::FormerVariable { name, value });
+                }
+                Some(current) if value.is_empty() || value == current => {}
+                Some(_) => errors.push(format!(
+                    "{name} is the former name of {}, and their values differ: remove one of them",
+                    current_name.display()
+                )),
+            }
+        }
+    }
+}
+
+/// Reads the settings file for the command that the user chose. If the file has errors, returns all of them.
+fn read_file(levels: &[&Command], file: &Path) -> Result<Defaults, Vec<String>> {
     let name = file.display();
     let text = fs::read_to_string(file)
         .map_err(|error| vec![format!("the settings file {name} cannot be read: {error}")])?;
@@ -193,27 +288,33 @@ fn resolve(command: &Command, path: &[String], file: &Path) -> Result<Values, Ve
         vec![format!("{name}:{line}: this is not valid TOML: {}", error.message())]
     })?;
 
-    let levels = levels(command, path);
-    let mut values = Values::new();
+    let mut values = Defaults::new();
     let mut errors = Vec::new();
     for (key, value) in table.get_ref() {
         let location = format!("{name}:{}", line_of(&text, key.span().start));
         let long = key.get_ref().replace('_', "-");
-        let Some((owner, arg)) = find_arg(&levels, &long) else {
-            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), &levels)));
+        let Some((owner, arg)) = find_arg(levels, &long) else {
+            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), levels)));
             continue;
         };
-        let checked = to_arg_values(value.get_ref()).and_then(|list| {
+        let list = match to_arg_values(value.get_ref()) {
+            Ok(list) if is_former_switch(arg, &long) && list == ["false"] => continue,
+            Ok(list) if is_former_switch(arg, &long) && list == ["true"] => Ok(vec![long.clone()]),
+            list => list.map(|list| list.iter().map(|value| current_value(&long, value)).collect()),
+        };
+        let checked = list.and_then(|list| {
             let list = join_for_arg(arg, list);
             check(owner, arg, &list).map(|()| list)
         });
+        let current = arg.get_long().unwrap_or_default();
         match checked {
-            Ok(list) if values.contains_key(&long) => {
-                errors
-                    .push(format!("{location}: {long} is set twice (also to {})", list.join(",")));
-            }
+            Ok(list) if values.contains_key(current) => errors.push(format!(
+                "{location}: {current} is set twice (also by {} to {})",
+                key.get_ref(),
+                list.join(",")
+            )),
             Ok(list) => {
-                values.insert(long, list);
+                values.insert(current.to_owned(), DefaultValue::File(list));
             }
             Err(reason) => errors.push(format!("{location}: {long}: {reason}")),
         }
@@ -234,12 +335,11 @@ fn levels<'a>(command: &'a Command, path: &[String]) -> Vec<&'a Command> {
     levels
 }
 
-/// Finds the argument with the long name `long`, if a settings file may set it. `levels` holds the root command and the
-/// chosen subcommands, the outermost first. If several of them have such an argument, the innermost command is used.
+/// Finds the argument with the current or former name `long`, if a settings file may set it. `levels` holds the root
+/// command and the chosen subcommands, the outermost first. If several have such an argument, the innermost is used.
 fn find_arg<'a>(levels: &[&'a Command], long: &str) -> Option<(&'a Command, &'a Arg)> {
-    levels.iter().rev().find_map(|command| {
-        settable(command).find(|arg| arg.get_long() == Some(long)).map(|arg| (*command, arg))
-    })
+    let has_name = |arg: &&Arg| arg.get_long() == Some(long) || former_names(arg).contains(&long);
+    levels.iter().rev().find_map(|command| Some((*command, settable(command).find(has_name)?)))
 }
 
 fn settable(command: &Command) -> impl Iterator<Item = &Arg> {
@@ -392,26 +492,29 @@ fn check(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), String> {
     Err(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
-/// Sets each value in `values` as the default of the argument that it belongs to. This is done for
+/// Sets each value in `defaults` as the default of the argument that it belongs to. This is done for
 /// `command` and for the subcommands in `path`.
-fn with_defaults(mut command: Command, path: &[String], values: &Values) -> Command {
-    let set: Vec<(String, Vec<String>)> = settable(&command)
-        .filter_map(|arg| {
-            let list = values.get(arg.get_long()?)?;
-            Some((arg.get_id().to_string(), list.clone()))
-        })
-        .collect();
-    for (id, list) in set {
-        command = command.mut_arg(id, |arg| {
-            // An argument is a secret if `--help` hides the value of its environment variable. In that case, `--help`
-            // must also hide the default value, which comes from the settings file.
-            let secret = arg.is_hide_env_values_set();
-            let hidden = secret || arg.is_hide_default_value_set();
-            arg.required(false).hide_default_value(hidden).default_values(list)
-        });
-    }
+fn with_defaults(mut command: Command, path: &[String], defaults: &Defaults) -> Command {
+    command = command.mut_args(|arg| {
+        match arg.get_long().and_then(|long| defaults.get(long)) {
+            None => arg,
+            Some(DefaultValue::File(list)) => {
+                // An argument is a secret if `--help` hides the value of its environment variable. In that case,
+                // `--help` must also hide the default value, which comes from the settings file.
+                let hidden = arg.is_hide_env_values_set() || arg.is_hide_default_value_set();
+                arg.required(false).hide_default_value(hidden).default_values(list)
+            }
+            // The current variable is unset or empty, and must not override the default.
+            Some(DefaultValue::FormerVariable { name, value }) => {
+                let help = format!("{} [env: {name}]", arg.get_help().cloned().unwrap_or_default());
+                arg.env(Resettable::<clap::builder::OsStr>::Reset).default_value(value).help(help)
+            }
+        }
+    });
     match path.split_first() {
-        Some((next, rest)) => command.mut_subcommand(next, |sub| with_defaults(sub, rest, values)),
+        Some((next, rest)) => {
+            command.mut_subcommand(next, |sub| with_defaults(sub, rest, defaults))
+        }
         None => command,
     }
 }

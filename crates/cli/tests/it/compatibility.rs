@@ -41,14 +41,15 @@ fn every_command_flag_variable_and_key_of_the_previous_release_is_accepted() {
             let (name, value) = flag.split_once('=').unwrap_or((flag, "true"));
             keys.extend(name.strip_prefix("--").map(|key| format!("{key} = '{value}'\n")));
             // The help names the current variables, and a former one as soon as it has an effect.
-            if !variable.is_empty() && !plain_help.contains(&format!("[env: {variable}=")) {
-                let help = help(command().env(variable, value));
-                assert!(
-                    help.contains(&format!("[env: {variable}]"))
-                        || help.contains(&format!("{variable}={value}")),
-                    "{path}: {variable} is ignored"
-                );
-            }
+            let is_named = |help: &str| {
+                ['=', ']'].iter().any(|end| help.contains(&format!("[env: {variable}{end}")))
+            };
+            assert!(
+                variable.is_empty()
+                    || is_named(&plain_help)
+                    || is_named(&help(command().env(variable, value))),
+                "{path}: {variable} is ignored"
+            );
         }
         fs::write(&file, keys).expect("written");
         help(command().env("AKLIGHT_CONFIG", file.path()));
