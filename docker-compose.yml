@@ -2,7 +2,7 @@
 # request, a container that triggers an alert.
 #
 #   docker-compose up --build -d                       all services without a profile
-#   docker-compose exec broker1 aklight login-link     a link to the web UI; also `users`, `keys`, `topics`, `top`
+#   docker-compose exec broker1 aklight users login-link     a link to the web UI; also `users`, `keys`, `topics`, `top`
 #   docker-compose logs -f consumer1                   watch the samples and the alerts
 #   AKLIGHT_SAMPLES=false docker-compose up            log only alerts; the last line is then a login link
 #   docker-compose kill broker2                        no record is lost, and the cluster continues
@@ -46,10 +46,10 @@ x-broker-environment: &broker-environment
   AKLIGHT_CLUSTER_SECRET_FILE: &secret /app/secret/cluster.secret
   # A Kafka client connects to the address that a broker names, so each network needs a listener of its own. Containers
   # use port 9092. Port 19092 is published, and names the published ports (AKLIGHT_KAFKA_ADVERTISE below).
-  AKLIGHT_KAFKA_LISTEN: "0.0.0.0:9092,0.0.0.0:19092"
-  AKLIGHT_MQTT_LISTEN: "0.0.0.0:1883"
+  AKLIGHT_LISTEN_KAFKA: "0.0.0.0:9092,0.0.0.0:19092"
+  AKLIGHT_LISTEN_MQTT: "0.0.0.0:1883"
   AKLIGHT_CLI_COMMAND: docker compose exec broker1 aklight
-  # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight fault broker2 isolate`.
+  # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight debug fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"
 
 # Every broker accepts all requests. Clients know all brokers, and connect to the next one if theirs fails.

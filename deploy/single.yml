@@ -2,7 +2,7 @@
 #
 #   touch deploy/.env && chmod 600 deploy/.env               the settings, a line `NAME=value` for each
 #   docker compose -f deploy/single.yml up -d --build        the web UI: http://localhost:7070
-#   docker exec aklight aklight login-link                   a link that logs you in there
+#   docker exec aklight aklight users login-link             a link that logs you in there
 #   docker exec aklight aklight alerts test                  any command of AKLight
 #   docker logs -f aklight                                   alerts, and AKLight's own messages
 #
@@ -14,20 +14,21 @@ services:
     container_name: aklight
     stop_grace_period: 30s
     # The addresses in links and for Kafka clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
-    # them, because Compose 1.29 cannot use a variable in the default of another.
+    # them, because Compose 1.29 cannot use a variable in the default of another. A default must not contradict the
+    # former name of its variable, which .env may still set.
     entrypoint:
       - sh
       - -c
       - |
-        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-http://${AKLIGHT_ADDRESS:-localhost}:7070}"
+        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$${AKLIGHT_PAGE_URL:-http://${AKLIGHT_ADDRESS:-localhost}:7070}}"
+        export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-$${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}}"
+        export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-$${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}}"
         export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
         exec aklight "$$@"
       - aklight
     command: [serve]
     environment:
       AKLIGHT_CLI_COMMAND: "${AKLIGHT_CLI_COMMAND:-docker exec -i aklight aklight}"
-      AKLIGHT_KAFKA_LISTEN: "${AKLIGHT_KAFKA_LISTEN:-0.0.0.0:9092}"
-      AKLIGHT_MQTT_LISTEN: "${AKLIGHT_MQTT_LISTEN:-0.0.0.0:1883}"
     ports:
       # Every client needs a key or a login. Only this host can connect all the same, because ports that an engine
       # publishes bypass the host's firewall. For your phone, and for agents on other hosts, set AKLIGHT_ADDRESS to this

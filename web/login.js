@@ -72,5 +72,5 @@ export function loginForm(why) {
     form({ id: 'login', fields, button: 'Log in', submit, trouble: why }),
     el('h2', {}, 'No password?'),
     el('p', { class: 'quiet' }, 'This command prints a link that logs you in. Run it on the broker’s machine:'),
-    el('pre', {}, el('code', {}, `${CLI} login-link`)));
+    el('pre', {}, el('code', {}, `${CLI} users login-link`)));
 }

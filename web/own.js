@@ -25,7 +25,7 @@ function instructions() {
   const step = (text, ...commands) => [el('p', { class: 'quiet' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
     el('h2', {}, 'Send a number'),
-    ...(isClosed() ? step('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
+    ...(isClosed() ? step('A sender needs a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --permission 'write metrics/#')`) : []),
     ...step('Any script can send a number. Its chart appears here a moment later.', `curl ${isClosed() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${home}/metrics/shop/orders`),
     ...step('An application that uses OpenTelemetry needs these variables:',
       `export OTEL_EXPORTER_OTLP_ENDPOINT=${home} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,

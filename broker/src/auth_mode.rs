@@ -3,7 +3,7 @@
 //! | the broker | authentication |
 //! |---|---|
 //! | has `--insecure` | off, with a warning at every start |
-//! | listens on loopback only, on all its ports | off, unless it has `--closed` |
+//! | listens on loopback only, on all its ports | off, unless it has `--require-auth` |
 //! | is reachable from other hosts | required |
 //!
 //! Authentication needs a secret. A single broker creates it. A broker with peers refuses to start without it, because
@@ -61,7 +61,7 @@ impl AuthMode {
     ) -> Result<Self, AuthConfigError> {
         let (args, dir) = (&config.security, &config.store.data_dir);
         let is_reachable = listen_addresses(config).any(|address| !is_loopback(address.ip()));
-        let auth_disabled = args.insecure || !(is_reachable || args.closed);
+        let auth_disabled = args.insecure || !(is_reachable || args.require_auth);
         // The data directory is checked too, because --peers may still name only the first broker after a cluster has
         // grown.
         let is_single_broker =
@@ -113,7 +113,7 @@ impl AuthMode {
         } else if self.authenticator.allows_anonymous() {
             events.info(
                 "access",
-                "authentication is off, because only this host can connect (--closed requires it)",
+                "authentication is off, because only this host can connect (--require-auth requires it)",
             );
         } else {
             events.info("access", "authentication is required: clients need a key or a login");
@@ -142,7 +142,7 @@ impl AuthMode {
             return;
         };
         let command = format!(
-            "aklight login-link --cluster-secret-file {} --public-url {url}",
+            "aklight users login-link --cluster-secret-file {} --public-url {url}",
             file.display()
         );
         if self.is_single_broker && self.authenticator.user_count() == 0 {

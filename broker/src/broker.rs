@@ -246,7 +246,7 @@ impl ProtocolListeners {
         let all = |flag, addresses: &[SocketAddr]| {
             addresses.iter().map(|address| listen(flag, *address)).collect::<Result<Vec<_>, _>>()
         };
-        let kafka = all("--kafka-listen", &config.listeners.kafka)?;
+        let kafka = all("--listen-kafka", &config.listeners.kafka)?;
         let mut advertised = config.listeners.kafka_advertise.clone();
         if advertised.is_empty() {
             // A listener on loopback advertises its own address, because clients cannot reach it through the host of
@@ -257,7 +257,7 @@ impl ProtocolListeners {
             };
             advertised = kafka.iter().map(bound_address).map(address).collect();
         }
-        let mqtt = all("--mqtt-listen", &config.listeners.mqtt)?;
+        let mqtt = all("--listen-mqtt", &config.listeners.mqtt)?;
         Ok(Self { kafka, advertised, mqtt, keep_alive_max: config.listeners.mqtt_keep_alive_max })
     }
 

@@ -19,7 +19,9 @@ use aklight_net::{Limits, host_of};
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::StoreConfig;
 use aklight_store::transport::Peer;
+use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
+use humantime::parse_duration;
 use listeners::parse_address;
 pub use listeners::{ListenerArgs, ListenerConfig};
 use peers::{parse_peers, peer_port};
@@ -46,7 +48,7 @@ const SERIES_MAX: usize = 100_000;
 pub enum FsyncArg {
     /// Before each record is acknowledged.
     Always,
-    /// Within --fsync-interval-ms; a power loss may lose acknowledged records.
+    /// Within --fsync-interval; a power loss may lose acknowledged records.
     Interval,
     /// When the kernel decides; a power loss may lose acknowledged records.
     Never,
@@ -107,7 +109,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_LISTEN_PEER", value_name = "ADDR")]
     pub listen_peer: Option<String>,
 
-    /// Allow `aklight fault` to inject faults into this broker: for demonstrations and tests
+    /// Allow `aklight debug fault` to inject faults into this broker: for demonstrations and tests
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     pub allow_faults: bool,
 
@@ -119,49 +121,64 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_FSYNC", value_enum, default_value = "always")]
     pub fsync: FsyncArg,
 
-    /// With --fsync interval: how long after a sync the next one begins, in milliseconds
-    #[arg(long, env = "AKLIGHT_FSYNC_INTERVAL_MS", default_value_t = 1000, value_name = "MS")]
-    pub fsync_interval_ms: u64,
+    /// With --fsync interval: how long after a sync the next one begins
+    #[arg(long, alias = "fsync-interval-ms", env = "AKLIGHT_FSYNC_INTERVAL", default_value = "1s",
+          value_name = "DURATION", value_parser = parse_duration)]
+    pub fsync_interval: Duration,
 
-    /// Size at which a segment of the log is closed and the next one begins, in bytes
-    #[arg(long, env = "AKLIGHT_SEGMENT_BYTES", default_value_t = 64 << 20, value_name = "BYTES")]
-    pub segment_bytes: u64,
+    /// Size at which a segment of the log is closed and the next one begins
+    #[arg(
+        long,
+        alias = "segment-bytes",
+        env = "AKLIGHT_SEGMENT_SIZE",
+        default_value = "64MiB",
+        value_name = "SIZE"
+    )]
+    pub segment_size: ByteSize,
 
     /// How closed segments are stored: compressed, if that saves at least a fifth, or as they were written
     #[arg(long, env = "AKLIGHT_COMPRESSION", value_enum, default_value_t)]
     pub compression: Compression,
 
-    /// Maximum size of each partition on disk, in bytes; all partitions together take at most four fifths of the disk.
-    /// 0 removes both limits: records may fill the disk
-    #[arg(long, env = "AKLIGHT_RETENTION_BYTES", default_value_t = 4 << 30, value_name = "BYTES")]
-    pub retention_bytes: u64,
+    /// Maximum size of each partition on disk; all partitions together take at most four fifths of the disk. 0 removes
+    /// both limits: records may fill the disk
+    #[arg(
+        long,
+        alias = "retention-bytes",
+        env = "AKLIGHT_RETENTION_SIZE",
+        default_value = "4GiB",
+        value_name = "SIZE"
+    )]
+    pub retention_size: ByteSize,
 
-    /// How many hours of records to keep, by the records' own times. A pause between two records counts as ten minutes
-    /// at most, and records that no newer one follows are kept. 0 removes this limit
-    #[arg(long, env = "AKLIGHT_RETENTION_HOURS", default_value_t = 168, value_name = "HOURS")]
-    pub retention_hours: u64,
+    /// How long records are kept, by the records' own times. A pause between two records counts as ten minutes at most,
+    /// and records that no newer one follows are kept. 0 removes this limit
+    #[arg(long, alias = "retention-hours", env = "AKLIGHT_RETENTION", default_value = "7d",
+          value_name = "DURATION", value_parser = parse_duration)]
+    pub retention: Duration,
 
     /// How long a persistent consumer may be without a connection, such as 12h or 30d. Its positions are then deleted
     /// after a grace period of up to two days. 0 keeps them for ever
-    #[arg(long, env = "AKLIGHT_CONSUMER_EXPIRY", default_value = "30d", value_name = "TIME")]
+    #[arg(long, env = "AKLIGHT_CONSUMER_EXPIRY", default_value = "30d", value_name = "DURATION")]
     pub consumer_expiry: String,
 
-    /// Maximum length of a line that a client sends, in bytes
-    #[arg(long, env = "AKLIGHT_MAX_LINE", default_value_t = LINE_BYTES_MAX, value_name = "BYTES")]
-    pub max_line: usize,
+    /// Maximum length of a line that a client sends
+    #[arg(long, env = "AKLIGHT_MAX_LINE", default_value_t = ByteSize(LINE_BYTES_MAX as u64), value_name = "SIZE")]
+    pub max_line: ByteSize,
 
     /// Maximum number of connections, for each of the line protocol, Kafka and MQTT; further connections are refused
     /// with a retryable error
     #[arg(long, env = "AKLIGHT_MAX_CONNECTIONS", default_value_t = 4096, value_name = "N")]
     pub max_connections: usize,
 
-    /// Maximum memory for records that are not written to disk yet, for all connections together, in bytes
-    #[arg(long, env = "AKLIGHT_MAX_INFLIGHT", default_value_t = 256 << 20, value_name = "BYTES")]
-    pub max_inflight: usize,
+    /// Maximum memory for records that are not written to disk yet, for all connections together
+    #[arg(long, env = "AKLIGHT_MAX_INFLIGHT", default_value = "256MiB", value_name = "SIZE")]
+    pub max_inflight: ByteSize,
 
-    /// Seconds without progress after which a client that does not read is disconnected
-    #[arg(long, env = "AKLIGHT_SLOW_CLIENT_SECONDS", default_value_t = 30, value_name = "SECONDS")]
-    pub slow_client_seconds: u64,
+    /// Time without progress after which a client that does not read is disconnected
+    #[arg(long, alias = "slow-client-seconds", env = "AKLIGHT_SLOW_CLIENT_TIMEOUT", default_value = "30s",
+          value_name = "DURATION", value_parser = parse_duration)]
+    pub slow_client_timeout: Duration,
 
     /// Fail /readyz while no consumer works, even if there has never been one
     #[arg(long, env = "AKLIGHT_EXPECT_CONSUMER", default_value_t = false)]
@@ -174,7 +191,7 @@ pub struct BrokerArgs {
 
     /// Kafka and MQTT.
     #[command(flatten)]
-    pub doors: ListenerArgs,
+    pub listeners: ListenerArgs,
 
     /// The secret, logins and TLS.
     #[command(flatten)]
@@ -241,23 +258,24 @@ impl BrokerArgs {
             "--partitions must be a number from 1 to 256",
         );
         check(
-            (LINE_BYTES_MIN..=LINE_BYTES_LIMIT).contains(&self.max_line),
-            "--max-line must be a number of bytes from 1024 to 67108864",
+            (LINE_BYTES_MIN..=LINE_BYTES_LIMIT).contains(&to_usize(self.max_line)),
+            "--max-line must be a size from 1KiB to 64MiB",
         );
         check(
             (1..=CONNECTIONS_LIMIT).contains(&self.max_connections),
             "--max-connections must be a number from 1 to 1000000",
         );
         check(
-            self.max_inflight >= self.max_line.saturating_mul(4),
+            self.max_inflight.0 >= self.max_line.0.saturating_mul(4),
             "--max-inflight must be at least four times --max-line",
         );
+        check(self.segment_size.0 >= SEGMENT_BYTES_MIN, "--segment-size must be at least 1MiB");
+        check(self.slow_client_timeout.as_secs() > 0, "--slow-client-timeout must be at least 1s");
+        check(self.fsync_interval.as_millis() > 0, "--fsync-interval must be at least 1ms");
         check(
-            self.segment_bytes >= SEGMENT_BYTES_MIN,
-            "--segment-bytes must be at least 1048576 (1 MiB)",
+            self.retention.is_zero() || self.retention.as_secs() > 0,
+            "--retention must be at least 1s, or 0 for no limit",
         );
-        check(self.slow_client_seconds > 0, "--slow-client-seconds must be at least 1");
-        check(self.fsync_interval_ms > 0, "--fsync-interval-ms must be at least 1");
         check(
             self.expiry().is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
@@ -284,7 +302,7 @@ impl BrokerArgs {
                 derived
             }
         };
-        let listeners = self.doors.resolve(&mut errors);
+        let listeners = self.listeners.resolve(&mut errors);
         match (listen, listen_http) {
             (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
                 listen_peer,
@@ -297,7 +315,7 @@ impl BrokerArgs {
 
     /// Returns the value of `--consumer-expiry`, or `None` if it is not a valid duration.
     fn expiry(&self) -> Option<Duration> {
-        humantime::parse_duration(&self.consumer_expiry).ok()
+        parse_duration(&self.consumer_expiry).ok()
     }
 
     fn build_config(
@@ -308,7 +326,7 @@ impl BrokerArgs {
     ) -> BrokerConfig {
         let fsync = match self.fsync {
             FsyncArg::Always => Fsync::Always,
-            FsyncArg::Interval => Fsync::Interval(Duration::from_millis(self.fsync_interval_ms)),
+            FsyncArg::Interval => Fsync::Interval(self.fsync_interval),
             FsyncArg::Never => Fsync::Never,
         };
         let store = StoreConfig {
@@ -316,16 +334,16 @@ impl BrokerArgs {
             data_dir: self.data_dir.clone(),
             peers,
             partitions: self.partitions,
-            log: LogOptions { segment_bytes: self.segment_bytes, fsync, ..LogOptions::default() },
+            log: LogOptions { segment_bytes: self.segment_size.0, fsync, ..LogOptions::default() },
             compresses: self.compression == Compression::Lz4,
             consumer_expiry: self.expiry().filter(|time| !time.is_zero()),
             disk_bytes: None,
             retention: Retention {
-                bytes: (self.retention_bytes > 0).then_some(self.retention_bytes),
-                age_us: (self.retention_hours > 0)
-                    .then_some(self.retention_hours.saturating_mul(3_600_000_000)),
+                bytes: Some(self.retention_size.0).filter(|bytes| *bytes > 0),
+                age_us: (!self.retention.is_zero())
+                    .then(|| self.retention.as_micros().try_into().unwrap_or(u64::MAX)),
             },
-            inflight_bytes_max: self.max_inflight,
+            inflight_bytes_max: to_usize(self.max_inflight),
         };
         BrokerConfig {
             store,
@@ -350,12 +368,16 @@ impl BrokerArgs {
             allow_faults: self.allow_faults,
             advertise: self.advertise.clone(),
             limits: Limits {
-                line_bytes_max: self.max_line,
+                line_bytes_max: to_usize(self.max_line),
                 connections_max: self.max_connections,
-                stall_timeout: Duration::from_secs(self.slow_client_seconds),
+                stall_timeout: self.slow_client_timeout,
             },
         }
     }
+}
+
+fn to_usize(size: ByteSize) -> usize {
+    size.0.try_into().unwrap_or(usize::MAX)
 }
 
 /// The minimum number of log segments that must fit on the disk. Only closed segments can be compressed and deleted,
@@ -505,20 +527,41 @@ mod tests {
 
     #[test]
     fn numbers_of_any_size_are_read_or_refused() {
-        let max = u64::MAX.to_string();
-        for (flag, is_refused) in [
-            ("--node-id", false),
-            ("--fsync-interval-ms", false),
-            ("--segment-bytes", false),
-            ("--retention-bytes", false),
-            ("--retention-hours", false),
-            ("--max-line", true),
-            ("--max-connections", true),
-            ("--max-inflight", false),
-            ("--slow-client-seconds", false),
+        for (flag, unit, is_refused) in [
+            ("--node-id", "", false),
+            ("--fsync-interval", "ms", false),
+            ("--segment-size", "", false),
+            ("--retention-size", "", false),
+            ("--retention", "s", false),
+            ("--max-line", "", true),
+            ("--max-connections", "", true),
+            ("--max-inflight", "", false),
+            ("--slow-client-timeout", "s", false),
         ] {
-            assert_eq!(resolve(&[flag, &max]).is_err(), is_refused, "{flag}");
+            assert_eq!(
+                resolve(&[flag, &format!("{}{unit}", u64::MAX)]).is_err(),
+                is_refused,
+                "{flag}"
+            );
         }
+    }
+
+    #[test]
+    fn durations_and_sizes_take_units() {
+        let retention = |flags: &[&str]| {
+            let Retention { bytes, age_us } = resolve(flags).expect("resolves").store.retention;
+            (bytes, age_us.map(|us| us / 3_600_000_000))
+        };
+        assert_eq!(retention(&[]), (Some(4 << 30), Some(168)));
+        assert_eq!(
+            retention(&["--retention-size=2MiB", "--retention=1d"]),
+            (Some(2 << 20), Some(24))
+        );
+        assert_eq!(retention(&["--retention-size=0", "--retention=0"]), (None, None));
+        assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
+        let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
+        assert_eq!(config.listeners.mqtt_keep_alive_max, 120);
+        assert_eq!(config.limits.line_bytes_max, LINE_BYTES_MAX);
     }
 
     #[test]
@@ -534,14 +577,14 @@ mod tests {
         };
         assert_eq!(on_disk(&[], 1 << 20), (64, 65, Some(1 << 20)));
         assert_eq!(on_disk(&[], 458), (28, 29, Some(458)));
-        assert_eq!(on_disk(&["--segment-bytes", "2097152"], 458), (2, 3, Some(458)));
-        assert_eq!(on_disk(&["--retention-bytes", "0"], 8), (1, 2, None));
+        assert_eq!(on_disk(&["--segment-size", "2097152"], 458), (2, 3, Some(458)));
+        assert_eq!(on_disk(&["--retention-size", "0"], 8), (1, 2, None));
     }
 
     #[test]
     fn conflicting_security_settings_are_errors() {
         for (flags, expected) in [
-            (&["--closed", "--insecure"][..], "contradict"),
+            (&["--require-auth", "--insecure"][..], "contradict"),
             (&["--tls-cert", "cert.pem"], "give both"),
             (&["--public-url", "mon.example.com"], "--public-url must"),
             (&["--public-url", "https://mon.example.com/#"], "--public-url must"),

@@ -9,6 +9,7 @@ use aklight_app::settings::state_dir;
 use aklight_client::{BrokersError, Login, LoginArgs, parse_brokers};
 use aklight_protocol::wire::command::check_client_id;
 use anyhow::{Context, bail};
+use bytesize::ByteSize;
 use sysinfo::System;
 
 use crate::apps::{AppsConfig, ScrapeArg, ScrapeTarget};
@@ -46,7 +47,7 @@ pub struct ProducerArgs {
     pub id: Option<String>,
 
     /// How often to measure, as in 500ms, 1s or 1m
-    #[arg(long, env = "AKLIGHT_INTERVAL", value_name = "TIME", default_value = "1s", value_parser = interval)]
+    #[arg(long, env = "AKLIGHT_INTERVAL", value_name = "DURATION", default_value = "1s", value_parser = interval)]
     pub interval: Duration,
 
     /// Where samples are kept while no broker accepts them [default: spool/NAME in /var/lib/aklight for root, in
@@ -54,9 +55,10 @@ pub struct ProducerArgs {
     #[arg(long, env = "AKLIGHT_SPOOL_DIR", value_name = "DIR")]
     pub spool_dir: Option<PathBuf>,
 
-    /// Maximum size of the samples kept in --spool-dir, in bytes; the oldest are deleted first
-    #[arg(long, env = "AKLIGHT_SPOOL_BYTES", value_name = "BYTES", default_value_t = SPOOL_BYTES_DEFAULT, value_parser = clap::value_parser!(u64).range(SPOOL_BYTES_MIN..))]
-    pub spool_bytes: u64,
+    /// Maximum size of the samples kept in --spool-dir; the oldest are deleted first
+    #[arg(long, alias = "spool-bytes", env = "AKLIGHT_SPOOL_SIZE", value_name = "SIZE",
+          default_value_t = SPOOL_SIZE_DEFAULT, value_parser = spool_size)]
+    pub spool_size: ByteSize,
 
     /// Whether to watch the containers of a Docker or Podman engine; auto watches them if there is an engine
     #[arg(long, env = "AKLIGHT_DOCKER", value_name = "WHEN", default_value = "auto")]
@@ -106,7 +108,7 @@ pub struct ProducerArgs {
     pub scrape: Vec<ScrapeArg>,
 
     /// How often exporters are scraped
-    #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "TIME", default_value = "15s", value_parser = interval)]
+    #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "DURATION", default_value = "15s", value_parser = interval)]
     pub scrape_interval: Duration,
 
     /// Receive StatsD over UDP, as in 127.0.0.1:8125; it has no authentication
@@ -130,7 +132,7 @@ pub enum DockerMode {
 /// The default maximum size of the spool. This is enough
 /// for one day of the producer's own samples (four a second, about 190 bytes each). With fifty watched
 /// containers, it is enough for ten minutes, and with one node_exporter for 45 minutes.
-const SPOOL_BYTES_DEFAULT: u64 = 64 << 20;
+const SPOOL_SIZE_DEFAULT: ByteSize = ByteSize::mib(64);
 
 /// A list of brokers, as one value of one flag.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,6 +164,11 @@ impl clap::builder::TypedValueParser for ScrapeParser {
 
 fn id(text: &str) -> Result<String, String> {
     check_client_id(text.as_bytes()).map(str::to_owned)
+}
+
+fn spool_size(text: &str) -> Result<ByteSize, String> {
+    let (size, min) = (text.parse()?, ByteSize(SPOOL_BYTES_MIN));
+    if size < min { Err(format!("the smallest size is {min}")) } else { Ok(size) }
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
@@ -240,7 +247,7 @@ impl ProducerArgs {
             interval: scrape_interval,
             statsd,
         });
-        let spool_bytes = self.spool_bytes;
+        let spool_bytes = self.spool_size.0;
         let login = self.login.login();
         Ok(ProducerSettings {
             brokers,
@@ -321,6 +328,6 @@ mod tests {
         assert!(parse_flags(&["--interval", "1ms"]).expect_err("short").contains("100ms"));
         assert!(parse_flags(&["--interval", "soon"]).is_err());
         assert!(parse_flags(&["--interval", "500000000000y"]).expect_err("long").contains("1d"));
-        assert!(parse_flags(&["--spool-bytes", "1"]).is_err());
+        assert!(parse_flags(&["--spool-size", "1"]).is_err());
     }
 }

@@ -19,9 +19,10 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
+use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS, with_default_unit};
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 
 use crate::control::{Phase, RunControl, StopReason};
@@ -84,16 +85,27 @@ enum Load {
 
 #[derive(Debug, Clone, Args)]
 struct Time {
-    /// How many seconds
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    /// How long, as in 30s or 5m; a number means seconds
+    #[arg(value_name = "DURATION", value_parser = parse_seconds)]
     seconds: u64,
 }
 
 #[derive(Debug, Clone, Args)]
 struct Size {
-    /// How many MiB
-    #[arg(default_value_t = MIB_DEFAULT, value_parser = clap::value_parser!(u64).range(1..=MIB_MAX))]
+    /// How much memory, as in 512MiB or 2GiB; a number means MiB
+    #[arg(value_name = "SIZE", default_value_t = MIB_DEFAULT, value_parser = parse_mib)]
     mib: u64,
+}
+
+fn parse_seconds(text: &str) -> Result<u64, &'static str> {
+    let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
+    let seconds = duration.filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs());
+    seconds.filter(|it| (1..=SECONDS_MAX).contains(it)).ok_or("write whole seconds from 1s to 1d")
+}
+
+fn parse_mib(text: &str) -> Result<u64, &'static str> {
+    let mib = with_default_unit(text, "MiB").parse().ok().map(|size: ByteSize| size.0 / MIB);
+    mib.filter(|it| (1..=MIB_MAX).contains(it)).ok_or("write a size from 1MiB to 1TiB")
 }
 
 /// The load to create, as the command line describes it.

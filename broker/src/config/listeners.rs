@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
+use aklight_app::settings::with_default_unit;
 use aklight_net::host_of;
 use clap::Args;
 
@@ -9,20 +10,21 @@ use clap::Args;
 #[derive(Debug, Clone, Default, Args)]
 pub struct ListenerArgs {
     /// Where Kafka clients connect, usually 127.0.0.1:9092; several addresses serve several networks [default: nowhere]
-    #[arg(long, env = "AKLIGHT_KAFKA_LISTEN", value_name = "ADDR,…")]
-    pub kafka_listen: Option<String>,
+    #[arg(long, alias = "kafka-listen", env = "AKLIGHT_LISTEN_KAFKA", value_name = "ADDR,…")]
+    pub listen_kafka: Option<String>,
 
-    /// For each address of --kafka-listen, the host:port at which its clients reach this broker [default: the host of
+    /// For each address of --listen-kafka, the host:port at which its clients reach this broker [default: the host of
     /// --advertise or of the address, and its port]
     #[arg(long, env = "AKLIGHT_KAFKA_ADVERTISE", value_name = "HOST:PORT,…")]
     pub kafka_advertise: Option<String>,
 
     /// Where MQTT clients connect, usually 127.0.0.1:1883 [default: nowhere]
-    #[arg(long, env = "AKLIGHT_MQTT_LISTEN", value_name = "ADDR,…")]
-    pub mqtt_listen: Option<String>,
+    #[arg(long, alias = "mqtt-listen", env = "AKLIGHT_LISTEN_MQTT", value_name = "ADDR,…")]
+    pub listen_mqtt: Option<String>,
 
-    /// The longest keep-alive that a client of MQTT 5 may use, in seconds; 0 lets clients choose
-    #[arg(long, env = "AKLIGHT_MQTT_MAX_KEEPALIVE", default_value_t = 0, value_name = "SECONDS")]
+    /// The longest keep-alive that a client of MQTT 5 may use; a number means seconds, and 0 lets clients choose
+    #[arg(long, env = "AKLIGHT_MQTT_MAX_KEEPALIVE", default_value_t = 0, value_name = "DURATION",
+          value_parser = parse_keep_alive)]
     pub mqtt_max_keepalive: u16,
 }
 
@@ -44,14 +46,14 @@ impl ListenerArgs {
     pub fn resolve(&self, errors: &mut Vec<String>) -> ListenerConfig {
         let mut addresses =
             |flag, list| items(list).filter_map(|it| parse_address(flag, it, errors)).collect();
-        let kafka: Vec<_> = addresses("--kafka-listen", self.kafka_listen.as_deref());
-        let mqtt = addresses("--mqtt-listen", self.mqtt_listen.as_deref());
+        let kafka: Vec<_> = addresses("--listen-kafka", self.listen_kafka.as_deref());
+        let mqtt = addresses("--listen-mqtt", self.listen_mqtt.as_deref());
         let advertised: Vec<_> =
             items(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
-        if !advertised.is_empty() && advertised.len() != items(self.kafka_listen.as_deref()).count()
+        if !advertised.is_empty() && advertised.len() != items(self.listen_kafka.as_deref()).count()
         {
             errors.push(
-                "--kafka-advertise needs one HOST:PORT for each address of --kafka-listen"
+                "--kafka-advertise needs one HOST:PORT for each address of --listen-kafka"
                     .to_owned(),
             );
         }
@@ -76,6 +78,15 @@ impl ListenerArgs {
             mqtt_keep_alive_max: self.mqtt_max_keepalive,
         }
     }
+}
+
+/// Returns the duration in seconds, the unit of MQTT.
+fn parse_keep_alive(text: &str) -> Result<u16, &'static str> {
+    let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
+    let seconds = duration.filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs());
+    seconds
+        .and_then(|it| it.try_into().ok())
+        .ok_or("write whole seconds up to 65535s, as in 90s or 5m")
 }
 
 fn items(list: Option<&str>) -> impl Iterator<Item = &str> {

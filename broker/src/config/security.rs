@@ -29,8 +29,8 @@ pub struct SecurityArgs {
     pub cluster_secret_file: Option<PathBuf>,
 
     /// Require authentication even if only this host can connect: for hosts that several users share
-    #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
-    pub closed: bool,
+    #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
+    pub require_auth: bool,
 
     /// Turn authentication off even if other hosts can connect: all of them can read and change everything
     #[arg(long, env = "AKLIGHT_INSECURE", default_value_t = false)]
@@ -64,8 +64,8 @@ impl SecurityArgs {
     pub(super) fn validate(&self) -> Vec<String> {
         let checks = [
             (
-                !(self.closed && self.insecure),
-                "--closed and --insecure contradict each other: remove one of them",
+                !(self.require_auth && self.insecure),
+                "--require-auth and --insecure contradict each other: remove one of them",
             ),
             (
                 self.tls_cert.is_some() == self.tls_key.is_some(),

@@ -96,7 +96,7 @@ impl TestBroker {
     }
 
     fn with_auth() -> Self {
-        Self::start(&["--closed"])
+        Self::start(&["--require-auth"])
     }
 
     fn secrets(&self) -> Secrets {
@@ -448,7 +448,7 @@ fn a_key_that_renews_itself_receives_its_new_secret() {
 
 #[test]
 fn a_link_opens_one_session_and_a_logout_ends_it() {
-    let fixture = TestBroker::start(&["--closed", "--public-url", "https://mon.example.com"]);
+    let fixture = TestBroker::start(&["--require-auth", "--public-url", "https://mon.example.com"]);
     let link = fixture.request_json("POST /auth/links", &fixture.root(), json!({})).field("link");
     let token = link.strip_prefix("https://mon.example.com/#login=").expect("the public URL");
     let origin = "Origin: https://mon.example.com\r\n";
@@ -497,7 +497,7 @@ fn a_new_password_ends_sessions_and_tokens() {
 
 #[test]
 fn logins_are_limited_however_a_name_is_spelled() {
-    let fixture = TestBroker::start(&["--closed", "--max-logins", "2"]);
+    let fixture = TestBroker::start(&["--require-auth", "--max-logins", "2"]);
     fixture.user("ada", &["viewer"]);
     fixture.log_in(" ADA", "a wrong guess").expect_status(401);
     let rejected = fixture.log_in("Ada\t", PASSWORD).expect_status(429);
@@ -677,7 +677,8 @@ fn a_starting_broker_shows_its_events_to_root() {
     let [http, own, absent] = [(); 3].map(|()| aklight_app::ports::reserve(0).expect("a port"));
     let (listen, peers) = (http.to_string(), format!("1@{own},2@{absent}"));
     let own = own.to_string();
-    let flags = ["--closed", "--listen-http", &listen, "--listen-peer", &own, "--peers", &peers];
+    let flags =
+        ["--require-auth", "--listen-http", &listen, "--listen-peer", &own, "--peers", &peers];
     let mut fixture = TestBroker { broker: BrokerProcess::spawn(dir.path(), &flags), dir };
     fixture.broker.http = http;
     wait_for("it listens", || TcpStream::connect(http).is_ok());
@@ -700,7 +701,7 @@ fn files_with(dir: &Path, text: &str) -> Vec<String> {
 #[test]
 fn a_secret_appears_in_no_response_log_line_or_file() {
     let mut fixture =
-        TestBroker::start(&["--closed", "--compression", "none", "--log-level", "debug"]);
+        TestBroker::start(&["--require-auth", "--compression", "none", "--log-level", "debug"]);
     let (root, ada, key) =
         (fixture.root(), fixture.user("ada", &["admin"]), fixture.key("k", &["admin"]));
     let (link, cookie, token) =
@@ -796,7 +797,7 @@ fn a_cookie_without_the_session_header_is_rejected() {
 
 #[test]
 fn logins_at_two_ports_of_a_host_do_not_replace_each_other() {
-    let fixture = TestBroker::start(&["--closed", "--http-hosts", "nas.lan"]);
+    let fixture = TestBroker::start(&["--require-auth", "--http-hosts", "nas.lan"]);
     fixture.user("ada", &["viewer"]);
     let login = json!({"username": "ada", "password": PASSWORD, "session": true});
     let logins = [7070, 7071].map(|port| {

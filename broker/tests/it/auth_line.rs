@@ -89,7 +89,7 @@ impl AuthFixture {
 
     fn start(&self) -> BrokerProcess {
         let file = self.file().display().to_string();
-        let flags = ["--closed", "--cluster-secret-file", &file, "--partitions", "1"];
+        let flags = ["--require-auth", "--cluster-secret-file", &file, "--partitions", "1"];
         BrokerProcess::start_with(&self.dir.path().join("data"), &flags)
     }
 
@@ -301,7 +301,7 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
 fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     let fixture = AuthFixture::new();
     let file = fixture.file().display().to_string();
-    let mut cluster = Cluster::planned(3, &["--closed", "--cluster-secret-file", &file]);
+    let mut cluster = Cluster::planned(3, &["--require-auth", "--cluster-secret-file", &file]);
     cluster.ids().into_iter().for_each(|id| cluster.spawn(id));
     cluster
         .ids()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::support::{BrokerProcess, Nc, wait_for};
 
-const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-bytes", "1048576"];
+const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-size", "1048576"];
 
 /// Returns a payload that is about as large as one of the samples that a producer sends each second.
 fn payload(n: u64) -> String {

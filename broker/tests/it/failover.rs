@@ -225,7 +225,7 @@ fn a_broker_that_was_away_catches_up_from_the_log() {
 
 #[test]
 fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
-    let flags = ["--partitions", "1", "--segment-bytes", "1048576", "--retention-bytes", "2097152"];
+    let flags = ["--partitions", "1", "--segment-size", "1048576", "--retention-size", "2097152"];
     // Compression is turned off. The payloads are all alike, so compressed segments would be tiny
     // and would take long to reach the retention limit.
     let flags = [&flags[..], &["--compression", "none"]].concat();
@@ -274,7 +274,7 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
 
 #[test]
 fn corruption_that_a_reader_finds_is_repaired_and_reported() {
-    let flags = ["--partitions", "1", "--segment-bytes", "1048576", "--compression", "none"];
+    let flags = ["--partitions", "1", "--segment-size", "1048576", "--compression", "none"];
     let mut cluster = Cluster::start(3, &flags);
     let payload = "x".repeat(64 << 10);
     for n in 0..20 {

@@ -143,7 +143,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
 #[test]
 fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-seconds", "1"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-timeout", "1s"]);
     let mut stalled = broker.connect();
     assert_eq!(stalled.request("SUBSCRIBE|#"), "OK");
     let (mut quick, mut producer) = (broker.connect(), broker.connect());
@@ -177,7 +177,7 @@ fn a_client_that_never_reads_is_cut_off_and_blocks_nobody() {
 #[test]
 fn a_client_that_reads_slowly_is_not_cut_off() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-seconds", "4"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--slow-client-timeout", "4s"]);
     let (mut slow, mut producer) = (broker.connect(), broker.connect());
     assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
     let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));

@@ -27,7 +27,7 @@ impl KafkaMqttBroker {
 
     fn start_in(dir: TempDir, flags: &[&str]) -> Self {
         let [kafka, mqtt] = [(); 2].map(|()| ports::reserve(0).expect("a port"));
-        let listeners = [format!("--kafka-listen={kafka}"), format!("--mqtt-listen={mqtt}")];
+        let listeners = [format!("--listen-kafka={kafka}"), format!("--listen-mqtt={mqtt}")];
         let broker = BrokerProcess::start_with(
             dir.path(),
             &[flags, &[&listeners[0], &listeners[1]]].concat(),

@@ -21,7 +21,7 @@ fn start(flags: &[&str]) -> (TempDir, BrokerProcess, Client) {
     let dir = tempfile::tempdir().expect("a directory");
     let broker = BrokerProcess::start_with(dir.path(), flags);
     let mut client = Client { address: broker.http, headers: String::new() };
-    if flags.contains(&"--closed") {
+    if flags.contains(&"--require-auth") {
         let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
         let key = secrets.expect("a secret").key("root", 0);
         client = client.with_header(&format!("Authorization: Bearer {key}"));
@@ -144,7 +144,7 @@ fn text(value: &Value) -> &str {
 
 #[test]
 fn the_ten_lines_of_the_documentation_work() {
-    let (dir, broker, root) = start(&["--closed"]);
+    let (dir, broker, root) = start(&["--require-auth"]);
     let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
     root.with_header("Content-Type: application/json").request("POST /auth/register", ada, 201);
     let (_, lines) = include_str!("../../../docs/http.md").split_once("```sh\n").expect("lines");
@@ -427,7 +427,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
 
 #[test]
 fn acls_apply_per_topic_and_queue_and_revocation_ends_pending_requests() {
-    let (_dir, broker, root) = start(&["--closed"]);
+    let (_dir, broker, root) = start(&["--require-auth"]);
     let shop = root.with_permissions("shop", &["read shop/#", "write in/#", "work mine"]);
     root.request("POST /messages/topics", json!({"name": "secret"}), 201);
     for (request, body) in [

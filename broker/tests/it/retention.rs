@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::{BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS};
 
-/// The value of `--retention-bytes` in the flags.
+/// The value of `--retention-size` in the flags.
 const RETENTION_BYTES: u64 = 2 << 20;
 
 /// Returns the number of records of each topic, counted by reading all records.

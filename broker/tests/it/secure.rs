@@ -146,7 +146,7 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
     assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
     broker.terminate();
 
-    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
     assert_eq!(broker.connect().request(&auth(&read(&file))), "OK");
     broker.terminate();
@@ -169,7 +169,7 @@ fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
         let (dir, file) = secret_dir();
         let flags = [flags, &["--public-url", "http://mon.example.com:7070"]].concat();
         let broker = BrokerProcess::start_with(dir.path(), &flags);
-        assert!(broker.wait_for_log("aklight login-link").contains(text(&file)));
+        assert!(broker.wait_for_log("aklight users login-link").contains(text(&file)));
         broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
         assert_eq!(fs::metadata(&file).expect("created").permissions().mode() & 0o777, 0o600);
         broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
@@ -186,7 +186,7 @@ fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
 #[test]
 fn no_link_is_printed_once_there_is_a_user() {
     let (dir, file) = secret_dir();
-    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     let key = read(&file).key(ROOT, 0);
     let head = format!(
         "POST /auth/register HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
@@ -195,9 +195,11 @@ fn no_link_is_printed_once_there_is_a_user() {
         support::try_http(broker.http, &head, r#"{"username":"ada"}"#).expect("served").0 == 201
     });
     broker.kill();
-    let mut broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    let mut broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     assert!(
-        broker.wait_for_log("aklight login-link").contains("the web UI is at http://127.0.0.1:")
+        broker
+            .wait_for_log("aklight users login-link")
+            .contains("the web UI is at http://127.0.0.1:")
     );
     broker.signal("-TERM");
     assert!(!broker.wait_for_exit().1.contains("#login="));
@@ -207,9 +209,11 @@ fn no_link_is_printed_once_there_is_a_user() {
 fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
     let (dir, file) = secret_dir();
     let both = format!("1@{},2@127.0.0.1:1", ports::reserve(0).expect("a port"));
-    for flags in
-        [&["--listen", "0.0.0.0:0"][..], &["--closed"], &["--cluster-secret-file", text(&file)]]
-    {
+    for flags in [
+        &["--listen", "0.0.0.0:0"][..],
+        &["--require-auth"],
+        &["--cluster-secret-file", text(&file)],
+    ] {
         let flags = [flags, &["--peers", &both]].concat();
         let (status, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
         assert!(!status.success() && !file.exists(), "{output}");
@@ -221,7 +225,7 @@ fn one_of_several_does_not_start_without_the_secret_that_it_needs() {
     // The cluster has grown, but --peers still names only its first broker.
     let identity = r#"{"version":2,"broker":1,"others":[[2,"127.0.0.1:1"]]}"#;
     fs::write(dir.path().join("broker.json"), identity).expect("written");
-    let flags = ["--closed", "--peers", both.split(',').next().expect("the first")];
+    let flags = ["--require-auth", "--peers", both.split(',').next().expect("the first")];
     let (_, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
     assert!(output.contains("needs the cluster's secret") && !file.exists(), "{output}");
 }
@@ -304,7 +308,7 @@ fn plain_text_is_refused_if_tls_is_required() {
 #[test]
 fn topics_and_queues_are_served_over_https() {
     let (dir, file) = secret_dir();
-    let broker = BrokerProcess::start_with(dir.path(), &["--closed", "--tls", "required"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth", "--tls", "required"]);
     let secrets = read(&file);
     let key = secrets.key(ROOT, 0);
     let connect = || Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
@@ -347,7 +351,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     let put_key =
         |own: &IssuedCertificate| fs::write(&key, pem("PRIVATE KEY", own.key.secret_der()));
     put_certificate(&first_cert).and(put_key(&first_cert)).expect("written");
-    let flags = ["--closed", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
+    let flags = ["--require-auth", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
     let broker = BrokerProcess::start_with(dir.path(), &flags);
     let connect = |name, trusted: &Secrets| Tls::connect(broker.address, name, trusted);
     let old = read(&file);

@@ -180,7 +180,7 @@ fn an_invalid_or_oversized_body_is_rejected() {
 #[test]
 fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
     let (dir, ms) = (tempfile::tempdir().expect("a directory"), this_hour());
-    let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+    let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     let send = |key: &str, path: &str, body: &str| {
         let head = format!(
             "POST {path} HTTP/1.1\r\nContent-Type: application/json\r\nAuthorization: Bearer {key}\r\n"

@@ -27,8 +27,8 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     // The retention limit is high enough to keep all records that the test's clients produce.
     let flags = [
         "--partitions=1",
-        "--segment-bytes=1048576",
-        "--retention-bytes=33554432",
+        "--segment-size=1048576",
+        "--retention-size=33554432",
         "--compression=none",
     ];
     let mut cluster = Cluster::start(1, &flags);

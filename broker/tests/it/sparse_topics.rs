@@ -45,7 +45,7 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
     // The segment size is chosen so that the records fill more than two segments. The reads then cover closed segments
     // as well as the newest records, which are still in memory.
     let broker =
-        BrokerProcess::start_with(dir.path(), &["--partitions", "1", "--segment-bytes", "3145728"]);
+        BrokerProcess::start_with(dir.path(), &["--partitions", "1", "--segment-size", "3145728"]);
     let mut nc = broker.connect();
     produce(&mut nc);
     let topic = "metrics/docker/web700/cpu";

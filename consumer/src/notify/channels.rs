@@ -25,11 +25,8 @@ pub struct ChannelArgs {
     #[command(flatten)]
     pub email: EmailArgs,
     /// The address of the web UI, with http:// or https://, for a link in each message
-    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
+    #[arg(long, alias = "page-url", env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
     pub public_url: Option<String>,
-    /// The former name of --public-url. It takes precedence, so that an upgrade changes no link
-    #[arg(long, env = "AKLIGHT_PAGE_URL", value_name = "URL", hide = true)]
-    pub page_url: Option<String>,
 }
 
 fn list<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
@@ -40,7 +37,7 @@ impl ChannelArgs {
     /// Returns the address of AKLight's web UI (`--public-url`), if it is set.
     #[must_use]
     pub fn ui_url(&self) -> Option<String> {
-        non_empty(&self.page_url).or_else(|| non_empty(&self.public_url))
+        non_empty(&self.public_url)
     }
 
     /// Whether any channel has a setting. The settings are not checked.
@@ -86,20 +83,5 @@ impl ChannelArgs {
         let errors: Vec<String> =
             notifiers.iter().filter_map(|notifier| notifier.as_ref().err().cloned()).collect();
         (notifiers.into_iter().flatten().flatten().collect(), errors)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_deprecated_link_setting_applies_unless_it_is_empty() {
-        let link = |page_url: &str| {
-            let (public_url, page_url) = (Some("http://new".to_owned()), Some(page_url.to_owned()));
-            ChannelArgs { public_url, page_url, ..ChannelArgs::default() }.ui_url()
-        };
-        assert_eq!(link("http://old").as_deref(), Some("http://old"));
-        assert_eq!(link("").as_deref(), Some("http://new"));
     }
 }

@@ -256,7 +256,7 @@ impl Principal {
             return Ok(());
         }
         Err(AuthError::Conflict(
-            "authentication is off and this broker has no secret, so it needs no keys or links: start it with --closed to use them".to_owned(),
+            "authentication is off and this broker has no secret, so it needs no keys or links: start it with --require-auth to use them".to_owned(),
         ))
     }
 
@@ -282,7 +282,7 @@ impl Principal {
             // A principal with a session or token of `root` gets no link. It could otherwise renew its session for
             // ever, and `root` has no generation number with which to revoke the session.
             if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
-                let text = "a link for root needs the key root: run `aklight login-link` on the broker's host";
+                let text = "a link for root needs the key root: run `aklight users login-link` on the broker's host";
                 return Err(
                     self.deny("make a link for root", AuthError::Forbidden(text.to_owned()))
                 );

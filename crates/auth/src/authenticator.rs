@@ -222,7 +222,7 @@ impl Authenticator {
         let identity = match request.credential {
             Credential::None => {
                 return Err(AuthError::unauthorized(
-                    "authentication is required: create a key with `aklight keys`, or a web UI login link with `aklight login-link`",
+                    "authentication is required: create a key with `aklight keys`, or a web UI login link with `aklight users login-link`",
                 ));
             }
             Credential::Key { id, secret } => key_identity(&view, id, |derived| {
@@ -365,7 +365,9 @@ impl RedeemedLoginLink {
     /// Returns the error for a link that was already used.
     #[must_use]
     pub fn already_used() -> AuthError {
-        AuthError::unauthorized("the link was already used: `aklight login-link` prints a new one")
+        AuthError::unauthorized(
+            "the link was already used: `aklight users login-link` prints a new one",
+        )
     }
 }
 

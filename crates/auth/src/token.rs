@@ -126,7 +126,7 @@ pub(crate) fn expired(purpose: TokenPurpose) -> AuthError {
     AuthError::unauthorized(match purpose {
         TokenPurpose::Access => "the token has expired: get a new one",
         TokenPurpose::Session => "the session has expired: log in again",
-        TokenPurpose::Link => "the link has expired: `aklight login-link` prints a new one",
+        TokenPurpose::Link => "the link has expired: `aklight users login-link` prints a new one",
     })
 }
 

@@ -1,4 +1,4 @@
-//! Collects the problems that `aklight verify` finds, in order. The list has a maximum length, so that
+//! Collects the problems that `aklight debug verify` finds, in order. The list has a maximum length, so that
 //! memory stays bounded.
 
 use serde_json::{Value, json};

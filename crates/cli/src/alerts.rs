@@ -29,7 +29,7 @@ use serde_json::Value;
 #[derive(Debug, Args)]
 pub struct AlertsArgs {
     #[command(subcommand)]
-    what: AlertsCommand,
+    command: AlertsCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ struct DeliveriesArgs {
 
 /// Runs the subcommand.
 pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
-    match &args.what {
+    match &args.command {
         AlertsCommand::List(args) => list(args),
         AlertsCommand::Ack(args) => actions::acknowledge(args),
         AlertsCommand::Mute(args) => actions::mute(args),

@@ -1,4 +1,4 @@
-//! `aklight debug events`: prints the latest events of a broker, which keeps them in a ring buffer.
+//! `aklight debug`: commands that inspect and test brokers.
 
 use std::process::ExitCode;
 
@@ -9,17 +9,23 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+use crate::{fault, verify};
+
 /// The arguments of `aklight debug`.
 #[derive(Debug, Args)]
 pub struct DebugArgs {
     #[command(subcommand)]
-    what: DebugCommand,
+    command: DebugCommand,
 }
 
 #[derive(Debug, Subcommand)]
 enum DebugCommand {
     /// Show recent events of one broker, the first of --http
     Events(EventsArgs),
+    /// Inject a fault into a broker, to see how the others react
+    Fault(fault::FaultArgs),
+    /// Check that the stored records are intact, and the same on all brokers
+    Verify(verify::VerifyArgs),
 }
 
 #[derive(Debug, Args)]
@@ -30,9 +36,17 @@ struct EventsArgs {
     output: OutputArgs,
 }
 
-/// Prints the events.
+/// Runs the subcommand.
 pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
-    let DebugCommand::Events(args) = &args.what;
+    match &args.command {
+        DebugCommand::Events(args) => events(args),
+        DebugCommand::Fault(args) => fault::run(args),
+        DebugCommand::Verify(args) => verify::run(args),
+    }
+}
+
+/// Prints the latest events of a broker, which keeps them in a ring buffer.
+fn events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
     let response = block_on(async { args.http.first()?.get("/debug/events").await })?;
     let Value::Array(events) = response else {
         bail!("the response is not a list of events: is this the HTTP port of a broker?")

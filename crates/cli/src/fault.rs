@@ -1,4 +1,4 @@
-//! `aklight fault`: injects a fault into a broker, to see how the cluster reacts.
+//! `aklight debug fault`: injects a fault into a broker, to see how the cluster reacts.
 //!
 //! The request may be sent to any broker, and it names the broker that is to fail. That broker simulates
 //! the fault only if it was started with `--allow-faults`. A broker that simulates its death still
@@ -6,7 +6,7 @@
 
 use std::process::ExitCode;
 
-use aklight_app::settings::EXIT_USAGE;
+use aklight_app::settings::{EXIT_USAGE, with_default_unit};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
 use clap::{Args, ValueEnum};
@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::cluster::broker_id;
 
-/// The arguments of `aklight fault`.
+/// The arguments of `aklight debug fault`.
 #[derive(Debug, Args)]
 pub struct FaultArgs {
     /// The number of the broker: 2, or broker2
@@ -23,9 +23,9 @@ pub struct FaultArgs {
     /// The fault to cause
     #[arg(value_enum)]
     fault: Fault,
-    /// With slow: the delay, in milliseconds
-    #[arg(required_if_eq("fault", "slow"), value_parser = clap::value_parser!(u64).range(1..=60_000))]
-    ms: Option<u64>,
+    /// With slow: the delay, as in 200ms; a number means milliseconds
+    #[arg(value_name = "DELAY", required_if_eq("fault", "slow"), value_parser = parse_delay_ms)]
+    delay_ms: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,
 }
@@ -42,16 +42,22 @@ enum Fault {
     Slow,
 }
 
+fn parse_delay_ms(text: &str) -> Result<u64, &'static str> {
+    let delay = humantime::parse_duration(&with_default_unit(text, "ms")).ok();
+    let ms = delay.and_then(|delay| delay.as_millis().try_into().ok());
+    ms.filter(|ms| (1..=60_000).contains(ms)).ok_or("write a duration from 1ms to 1m")
+}
+
 /// Instructs the broker to simulate the fault, or to end the simulation.
 pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
     let mut request = match args.fault {
         Fault::Dead => json!({ "fault": "dead" }),
         Fault::Alive => json!({ "fault": "alive" }),
         Fault::Isolate => json!({ "fault": "isolate" }),
-        Fault::Slow => json!({ "fault": "slow", "ms": args.ms }),
+        Fault::Slow => json!({ "fault": "slow", "ms": args.delay_ms }),
     };
-    if args.fault != Fault::Slow && args.ms.is_some() {
-        anstream::eprintln!("aklight: only the fault 'slow' takes milliseconds: leave them out");
+    if args.fault != Fault::Slow && args.delay_ms.is_some() {
+        anstream::eprintln!("aklight: only the fault 'slow' takes a delay: leave it out");
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     request["broker"] = args.broker.into();

@@ -45,7 +45,8 @@ pub struct FetchArgs {
           value_parser = clap::value_parser!(u64).range(1..=FETCH_RECORDS_MAX))]
     max: u64,
     /// How long to wait for a first record if nothing matches yet, as in 500ms or 10s
-    #[arg(long, default_value = "0s", value_parser = parse_wait, conflicts_with_all = TIME_RANGE_FLAGS)]
+    #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = parse_wait,
+          conflicts_with_all = TIME_RANGE_FLAGS)]
     wait: Duration,
     #[command(flatten)]
     brokers: BrokerListArgs,

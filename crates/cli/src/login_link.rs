@@ -1,14 +1,12 @@
-//! `aklight login-link`: prints a link that logs a browser in. The link works once, and expires after an hour.
+//! `aklight users login-link`: prints a link that logs a browser in. The link works once, and expires after an hour.
 //!
 //! A link for `root` can be signed with the cluster's secret alone, so it needs no broker. But only a broker knows the
 //! address of its web UI and the current state of a user, so the command requests the link from a broker. It signs the
 //! link itself only if the secret is given, and either the address is given too or the broker does not respond.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_auth::ROOT;
-use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::{AdminClient, HttpArgs};
 use aklight_cli_support::login::is_login_error;
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
@@ -31,12 +29,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const EXAMPLES: &str = "\
 Examples:
-  aklight login-link                    on a broker's host, as its user or as root
-  aklight login-link --user ada
-  aklight login-link --cluster-secret-file cluster.secret --public-url https://mon.example.com
-  docker-compose exec broker1 aklight login-link";
+  aklight users login-link              on a broker's host, as its user or as root
+  aklight users login-link --user ada
+  aklight users login-link --cluster-secret-file cluster.secret --public-url https://mon.example.com
+  docker-compose exec broker1 aklight users login-link";
 
-/// The arguments of `aklight login-link`.
+/// The arguments of `aklight users login-link`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LoginLinkArgs {
@@ -44,7 +42,7 @@ pub struct LoginLinkArgs {
     #[arg(long, value_name = "NAME", value_parser = accounts::parse_name)]
     user: Option<String>,
     #[command(flatten)]
-    page: PublicUrlArgs,
+    link: PublicUrlArgs,
     /// Wait until the cluster is ready, for at most ten minutes
     #[arg(long)]
     wait: bool,
@@ -71,14 +69,14 @@ fn url(text: &str) -> Result<String, &'static str> {
 }
 
 /// Prints a link.
-pub fn run(args: &LoginLinkArgs) -> anyhow::Result<ExitCode> {
-    let conn = block_on(link(args))?;
+pub async fn print(args: &LoginLinkArgs) -> anyhow::Result<()> {
+    let link = link(args).await?;
     let mut output = Output::new(&args.output);
     match output.format() {
-        Format::Json => output.line(&format!("{:#}", json!({ "link": conn })))?,
-        Format::Table => output.line(&conn)?,
+        Format::Json => output.line(&format!("{:#}", json!({ "link": link })))?,
+        Format::Table => output.line(&link)?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
@@ -89,10 +87,10 @@ async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
     let user = args.user.as_deref().unwrap_or(ROOT);
     let secrets = args.http.brokers.login.secrets()?.filter(|_| user == ROOT);
     let now = SystemClock::new().wall_ms() / 1000;
-    match (secrets, &args.page.public_url) {
-        (None, _) => from_broker(&http, user, &args.page).await,
+    match (secrets, &args.link.public_url) {
+        (None, _) => from_broker(&http, user, &args.link).await,
         (Some(secrets), Some(url)) => Ok(secrets.login_link(url, now)),
-        (Some(secrets), None) => match from_broker(&http, user, &args.page).await {
+        (Some(secrets), None) => match from_broker(&http, user, &args.link).await {
             Err(error) if !is_login_error(&error) => {
                 anstream::eprintln!(
                     "{error:#}\nSo the link may have the wrong address: --public-url names another one."
@@ -113,8 +111,8 @@ pub async fn from_broker(
 ) -> anyhow::Result<String> {
     let result =
         http.mutate(Method::POST, "/auth/links", Some(&json!({ "username": user }))).await?;
-    let conn = result["link"].as_str().and_then(|conn| conn.split_once("/#"));
-    let (url, token) = conn.context("the broker's response contains no link")?;
+    let link = result["link"].as_str().and_then(|link| link.split_once("/#"));
+    let (url, token) = link.context("the broker's response contains no link")?;
     let url = public_url_args.public_url.as_deref().unwrap_or(url);
     Ok(printable(format!("{url}/#{token}").as_bytes()))
 }

@@ -35,8 +35,9 @@ use std::process::ExitCode;
 
 use aklight_app::logging::LogArgs;
 use aklight_app::settings;
-use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS};
+use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_broker::BrokerArgs;
+use aklight_cli_support::connect::block_on;
 use aklight_cli_support::login;
 use aklight_cli_support::output::OutputError;
 use aklight_consumer::ConsumerArgs;
@@ -49,94 +50,134 @@ use clap::{CommandFactory, Parser, Subcommand};
 ///
 /// Begin with `aklight up`, and in another terminal `aklight tail 'metrics/docker/#'`.
 #[derive(Debug, Parser)]
-#[command(name = "aklight", version, max_term_width = 100)]
-struct Cli<C: Subcommand> {
+#[command(name = "aklight", version, max_term_width = 100, help_template = help_template())]
+struct Cli {
     #[command(flatten)]
     log: LogArgs,
     #[command(subcommand)]
-    command: C,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Daemon {
+enum Command {
+    /// Monitor this host permanently: a broker, a producer and a consumer as one service
+    Serve(up::serve::ServeArgs),
+    /// Try AKLight: run three brokers, two producers and a consumer on this host
+    Up(up::UpArgs),
     /// Run a broker
     Broker(Box<BrokerArgs>),
     /// Collect metrics of this host or container, and send them to a broker
     Producer(Box<ProducerArgs>),
     /// Read metrics, check them against rules, and send alerts
     Consumer(Box<ConsumerArgs>),
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Monitor this host permanently: run a broker, a producer and a consumer as one service
-    Serve(up::serve::ServeArgs),
-    /// Try AKLight: run three brokers, two producers and a consumer on this host
-    Up(up::UpArgs),
-    #[command(flatten)]
-    Daemon(Daemon),
-    /// Run a command for each message of a queue, with retries
-    Work(work::WorkArgs),
-    /// Generate load on this host, to see alerts fire
-    Stress(StressArgs),
     /// Watch hosts and containers, live, in a terminal
     Top(top::TopArgs),
-    /// Show records as they arrive
-    Tail(tail::TailArgs),
+    /// List, acknowledge and mute alerts, and test whether they arrive
+    Alerts(alerts::AlertsArgs),
+    /// Check rules, and test them on stored records
+    Rules(rules::RulesArgs),
+    /// Remove a decommissioned host or consumer from all views, and end its alerts
+    Forget(forget::ForgetArgs),
+    /// List topics
+    Topics(topics::TopicsArgs),
     /// Append records, from the command line or standard input
     Produce(produce::ProduceArgs),
+    /// Show records as they arrive
+    Tail(tail::TailArgs),
     /// Show stored records, from an offset on
     Fetch(fetch::FetchArgs),
     /// Send and receive the messages of queues, and manage queues
     Queue(queue::QueueArgs),
+    /// Run a command for each message of a queue, with retries
+    Work(work::WorkArgs),
     /// Run a SQL query over metrics, topics and files
     Sql(job::sql::SqlArgs),
     /// Run SQL or programs over topics and files, once or continuously
     Job(job::JobArgs),
-    /// List topics
-    Topics(topics::TopicsArgs),
     /// Show brokers, leaders and replica lag; add, remove or replace brokers
     Cluster(cluster::ClusterArgs),
-    /// Print a login link for the web UI
-    LoginLink(login_link::LoginLinkArgs),
-    /// List, add and change users, and end their sessions
+    /// List, add and change users, print login links, and end sessions
     Users(accounts::users::UsersArgs),
     /// List, add and change the keys with which programs log in
     Keys(accounts::keys::KeysArgs),
     /// Create or replace the cluster's secret, and print what is derived from it
     Secret(secret::SecretArgs),
-    /// Inject a fault into a broker, to see how the others react
-    Fault(fault::FaultArgs),
-    /// Check that the stored records are intact, and the same on all brokers
-    Verify(verify::VerifyArgs),
-    /// Copy the brokers' data and the consumers' offsets and alerts into one file; a single broker may keep running
-    /// meanwhile
+    /// Copy the brokers' data and the consumers' offsets and alerts into one file
+    ///
+    /// A single broker may keep running meanwhile.
     Backup(backup::BackupArgs),
     /// Restore a backup that `aklight backup` wrote
     Restore(backup::RestoreArgs),
     /// Diagnose why records or alerts do not arrive, and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Show recent events of a broker
+    /// Show a broker's recent events, inject faults, and verify stored records
     Debug(debug::DebugArgs),
-    /// Check rules, and test them on stored records
-    Rules(rules::RulesArgs),
-    /// Check a file of rules; the old name of `rules check`
-    CheckRules(rules::CheckRulesArgs),
-    /// List, acknowledge and mute alerts, and test whether they arrive
-    Alerts(alerts::AlertsArgs),
-    /// Remove a host or a consumer that was decommissioned from all views, and end its alerts
-    Forget(forget::ForgetArgs),
+    /// Generate load on this host, to see alerts fire
+    Stress(StressArgs),
     /// Print the completion script for a shell
+    #[command(hide = true)]
     Completions(generate::CompletionsArgs),
     /// Print the manual page, or write the pages of all commands into a directory
+    #[command(hide = true)]
     Man(generate::ManArgs),
+    /// The former name of `rules check`
+    #[command(hide = true)]
+    CheckRules(rules::CheckRulesArgs),
+    /// The former name of `users login-link`
+    #[command(hide = true)]
+    LoginLink(login_link::LoginLinkArgs),
+    /// The former name of `debug fault`
+    #[command(hide = true)]
+    Fault(fault::FaultArgs),
+    /// The former name of `debug verify`
+    #[command(hide = true)]
+    Verify(verify::VerifyArgs),
+    /// The former name of the program aklight-chaos
+    #[command(hide = true, disable_help_flag = true)]
+    Chaos {
+        #[arg(allow_hyphen_values = true)]
+        args: Vec<String>,
+    },
+}
+
+/// The headings of `--help`, each with the first variant of [`Command`] below it.
+const HEADINGS: [(&str, &str); 6] = [
+    ("serve", "Services"),
+    ("top", "Monitoring"),
+    ("topics", "Topics"),
+    ("queue", "Queues and jobs"),
+    ("cluster", "Administration"),
+    ("doctor", "Troubleshooting"),
+];
+
+/// Returns the layout of `--help`, with the commands in groups. clap itself offers only one heading for commands.
+fn help_template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new("aklight"));
+    let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for command in all.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+        if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
+            text += &format!("\n{header}{heading}:{header:#}\n");
+        }
+        text += &format!("  {literal}{name:<10}{literal:#}{about}\n");
+    }
+    text + &format!("\n{header}Options:{header:#}\n{{options}}")
 }
 
 impl Command {
     /// Whether the command runs as a service, so that its log is its main output. Other commands print a result and
     /// exit.
     fn is_service(&self) -> bool {
-        matches!(self, Self::Serve(_) | Self::Up(_) | Self::Daemon(_) | Self::Work(_))
+        matches!(
+            self,
+            Self::Serve(_)
+                | Self::Up(_)
+                | Self::Broker(_)
+                | Self::Producer(_)
+                | Self::Consumer(_)
+                | Self::Work(_)
+        )
     }
 
     /// Whether the command draws a full-screen display on the terminal, so that log lines on stderr would garble it.
@@ -145,22 +186,11 @@ impl Command {
     }
 }
 
-/// Parses the command line. For a daemon, clap does not build the definitions of the other commands. This is an
-/// optimization: the definitions take over half a megabyte, which the daemon would keep for as long as it runs.
-fn parse() -> Cli<Command> {
-    let first = std::env::args_os().nth(1).unwrap_or_default();
-    if !first.to_str().is_some_and(Daemon::has_subcommand) {
-        return settings::parse();
-    }
-    let Cli { log, command } = settings::parse();
-    Cli { log, command: Command::Daemon(command) }
-}
-
 fn main() -> ExitCode {
     // `up` and `serve` start this program again as /proc/self/exe. Without this call, process lists would show it as
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
-    let Cli { log, command } = parse();
+    let Cli { log, command } = settings::parse();
     if command.is_service() {
         log.init();
     } else if !command.is_full_screen() {
@@ -179,13 +209,13 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
-    let full_command = || settings::with_config_flag(Cli::<Command>::command());
+    let full_command = || settings::with_config_flag(Cli::command());
     match command {
         Command::Serve(args) => up::serve::run(&args, log),
         Command::Up(args) => up::run(&args, log),
-        Command::Daemon(Daemon::Broker(args)) => aklight_broker::run(*args),
-        Command::Daemon(Daemon::Producer(args)) => aklight_producer::run(*args),
-        Command::Daemon(Daemon::Consumer(args)) => aklight_consumer::run(*args),
+        Command::Broker(args) => aklight_broker::run(*args),
+        Command::Producer(args) => aklight_producer::run(*args),
+        Command::Consumer(args) => aklight_consumer::run(*args),
         Command::Work(args) => work::run(&args),
         Command::Stress(args) => aklight_stress::run(args),
         Command::Top(args) => top::run(&args),
@@ -197,7 +227,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Job(args) => job::run(&args),
         Command::Topics(args) => topics::run(&args),
         Command::Cluster(args) => cluster::run(&args),
-        Command::LoginLink(args) => login_link::run(&args),
+        Command::LoginLink(args) => block_on(login_link::print(&args)).map(|()| ExitCode::SUCCESS),
         Command::Users(args) => accounts::users::run(&args),
         Command::Keys(args) => accounts::keys::run(&args),
         Command::Secret(args) => secret::run(&args),
@@ -213,5 +243,13 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Forget(args) => forget::run(&args),
         Command::Completions(args) => generate::completions(&args, full_command()),
         Command::Man(args) => generate::man(&args, full_command()),
+        Command::Chaos { args } => {
+            let args = args.join(" ");
+            anstream::eprintln!(
+                "aklight: chaos tests are now a separate program: run `aklight-chaos {args}`. Build it with \
+                 `cargo build -p aklight -p aklight-chaos` in AKLight's source tree"
+            );
+            Ok(ExitCode::from(EXIT_USAGE))
+        }
     }
 }

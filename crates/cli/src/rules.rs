@@ -19,7 +19,7 @@ use serde_json::json;
 #[derive(Debug, Args)]
 pub struct RulesArgs {
     #[command(subcommand)]
-    what: RulesCommand,
+    command: RulesCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -59,7 +59,7 @@ pub struct TestArgs {
 
 /// Runs the subcommand.
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
-    match &args.what {
+    match &args.command {
         RulesCommand::Defaults => {
             anstream::print!("{}", aklight_consumer::rules::DEFAULTS);
             Ok(ExitCode::SUCCESS)

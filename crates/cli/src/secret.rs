@@ -36,7 +36,7 @@ const COPY_INSTRUCTIONS: &str =
 #[command(after_help = EXAMPLES)]
 pub struct SecretArgs {
     #[command(subcommand)]
-    what: SecretCommand,
+    command: SecretCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -89,7 +89,7 @@ struct IdArgs {
 
 /// Runs the subcommand.
 pub fn run(args: &SecretArgs) -> anyhow::Result<ExitCode> {
-    let output = match &args.what {
+    let output = match &args.command {
         SecretCommand::New { file } => new(file)?,
         SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
         SecretCommand::RootKey(file) => file.read()?.1.key(ROOT, 0),

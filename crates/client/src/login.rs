@@ -4,7 +4,7 @@
 //! files again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a
 //! program runs.
 //!
-//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--plain-key`. Other
+//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`. Other
 //! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
 
@@ -48,9 +48,9 @@ pub struct LoginArgs {
     #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
     ca: Option<PathBuf>,
     /// Send the key without TLS even to another host; everybody on the network can then read it
-    #[arg(long, env = "AKLIGHT_PLAIN_KEY", value_parser = clap::builder::FalseyValueParser::new(),
-          action = clap::ArgAction::SetTrue, help_heading = "Login")]
-    plain_key: bool,
+    #[arg(long, alias = "plain-key", env = "AKLIGHT_ALLOW_PLAINTEXT_AUTH",
+          value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue, help_heading = "Login")]
+    allow_plaintext_auth: bool,
 }
 
 /// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
@@ -77,7 +77,7 @@ impl LoginArgs {
             false => CaSource::File(path),
         });
         let key = non_empty(&self.key_file).map(KeySource::File).or(typed);
-        Login { key, ca_source, allows_plaintext_auth: self.plain_key }
+        Login { key, ca_source, allows_plaintext_auth: self.allow_plaintext_auth }
     }
 }
 
@@ -227,7 +227,7 @@ impl Credentials {
             return Ok(());
         }
         Err(LoginError(format!(
-            "the {kind} is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --plain-key"
+            "the {kind} is not sent to {peer} in clear text: turn TLS on with --ca, or allow it with --allow-plaintext-auth"
         )))
     }
 
@@ -282,7 +282,7 @@ mod tests {
             assert_eq!(credentials.key_for(loopback.parse().expect(loopback)), Ok(Some("a.b.c")));
         }
         let error = credentials.key_for(OTHER).expect_err("another host").to_string();
-        assert!(error.contains("--ca") && error.contains("--plain-key"), "{error}");
+        assert!(error.contains("--ca") && error.contains("--allow-plaintext-auth"), "{error}");
         let allowed = Login { allows_plaintext_auth: true, ..login }.read().expect("a key");
         assert_eq!((allowed.key_for(OTHER), allowed.key_id()), (Ok(Some("a.b.c")), Some("a.b")));
         assert_eq!(Login::default().read().expect("nothing").key_for(OTHER), Ok(None));
@@ -301,7 +301,8 @@ mod tests {
     #[test]
     fn an_empty_setting_is_absent() {
         let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
-        let args = LoginArgs { key: Some(Key(String::new())), key_file, ca, plain_key: false };
+        let args =
+            LoginArgs { key: Some(Key(String::new())), key_file, ca, allow_plaintext_auth: false };
         assert!(args.login().is_empty());
     }
 }

@@ -66,8 +66,9 @@ enum Command {
     /// Generate the data of the coffee shop example
     ShopData(example_data::ShopArgs),
     /// Read a job from standard input and run it; `aklight` starts this command
-    #[command(hide = true)]
-    Beside(args::LocalArgs),
+    // The name stays, because `aklight` and this program may differ in version.
+    #[command(hide = true, name = "beside")]
+    Local(args::LocalArgs),
 }
 
 fn main() -> ExitCode {
@@ -79,7 +80,7 @@ fn main() -> ExitCode {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }
     log.init_quiet();
-    let name = if matches!(command, Command::Beside(_)) { "aklight" } else { "aklight-jobs" };
+    let name = if matches!(command, Command::Local(_)) { "aklight" } else { "aklight-jobs" };
     run(command).map_or_else(
         |error| {
             let text =
@@ -108,7 +109,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Worker(args) => main.block_on(worker::run(&args)),
         Command::ShopData(args) => example_data::run(&args),
-        Command::Beside(args) => main.block_on(local::run(args)),
+        Command::Local(args) => main.block_on(local::run(args)),
     };
     main.shutdown_background();
     result

@@ -88,7 +88,7 @@ impl<W: Write + Send> OutputWriter<W> {
                 if count > TABLE_ROWS_MAX {
                     writeln!(
                         out,
-                        "{TABLE_ROWS_MAX} of {count} rows are shown. --csv prints all of them."
+                        "{TABLE_ROWS_MAX} of {count} rows are shown. --output csv prints all of them."
                     )?;
                 }
             }

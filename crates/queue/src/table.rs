@@ -149,7 +149,7 @@ impl QueueTable {
         let queue = self.queues.get(name);
         let (own, all) = (queue.map_or(0, |queue| queue.ranges.bytes), self.bytes());
         let remedy =
-            "let workers finish messages, or give the broker more space (--retention-bytes)";
+            "let workers finish messages, or give the broker more space (--retention-size)";
         Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {
             format!("the partition of {name} has {QUEUES_MAX} queues: delete some")
         } else if own >= retention_bytes / 4 {

@@ -417,7 +417,7 @@ pub fn authorize_producer(principal: &Principal, id: &str) -> Result<(), StoreEr
         && let Some(host) = acl.host().filter(|_| !acl.can_produce_as(id))
     {
         let text = format!(
-            "the key {} is for the host {host}, and may not {action}: start the producer with --id {host} (AKLIGHT_ID={host}), or create a key for its id with `aklight keys add NAME --machine ID`",
+            "the key {} is for the host {host}, and may not {action}: start the producer with --id {host} (AKLIGHT_ID={host}), or create a key for its id with `aklight keys add NAME --host ID`",
             principal.name()
         );
         return Err(principal.deny(&action, AuthError::Forbidden(text)).into());

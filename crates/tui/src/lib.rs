@@ -66,7 +66,7 @@ pub struct TopArgs {
           value_parser = parse_filter)]
     filter: Filter,
     /// How often to update the screen, as in 500ms or 2s
-    #[arg(long, default_value = "500ms", value_parser = parse_interval)]
+    #[arg(long, default_value = "500ms", value_name = "DURATION", value_parser = parse_interval)]
     interval: Duration,
     /// Print the list once, as plain text or JSON, and exit
     #[arg(long)]

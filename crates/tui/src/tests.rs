@@ -478,7 +478,7 @@ fn jobs_are_shown_with_their_server_or_without_one() {
     };
     shows(JobsSnapshot::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
     let row = "words ● running 5/6 7 1200 3 2 5s ago";
-    let all = ["Jobs 1", row, "words: no disk", "aklight job dead words", "w1 87 1/4 90 5"];
+    let all = ["Jobs 1", row, "words: no disk", "aklight job dead-letters words", "w1 87 1/4 90 5"];
     shows(JobsSnapshot::new(&statuses, Some(&leases), NOW_MS), &all);
     shows(
         JobsSnapshot::new(&statuses, Some(&leases), NOW_MS + 15_000),

@@ -60,7 +60,7 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
             format!("--data-dir={}", data.display()),
             format!("--listen={line}"),
             format!("--listen-http={http}"),
-            format!("--segment-bytes={SEGMENT_BYTES}"),
+            format!("--segment-size={SEGMENT_BYTES}"),
         ];
         if count > 1 {
             args.push(format!("--listen-peer={peer}"));

@@ -109,9 +109,10 @@ struct ChaosArgs {
     /// How many brokers to run
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     brokers: u8,
-    /// How long to inject faults, in minutes; fractions are allowed
-    #[arg(long, default_value_t = 2.0, value_name = "MINUTES", value_parser = minutes)]
-    minutes: f64,
+    /// How long to inject faults
+    #[arg(long = "duration", alias = "minutes", default_value = "2m", value_name = "DURATION",
+          value_parser = parse_duration_ms)]
+    duration_ms: u64,
     /// The seed for the order of the faults [default: another one each time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -144,15 +145,13 @@ fn addresses(list: &str) -> Result<Addresses, String> {
     parse_brokers(list).map(Addresses).map_err(|error| error.to_string())
 }
 
-fn minutes(text: &str) -> Result<f64, String> {
-    match text.parse() {
-        Ok(minutes) if (0.01..=1440.0).contains(&minutes) => Ok(minutes),
-        _ => Err("write a number of minutes from 0.01 to 1440".to_owned()),
-    }
+fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
+    let ms = humantime::parse_duration(text).ok().and_then(|it| it.as_millis().try_into().ok());
+    ms.filter(|ms| (600..=86_400_000).contains(ms)).ok_or("write a duration from 600ms to 1d")
 }
 
 fn main() -> ExitCode {
-    run(&ChaosArgs::parse()).unwrap_or_else(|error| {
+    run(&aklight_app::settings::parse()).unwrap_or_else(|error| {
         eprintln!("aklight-chaos: {error:#}");
         ExitCode::from(EXIT_FAILED)
     })
@@ -163,7 +162,7 @@ fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let seed = args.seed.unwrap_or_else(|| clock.wall_us() % 1_000_000);
     let chaos = ChaosRun {
-        duration_ms: (args.minutes * 60_000.0) as u64,
+        duration_ms: args.duration_ms,
         records_per_second: f64::from(args.records_per_second),
         seed,
         // Each run has a name of its own, so that several runs against one cluster use different topics and clients.

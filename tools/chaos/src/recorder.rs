@@ -28,7 +28,7 @@ pub const TOPICS: u16 = 16;
 /// of every broker. It also allows for a client's timeout (10 s) and its wait between attempts (5 s).
 pub const SETTLE_MAX_S: u64 = 60;
 
-/// How long brokers keep records. They run with the default of `--retention-hours`, which is seven days.
+/// How long brokers keep records. They run with the default of `--retention`, which is seven days.
 const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
 const LIMITS: Limits =

@@ -97,7 +97,7 @@ fn data_loss_is_detected() {
     let address = format!("127.0.0.1:{port}");
     let brokers = format!("--brokers={address}");
     wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
-    let mut chaos = RunningProcess::start(command(&["--against", &address, "--minutes=0.1"]));
+    let mut chaos = RunningProcess::start(command(&["--against", &address, "--duration=6s"]));
     chaos.wait_for(&["starting the load"]);
     wait_until("records are stored", || {
         let stored = run(&["fetch", "chaos/#", "--max=200", "--output=json", &brokers]);

@@ -76,7 +76,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 
 #[test]
 fn no_kafka_request_is_served_without_a_login() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let requests = SUPPORTED_APIS.iter().filter(|(key, ..)| !BEFORE_LOGIN.contains(key));
     for (key, version, _) in requests.clone() {
         // A body of zeros is valid for every request: all of its strings and lists are empty.
@@ -94,7 +94,7 @@ fn no_kafka_request_is_served_without_a_login() {
 
 #[test]
 fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let deleted = server.key(r#"{"id": "gone", "rights": ["admin"]}"#);
     server.http("DELETE", "/auth/keys/gone", "");
     let tokens = invalid_tokens(&server.secrets()).map(|(_, token)| token);
@@ -123,7 +123,7 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
     assert!(hard >= 2000, "this test needs 2,000 file handles, the system allows {hard}");
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let hello = ConnectOptions { key: Some(&root), ..ConnectOptions::default() };
     let mut authenticated: Vec<_> =
@@ -145,7 +145,7 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
 
 #[test]
 fn the_deletion_of_a_kafka_group_is_recorded() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let (mut kafka, _) = log_in(server.kafka, &server.root());
     let commit =
         request(8, 0, |out| out.string("g").count(1).string("a").count(1).i32(0).i64(1).string(""));
@@ -157,7 +157,7 @@ fn the_deletion_of_a_kafka_group_is_recorded() {
 #[test]
 fn a_delayed_will_needs_its_permission_when_it_is_due() {
     const AFTER_A_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let mut admin = MqttTestClient::connect(
         server.mqtt,
@@ -193,9 +193,9 @@ fn a_delayed_will_needs_its_permission_when_it_is_due() {
 
 #[test]
 fn no_port_executes_the_body_of_an_http_request() {
-    for flags in [&["--max-line=4096"][..], &["--closed"]] {
+    for flags in [&["--max-line=4096"][..], &["--require-auth"]] {
         let server = KafkaMqttBroker::start(flags);
-        let key = if flags == ["--closed"] { server.root() } else { "a.b".to_owned() };
+        let key = if flags == ["--require-auth"] { server.root() } else { "a.b".to_owned() };
         // A web page chooses the path, and can make the first line longer than the limit of a line.
         for path in [String::new(), "a".repeat(5000)] {
             let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
@@ -219,7 +219,7 @@ fn no_port_executes_the_body_of_an_http_request() {
 #[test]
 fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     const NOT_AUTHORIZED: u8 = 0x87;
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "oncall", "rights": ["write actions/alerts"]}"#);
     let hello = || ConnectOptions { key: Some(&key), ..ConnectOptions::default() };
     let action = r##"{"action":"test","rule":"+","match":"#","by":"ada"}"##;

@@ -327,7 +327,7 @@ fn a_commit_is_stored_although_the_client_leaves_at_once() {
 fn each_listener_names_its_own_address() {
     let dir = tempfile::tempdir().expect("a directory");
     let ports = [(); 2].map(|()| ports::reserve(0).expect("a port"));
-    let listen = format!("--kafka-listen={},{}", ports[0], ports[1]);
+    let listen = format!("--listen-kafka={},{}", ports[0], ports[1]);
     for invalid in ["--kafka-advertise=a:1", "--kafka-advertise=a:1,0.0.0.0:2"] {
         let output = command(dir.path(), &[&listen, invalid]).output().expect("it runs");
         assert!(String::from_utf8_lossy(&output.stderr).contains("error: --kafka-advertise"));

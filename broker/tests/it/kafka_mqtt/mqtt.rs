@@ -252,7 +252,7 @@ fn a_shared_backlog_does_not_starve_other_subscriptions() {
 
 #[test]
 fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
-    let mut cluster = Cluster::planned(3, &["--mqtt-listen=127.0.0.1:0"]);
+    let mut cluster = Cluster::planned(3, &["--listen-mqtt=127.0.0.1:0"]);
     (1..=3).for_each(|id| cluster.spawn(id));
     let addresses = [1, 2, 3].map(|id| {
         let line = cluster.process(id).wait_for_log("MQTT clients connect to ");
@@ -285,7 +285,7 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
 
 #[test]
 fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let key = server.key(r#"{"id": "lamp", "rights": ["write own/#", "read shown/#"]}"#);
     let lamp = ConnectOptions { id: "same", key: Some(&key), ..ConnectOptions::default() };
@@ -330,7 +330,7 @@ fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
 
 #[test]
 fn a_session_continues_without_permission_for_its_shared_subscription() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "lamp", "rights": ["read a", "read b", "write b"]}"#);
     let hello = ConnectOptions {
         id: "c",
@@ -349,7 +349,7 @@ fn a_session_continues_without_permission_for_its_shared_subscription() {
 
 #[test]
 fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 5}}"#);
     let hello = ConnectOptions { id: "c", key: Some(&key), ..ConnectOptions::default() };
@@ -363,7 +363,7 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
 
 #[test]
 fn the_last_packets_of_a_client_with_a_rate_limit_count_although_it_connects_again() {
-    let server = KafkaMqttBroker::start(&["--closed"]);
+    let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "rights": ["write a"], "limits": {"requests_per_second": 50}}"#);
     let mut reader = MqttTestClient::connect(

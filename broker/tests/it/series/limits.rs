@@ -21,7 +21,7 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let broker = BrokerProcess::start_with(dir.path(), &["--closed"]);
+        let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
         let secrets = Secrets::read(&dir.path().join(SECRET_FILE)).expect("readable");
         let root = secrets.expect("a secret").key("root", 0);
         let head = format!(

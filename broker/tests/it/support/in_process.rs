@@ -48,7 +48,7 @@ impl InProcessBroker {
         let (listen, listen_http) = (address.to_string(), http.to_string());
         let dir = dir.to_str().expect("UTF-8");
         let flags = ["--data-dir", dir, "--listen", &listen, "--listen-http", &listen_http];
-        let flags = ["broker"].into_iter().chain(flags).chain(["--segment-bytes", "1048576"]);
+        let flags = ["broker"].into_iter().chain(flags).chain(["--segment-size", "1048576"]);
         let config = Cli::parse_from(flags).args.resolve().expect("it is right");
         let clock =
             Arc::new(SkewedClock { system: SystemClock::new(), skew_us: (skew_ms * 1000).into() });

@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 pub const TWO_SEGMENTS: [&str; 8] = [
     "--partitions",
     "1",
-    "--segment-bytes",
+    "--segment-size",
     "1048576",
-    "--retention-bytes",
+    "--retention-size",
     "2097152",
     "--compression",
     "none",

@@ -16,8 +16,8 @@ use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, rem
 
 const EXAMPLES: &str = "\
 Examples:
-  (umask 077; aklight keys add web1 --machine web1 > web1.key)
-  aklight keys add shop --right 'write metrics/shop/#' --requests-per-second 100
+  (umask 077; aklight keys add web1 --host web1 > web1.key)
+  aklight keys add shop --permission 'write metrics/shop/#' --requests-per-second 100
   aklight keys add prometheus --role viewer
   aklight keys renew web1 > web1.key
 
@@ -29,7 +29,7 @@ A program presents its key with --key-file, as `Authorization: Bearer ID.SECRET`
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct KeysArgs {
     #[command(subcommand)]
-    what: Option<KeysCommand>,
+    command: Option<KeysCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
@@ -51,7 +51,7 @@ enum KeysCommand {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right", "machine"]))]
+#[command(group = ArgGroup::new("permissions").required(true).multiple(true).args(["role", "permission", "host"]))]
 struct AddArgs {
     #[command(flatten)]
     key: NameArgs,
@@ -62,7 +62,7 @@ struct AddArgs {
 /// Runs the subcommand.
 pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        match &args.what {
+        match &args.command {
             None => list(Key, &args.list).await,
             Some(KeysCommand::List(args)) => list(Key, args).await,
             Some(KeysCommand::Add(AddArgs { key, grants })) => {

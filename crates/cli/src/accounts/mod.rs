@@ -14,6 +14,7 @@ use aklight_auth::{AccountKind, Grant};
 use aklight_cli_support::http::{AdminClient, HttpArgs};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use anyhow::Context;
+use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
@@ -46,17 +47,18 @@ struct GrantArgs {
     role: Vec<String>,
     /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
     /// producer or consumer and the ids that may be used ('producer web-*')
-    #[arg(long, value_parser = parse_permission)]
-    right: Vec<String>,
+    #[arg(long, alias = "right", value_parser = parse_permission)]
+    permission: Vec<String>,
     /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
     /// metrics, and nothing about other hosts; may be repeated
-    #[arg(long, value_name = "ID", value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
-    machine: Vec<String>,
+    #[arg(long, alias = "machine", value_name = "ID",
+          value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
+    host: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
-    /// The maximum number of bytes that the account sends in a second, at each broker; 0 for no limit
-    #[arg(long, value_name = "BYTES")]
+    /// How much the account may send in a second, at each broker, as in 1MiB; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     bytes_per_second: Option<u32>,
     /// The maximum number of connections to each broker; 0 for no limit
     #[arg(long, value_name = "N")]
@@ -66,7 +68,7 @@ struct GrantArgs {
 /// The arguments of `users set` and `keys set`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["role", "right", "machine", "requests_per_second", "bytes_per_second", "connections"]))]
+    .args(["role", "permission", "host", "requests_per_second", "bytes_per_second", "connections"]))]
 struct SetArgs {
     #[command(flatten)]
     account: NameArgs,
@@ -81,6 +83,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
         "a name begins with a letter or digit, and has only letters, digits and the signs . _ - @".to_owned()
     })
+}
+
+fn parse_rate(text: &str) -> Result<u32, String> {
+    text.parse::<ByteSize>()?.0.try_into().map_err(|_| "write less than 4GiB".to_owned())
 }
 
 fn parse_permission(text: &str) -> Result<String, String> {
@@ -103,7 +109,7 @@ impl GrantArgs {
             }
         }
         let mut fields = json!({ "limits": limits });
-        let permissions = [&self.role[..], &self.right, &self.machine].concat();
+        let permissions = [&self.role[..], &self.permission, &self.host].concat();
         if !permissions.is_empty() {
             fields["rights"] = permissions.into();
         }

@@ -15,7 +15,7 @@ use super::{
     CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, parse_name, password, permissions,
     remove, set, text,
 };
-use crate::login_link::{self, PublicUrlArgs};
+use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
 const SESSIONS: &str = "/auth/sessions";
 
@@ -23,7 +23,7 @@ const EXAMPLES: &str = "\
 Examples:
   aklight users add ada --role admin               prints a login link for her
   aklight users add bob --with-password            asks for his password
-  aklight users set bob --right 'read metrics/docker/web1/#'
+  aklight users set bob --permission 'read metrics/docker/web1/#'
   aklight users password bob < password.txt
   aklight users logout bob";
 
@@ -32,7 +32,7 @@ Examples:
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct UsersArgs {
     #[command(subcommand)]
-    what: Option<UsersCommand>,
+    command: Option<UsersCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
@@ -53,6 +53,8 @@ enum UsersCommand {
     Sessions(CommonArgs),
     /// End all sessions of a user, or one session
     Logout(LogoutArgs),
+    /// Print a login link for the web UI
+    LoginLink(LoginLinkArgs),
 }
 
 #[derive(Debug, Args)]
@@ -61,7 +63,7 @@ struct AddArgs {
     #[arg(long)]
     with_password: bool,
     #[command(flatten)]
-    page: PublicUrlArgs,
+    link: PublicUrlArgs,
     #[command(flatten)]
     user: NameArgs,
     #[command(flatten)]
@@ -88,7 +90,7 @@ fn session(text: &str) -> Result<String, &'static str> {
 /// Runs the subcommand.
 pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        match &args.what {
+        match &args.command {
             None => list(User, &args.list).await,
             Some(UsersCommand::List(args)) => list(User, args).await,
             Some(UsersCommand::Add(args)) => add(args).await,
@@ -101,13 +103,14 @@ pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
             Some(UsersCommand::Remove(user)) => remove(User, user).await,
             Some(UsersCommand::Sessions(args)) => sessions(args).await,
             Some(UsersCommand::Logout(args)) => logout(args).await,
+            Some(UsersCommand::LoginLink(args)) => login_link::print(args).await,
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn add(
-    AddArgs { with_password, page: public_url_args, user, grants }: &AddArgs,
+    AddArgs { with_password, link: public_url_args, user, grants }: &AddArgs,
 ) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
     let mut fields = grants.fields(Map::new());
@@ -123,13 +126,13 @@ async fn add(
         return common.print(&account, &added);
     }
     anstream::eprintln!("{added}");
-    let conn = login_link::from_broker(&http, name, public_url_args).await?;
+    let link = login_link::from_broker(&http, name, public_url_args).await?;
     anstream::eprintln!(
-        "{} `aklight login-link --user {name}` prints another one.",
+        "{} `aklight users login-link --user {name}` prints another one.",
         login_link::VALIDITY_NOTE
     );
-    account["link"] = conn.clone().into();
-    common.print(&account, &conn)
+    account["link"] = link.clone().into();
+    common.print(&account, &link)
 }
 
 async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {

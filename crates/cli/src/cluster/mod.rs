@@ -18,7 +18,7 @@ use status::StatusArgs;
 #[command(args_conflicts_with_subcommands = true)]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    what: Option<ClusterCommand>,
+    command: Option<ClusterCommand>,
     #[command(flatten)]
     status: StatusArgs,
 }
@@ -77,7 +77,7 @@ struct NewMember {
 
 /// Runs the subcommand.
 pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (path, request, http) = match &args.what {
+    let (path, request, http) = match &args.command {
         None => return status::run(&args.status),
         Some(ClusterCommand::Status(args)) => return status::run(args),
         Some(ClusterCommand::Add { broker, http }) => {

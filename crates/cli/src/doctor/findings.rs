@@ -175,7 +175,7 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
     if records.is_empty() {
         let text =
             "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
-        return vec![Finding::problem("machines", text.to_owned())];
+        return vec![Finding::problem("hosts", text.to_owned())];
     }
     let mut findings = Vec::new();
     for record in &records {
@@ -189,7 +189,7 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
                  decommissioned: aklight forget {name}",
                 format_time(time)
             );
-            findings.push(Finding::problem("machines", text));
+            findings.push(Finding::problem("hosts", text));
         } else if skew_ms > CLOCK_SKEW_MS && sample["late"] != true {
             let text = format!(
                 "the clock of {name} is wrong by {} s: timedatectl set-ntp true",
@@ -205,7 +205,7 @@ fn hosts(costs: &Value, infos: &Value) -> Vec<Finding> {
     if !findings.iter().any(|finding| finding.level == Severity::Problem) {
         let names: Vec<_> = records.iter().map(|record| topic_level(record, 2)).collect();
         let verb = if names.len() == 1 { "is reporting" } else { "are reporting" };
-        findings.push(Finding::ok("machines", format!("{} {verb}", names.join(", "))));
+        findings.push(Finding::ok("hosts", format!("{} {verb}", names.join(", "))));
     }
     findings
 }
@@ -323,7 +323,7 @@ fn notifications(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
                 "the last notification via {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
                 topic_level(record, 2)
             );
-            Finding::problem("messages", text)
+            Finding::problem("delivery", text)
         })
     });
     failed.collect()

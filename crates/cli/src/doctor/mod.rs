@@ -131,5 +131,5 @@ fn check_writable(dir: &Path) -> Option<Finding> {
         existing.display(),
         error.desc()
     );
-    Some(Finding::problem("folder", text))
+    Some(Finding::problem("directory", text))
 }

@@ -48,7 +48,8 @@ enum JobSubcommand {
         common: CommonArgs,
     },
     /// List the records for which a job's programs have failed
-    Dead {
+    #[command(alias = "dead")]
+    DeadLetters {
         /// The job [default: all]
         name: Option<String>,
         #[command(flatten)]
@@ -83,10 +84,10 @@ struct CommonArgs {
 
 /// Runs a subcommand.
 pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
-    use JobSubcommand::{Dead, Retry, Run, Status, Stop};
+    use JobSubcommand::{DeadLetters, Retry, Run, Status, Stop};
     let (Run { common, .. }
     | Status { common, .. }
-    | Dead { common, .. }
+    | DeadLetters { common, .. }
     | Retry { common, .. }
     | Stop { common, .. }) = &args.command;
     block_on(async {
@@ -108,7 +109,7 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
                 return submit(&jobs, JobAction::Retry, &status.job, output).await;
             }
             Status { name, .. } => show(&jobs, name.as_deref(), output).await?,
-            Dead { name, .. } => list_dead_letters(&jobs, name.as_deref(), output).await?,
+            DeadLetters { name, .. } => list_dead_letters(&jobs, name.as_deref(), output).await?,
             Stop { name, .. } => {
                 let status = find_by_name(&jobs, name).await?;
                 ensure!(status.state == JobState::Running, "the job {name} is not running");
@@ -183,7 +184,10 @@ async fn submit(
         }
     }
     if status.dead > 0 {
-        anstream::eprintln!("Dead letters: {}. `aklight job dead {name}` lists them.", status.dead);
+        anstream::eprintln!(
+            "Dead letters: {}. `aklight job dead-letters {name}` lists them.",
+            status.dead
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -17,7 +17,7 @@ use aklight_client::journal::JournalError;
 use aklight_protocol::jobs::{Format, Job, JobAction, Target, Work};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use super::follow::{JobsClient, check};
 
@@ -29,14 +29,12 @@ pub struct SqlArgs {
     /// Read the statements from a file
     #[arg(long, short, value_name = "FILE", conflicts_with = "sql")]
     file: Option<PathBuf>,
-    /// Print CSV, which is the default in a pipe
-    #[arg(long, group = "format")]
-    csv: bool,
-    /// Print one JSON object a row
-    #[arg(long, group = "format")]
-    json: bool,
+    /// How to print the result [default: table, or csv in a pipe]
+    // AKLIGHT_OUTPUT is not read, so that it does not change what existing scripts get from this command.
+    #[arg(long, aliases = ["csv", "json"], value_name = "FORMAT", conflicts_with = "parquet")]
+    output: Option<SqlOutput>,
     /// Write the result to a Parquet file
-    #[arg(long, group = "format", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     parquet: Option<PathBuf>,
     /// Compute the result again in one process, and fail if it differs
     #[arg(long)]
@@ -48,6 +46,16 @@ pub struct SqlArgs {
     program: ProgramArgs,
     #[command(flatten)]
     brokers: BrokerListArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum SqlOutput {
+    /// Columns, for humans
+    Table,
+    /// CSV with a header
+    Csv,
+    /// One JSON object a row
+    Json,
 }
 
 /// Runs the query.
@@ -135,11 +143,12 @@ impl SqlArgs {
     }
 
     fn format(&self) -> Format {
-        match self {
-            Self { parquet: Some(_), .. } => Format::Parquet,
-            Self { json: true, .. } => Format::Json,
-            Self { csv: false, .. } if std::io::stdout().is_terminal() => Format::Table,
-            _ => Format::Csv,
+        match self.output {
+            _ if self.parquet.is_some() => Format::Parquet,
+            Some(SqlOutput::Json) => Format::Json,
+            Some(SqlOutput::Table) => Format::Table,
+            None if std::io::stdout().is_terminal() => Format::Table,
+            Some(SqlOutput::Csv) | None => Format::Csv,
         }
     }
 }

@@ -33,7 +33,7 @@ const QUEUES: &str = "/messages/queues";
 #[command(after_help = EXAMPLES)]
 pub struct QueueArgs {
     #[command(subcommand)]
-    what: QueueCommand,
+    command: QueueCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -70,20 +70,20 @@ struct CreateArgs {
     #[command(flatten)]
     name: NameArgs,
     /// The visibility timeout: how long a received message is hidden from other workers; 30s by default
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
-    hold: Option<u64>,
+    #[arg(long, alias = "hold", value_name = "DURATION", value_parser = milliseconds)]
+    visibility_timeout: Option<u64>,
     /// How long each message waits before it is delivered
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
     delay: Option<u64>,
     /// The time after which a message is deleted, unless it is in flight; never by default
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
     ttl: Option<u64>,
     /// The number of attempts before a message becomes a dead letter; 5 by default, 0 for no limit
     #[arg(long, value_name = "N")]
     attempts: Option<u32>,
     /// The queue for dead letters; by default the name with .dead
-    #[arg(long, value_name = "QUEUE")]
-    dead: Option<QueueName>,
+    #[arg(long, alias = "dead", value_name = "QUEUE")]
+    dead_letter_queue: Option<QueueName>,
 }
 
 #[derive(Debug, Args)]
@@ -114,7 +114,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 /// Runs the subcommand.
 pub fn run(args: &QueueArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        match &args.what {
+        match &args.command {
             QueueCommand::Create(args) => create(args).await,
             QueueCommand::Send(args) => send::run(args).await,
             QueueCommand::Receive(args) => receive::run(args).await,
@@ -154,14 +154,14 @@ impl NameArgs {
 }
 
 async fn create(args: &CreateArgs) -> anyhow::Result<()> {
-    let CreateArgs { name, hold, delay, ttl, attempts, dead } = args;
+    let CreateArgs { name, visibility_timeout, delay, ttl, attempts, dead_letter_queue } = args;
     let fields = [
         ("name", Some(json!(name.queue))),
-        ("hold_ms", hold.map(Value::from)),
+        ("hold_ms", visibility_timeout.map(Value::from)),
         ("delay_ms", delay.map(Value::from)),
         ("ttl_ms", ttl.map(Value::from)),
         ("attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
-        ("dead", dead.as_ref().map(|dead| json!(dead))),
+        ("dead", dead_letter_queue.as_ref().map(|queue| json!(queue))),
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();

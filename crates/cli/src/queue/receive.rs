@@ -1,7 +1,7 @@
 //! `aklight queue receive`: prints the next messages of a queue, and acknowledges them.
 //!
 //! The messages are acknowledged after all of them are printed. If printing fails, the connection closes, and the
-//! broker returns them to the queue. With `--keep`, the messages must stay in flight after the command ends, so they
+//! broker returns them to the queue. With `--no-ack`, the messages must stay in flight after the command ends, so they
 //! are received over HTTP instead of the line protocol.
 
 use std::time::Duration;
@@ -27,14 +27,14 @@ pub(super) struct ReceiveArgs {
           value_parser = clap::value_parser!(u32).range(1..=i64::from(RECEIVE_MAX)))]
     max: u32,
     /// How long to wait for the first message
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::parse_wait)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = fetch::parse_wait)]
     wait: Duration,
     /// Do not acknowledge the messages; they come back after the visibility timeout, which counts as a failed attempt
-    #[arg(long)]
-    keep: bool,
-    /// The visibility timeout for --keep; that of the queue by default
-    #[arg(long, value_name = "TIME", requires = "keep", value_parser = milliseconds)]
-    hold: Option<u64>,
+    #[arg(long, alias = "keep")]
+    no_ack: bool,
+    /// The visibility timeout for --no-ack; that of the queue by default
+    #[arg(long, alias = "hold", value_name = "DURATION", requires = "no_ack", value_parser = milliseconds)]
+    visibility_timeout: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
@@ -46,8 +46,9 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     let (queue, max, wait_ms) =
         (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
     let mut output = Output::new(&args.output);
-    if args.keep {
-        let timeout_param = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+    if args.no_ack {
+        let timeout_param =
+            args.visibility_timeout.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
         let path =
             format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
         let response = args.http.any()?.receive(&path, args.wait).await?;

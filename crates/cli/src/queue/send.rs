@@ -33,10 +33,10 @@ pub(super) struct SendArgs {
     #[arg(long)]
     group: Option<String>,
     /// How long the message waits before it is delivered
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
     delay: Option<u64>,
     /// The time after which the message is deleted, unless it is in flight
-    #[arg(long, value_name = "TIME", value_parser = milliseconds)]
+    #[arg(long, value_name = "DURATION", value_parser = milliseconds)]
     ttl: Option<u64>,
     /// The message is dropped if one with this id was sent in the last five minutes
     #[arg(long, value_name = "ID")]

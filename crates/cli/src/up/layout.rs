@@ -165,7 +165,7 @@ impl ClusterLayout {
             return;
         }
         for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
-            broker.listener_flags.push(format!("--{flag}-listen={address}"));
+            broker.listener_flags.push(format!("--listen-{flag}={address}"));
         }
         self.listener_notes.push(format!(
             "{protocol} clients: {}",

@@ -62,12 +62,12 @@ pub struct UpArgs {
     #[arg(long, env = "AKLIGHT_UP_MQTT_PORT", value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
     mqtt_port: Option<u16>,
-    /// Allow `aklight fault` to inject faults into the brokers
+    /// Allow `aklight debug fault` to inject faults into the brokers
     #[arg(long, env = "AKLIGHT_ALLOW_FAULTS", default_value_t = false)]
     allow_faults: bool,
     /// Require authentication, for hosts that several users share; the secret is DIR/cluster.secret
-    #[arg(long, env = "AKLIGHT_CLOSED", default_value_t = false)]
-    closed: bool,
+    #[arg(long, alias = "closed", env = "AKLIGHT_REQUIRE_AUTH", default_value_t = false)]
+    require_auth: bool,
     /// The directory for the logs, the offsets and samples that are not sent yet [default: up in /var/lib/aklight for
     /// root, in ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_UP_DIR", default_value_os_t = state_dir().join("up"),
@@ -122,10 +122,10 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
     let secret_file = args.dir.join(SECRET_FILE);
-    if args.closed {
+    if args.require_auth {
         Secrets::read_or_create(&secret_file)?;
     }
-    let mut keys = args.closed.then(|| KeyProvisioner::new(secret_file, &args.dir));
+    let mut keys = args.require_auth.then(|| KeyProvisioner::new(secret_file, &args.dir));
     keys.iter_mut().for_each(|keys| keys.has_jobs = args.workers.is_some());
     add_auth_flags(&mut services, keys.as_ref());
     Supervisor::new(services, layout, keys, &args.dir, SystemClock::new())?.run()
@@ -150,7 +150,7 @@ fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service>
     for broker in &layout.brokers {
         let mut command = layout.command_for(broker);
         command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
-        command.extend(args.closed.then(|| "--closed".to_owned()));
+        command.extend(args.require_auth.then(|| "--require-auth".to_owned()));
         services.push(Service::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
     }
     for id in ["producer1", "producer2"] {
@@ -181,8 +181,8 @@ fn services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Service>
 fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Service>> {
     let Some(workers) = args.workers else { return Ok(Vec::new()) };
     anyhow::ensure!(
-        !args.closed || workers == 0,
-        "the ports of workers require no login, so every user of this host could bypass --closed: use --workers 0"
+        !args.require_auth || workers == 0,
+        "the ports of workers require no login, so every user of this host could bypass --require-auth: use --workers 0"
     );
     let program = args.program.find()?;
     let mut shared = vec![format!("--brokers={}", layout.client_addresses())];

@@ -49,20 +49,20 @@ pub struct ServeArgs {
     )]
     listen_http: SocketAddr,
     #[command(flatten)]
-    doors: ListenerArgs,
+    listeners: ListenerArgs,
     #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
     security: SecurityArgs,
 }
 
 impl ServeArgs {
-    /// Returns an `KeyProvisioner`, which writes the clients' key files, if the broker will require a login or TLS.
-    /// `doors` are the addresses at which the broker listens for Kafka and MQTT.
+    /// Returns a `KeyProvisioner`, which writes the clients' key files, if the broker will require a login or TLS.
+    /// `listeners` are the addresses at which the broker listens for Kafka and MQTT.
     fn key_provisioner(&self, listeners: &[SocketAddr]) -> Option<KeyProvisioner> {
-        let SecurityArgs { cluster_secret_file, closed, insecure, tls, .. } = &self.security;
+        let SecurityArgs { cluster_secret_file, require_auth, insecure, tls, .. } = &self.security;
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
         let is_reachable =
             ![self.listen, self.listen_http].iter().chain(listeners).copied().all(is_loopback);
-        let requires_auth = !insecure && (*closed || is_reachable);
+        let requires_auth = !insecure && (*require_auth || is_reachable);
         (requires_auth || *tls == TlsMode::Required).then(|| {
             let default = || self.dir.join("data").join(SECRET_FILE);
             KeyProvisioner::new(cluster_secret_file.clone().unwrap_or_else(default), &self.dir)
@@ -71,14 +71,14 @@ impl ServeArgs {
 
     /// Returns the broker's flags for Kafka and MQTT.
     fn listener_flags(&self) -> impl Iterator<Item = String> {
-        let ListenerArgs { kafka_listen, kafka_advertise, mqtt_listen, mqtt_max_keepalive } =
-            &self.doors;
+        let ListenerArgs { listen_kafka, kafka_advertise, listen_mqtt, mqtt_max_keepalive } =
+            &self.listeners;
         let flag =
             |name: &str, value: &Option<String>| Some(format!("--{name}={}", value.as_ref()?));
         let flags = [
-            flag("kafka-listen", kafka_listen),
+            flag("listen-kafka", listen_kafka),
             flag("kafka-advertise", kafka_advertise),
-            flag("mqtt-listen", mqtt_listen),
+            flag("listen-mqtt", listen_mqtt),
             Some(format!("--mqtt-max-keepalive={mqtt_max_keepalive}")),
         ];
         flags.into_iter().flatten()
@@ -89,7 +89,7 @@ impl ServeArgs {
     fn security_flags(&self, has_provisioner: bool) -> impl Iterator<Item = String> {
         let SecurityArgs {
             cluster_secret_file,
-            closed,
+            require_auth,
             insecure,
             tls,
             tls_cert,
@@ -102,7 +102,7 @@ impl ServeArgs {
         let tls = if *tls == TlsMode::Required { "required" } else { "optional" };
         let flags = [
             file("cluster-secret-file", cluster_secret_file.as_ref().filter(|_| !has_provisioner)),
-            closed.then(|| "--closed".to_owned()),
+            require_auth.then(|| "--require-auth".to_owned()),
             insecure.then(|| "--insecure".to_owned()),
             Some(format!("--tls={tls}")),
             file("tls-cert", tls_cert.as_ref()),
@@ -159,7 +159,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         ),
     ];
     let mut errors = Vec::new();
-    let listeners = args.doors.resolve(&mut errors);
+    let listeners = args.listeners.resolve(&mut errors);
     anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
     let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
     services[0].add_args(args.listener_flags());

@@ -1,4 +1,4 @@
-//! `aklight verify`: checks whether the stored data is intact, and the same on all brokers.
+//! `aklight debug verify`: checks whether the stored data is intact, and the same on all brokers.
 //!
 //! [`dirs`] reads data directories and compares the replicas in them, and [`brokers`] compares what running brokers
 //! serve. The exit code is 0 if nothing is wrong, 1 if something is wrong or the check failed (standard error then has
@@ -19,7 +19,7 @@ use aklight_common::clock::{Clock, SystemClock};
 use clap::Args;
 use serde_json::{Value, json};
 
-/// The arguments of `aklight verify`.
+/// The arguments of `aklight debug verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// The data directories of brokers, running or not; each is checked, and several are compared with each other

@@ -31,22 +31,23 @@ pub struct WorkArgs {
           value_parser = value_parser!(u32).range(1..=JOBS_MAX))]
     pub jobs: u32,
     /// The visibility timeout, which is extended while the command runs: how long a message waits if this host fails
-    #[arg(long = "hold", env = "AKLIGHT_HOLD", default_value = "30s", value_name = "TIME",
+    #[arg(long = "visibility-timeout", alias = "hold", env = "AKLIGHT_VISIBILITY_TIMEOUT", default_value = "30s",
+          value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, VISIBILITY_TIMEOUT_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX))]
-    pub hold_ms: u32,
+    pub visibility_timeout_ms: u32,
     /// The delay of a message after its first failure; it doubles with each attempt
-    #[arg(long = "backoff", env = "AKLIGHT_BACKOFF", default_value = "1s", value_name = "TIME",
+    #[arg(long = "backoff", env = "AKLIGHT_BACKOFF", default_value = "1s", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 0, DELAY_MS_MAX))]
     pub backoff_ms: u32,
     /// End a command that runs longer, and count it as failed [default: no limit]
-    #[arg(long, env = "AKLIGHT_TIMEOUT", value_name = "TIME",
+    #[arg(long, env = "AKLIGHT_TIMEOUT", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 1, u32::MAX).map(|ms| Duration::from_millis(ms.into())))]
     pub timeout: Option<Duration>,
     /// Take no messages for a while after so many failures in a row; 0 turns this off
     #[arg(long, env = "AKLIGHT_BREAKER_FAILURES", default_value = "5", value_name = "N")]
     pub breaker_failures: u32,
     /// How long no messages are taken then
-    #[arg(long = "breaker-pause", env = "AKLIGHT_BREAKER_PAUSE", default_value = "60s", value_name = "TIME",
+    #[arg(long = "breaker-pause", env = "AKLIGHT_BREAKER_PAUSE", default_value = "60s", value_name = "DURATION",
           value_parser = |text: &str| parse_ms(text, 0, VISIBILITY_TIMEOUT_MS_MAX))]
     pub breaker_pause_ms: u32,
     /// The worker's name in the web UI and in metrics [default: the host's name]

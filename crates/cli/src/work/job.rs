@@ -70,14 +70,14 @@ pub struct WorkerJob<'a> {
 impl WorkerJob<'_> {
     /// Processes messages until the worker stops. If this returns an error, the caller must stop the whole worker.
     pub async fn work(&self, mut conn: FailoverConnection) -> anyhow::Result<()> {
-        let WorkArgs { queue, hold_ms, .. } = self.args;
+        let WorkArgs { queue, visibility_timeout_ms, .. } = self.args;
         while self.state.phase() == Phase::Working {
             let Some(permit) = self.state.try_acquire() else {
                 sleep(PERMIT_POLL_INTERVAL).await;
                 continue;
             };
             let receive = async |client: &mut Client| {
-                client.receive(queue.as_str(), 1, WAIT_MS, Some(*hold_ms)).await
+                client.receive(queue.as_str(), 1, WAIT_MS, Some(*visibility_timeout_ms)).await
             };
             let received = self.attempt(&mut conn, receive).await;
             let Some(task) = received.transpose()?.and_then(|mut tasks| tasks.pop()) else {
@@ -126,8 +126,9 @@ impl WorkerJob<'_> {
             end
         };
         let extending = async {
-            let WorkArgs { queue, hold_ms, .. } = self.args;
-            let interval = Duration::from_millis((hold_ms / EXTENSIONS_PER_TIMEOUT).into());
+            let WorkArgs { queue, visibility_timeout_ms, .. } = self.args;
+            let interval =
+                Duration::from_millis((visibility_timeout_ms / EXTENSIONS_PER_TIMEOUT).into());
             let mut pause = interval;
             while timeout(pause, ended.notified()).await.is_err() {
                 let extend = async |client: &mut Client| {
@@ -137,7 +138,11 @@ impl WorkerJob<'_> {
                         (client.broker().to_owned(), interval.max(EXTEND_TIMEOUT_MIN));
                     let extended = timeout(
                         waited,
-                        client.change_visibility(queue.as_str(), task.receipt, *hold_ms),
+                        client.change_visibility(
+                            queue.as_str(),
+                            task.receipt,
+                            *visibility_timeout_ms,
+                        ),
                     );
                     extended.await.unwrap_or(Err(ClientError::TimedOut { broker, waited }))
                 };

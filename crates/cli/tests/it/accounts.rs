@@ -132,7 +132,7 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
         server.serve.seen.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
     let printed = printed.expect("a link");
     assert_eq!((server.follow(printed), server.follow(printed)), (200, 401));
-    let link = server.stdout(&["login-link", "--wait"]);
+    let link = server.stdout(&["users", "login-link", "--wait"]);
     assert!(
         link.starts_with("http://mon.lan:8080/#login=") && server.follow(&link) == 200,
         "{link}"
@@ -164,14 +164,15 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     assert!(server.stdout(&["restore", backup, &elsewhere]).contains("holds no cluster.secret"));
 
     let flag = format!("--cluster-secret-file={}", secret_file.display());
-    let offline = server.stdout(&["login-link", &flag, "--public-url=https://a.example/"]);
+    let offline = server.stdout(&["users", "login-link", &flag, "--public-url=https://a.example/"]);
     assert!(offline.starts_with("https://a.example/#login="), "{offline}");
 }
 
 #[test]
 fn keys_are_added_changed_renewed_and_removed() {
-    let server = TestServer::start("127.0.0.1", &["--closed"]);
-    let key = server.stdout(&["keys", "add", "shop", "--right=write shop/#", "--connections=5"]);
+    let server = TestServer::start("127.0.0.1", &["--require-auth"]);
+    let key =
+        server.stdout(&["keys", "add", "shop", "--permission=write shop/#", "--connections=5"]);
     assert!(key.starts_with("shop.") && key == server.stdout(&["keys", "show", "shop"]), "{key}");
     assert!(server.may_write(&key, "shop/a") && !server.may_write(&key, "other/a"));
     let listed = server.stdout(&["keys"]);
@@ -184,7 +185,8 @@ fn keys_are_added_changed_renewed_and_removed() {
     let changed = server.json(&["keys", "set", "shop", "--requests-per-second=100"]);
     assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
     assert_eq!(changed["rights"], json!(["write shop/#"]));
-    let changed = server.json(&["keys", "set", "shop", "--right=write other/#", "--connections=0"]);
+    let changed =
+        server.json(&["keys", "set", "shop", "--permission=write other/#", "--connections=0"]);
     assert_eq!(changed["limits"], json!({ "requests_per_second": 100 }));
     assert!(!server.may_write(&key, "shop/a") && server.may_write(&key, "other/a"));
 
@@ -193,22 +195,25 @@ fn keys_are_added_changed_renewed_and_removed() {
     server.stdout(&["keys", "remove", "shop"]);
     assert!(!server.may_write(&renewed, "other/a"));
 
-    for invalid in
-        [&["add", "a"][..], &["add", "a", "--right=eat x"], &["set", "a"], &["show", "../users"]]
-    {
+    for invalid in [
+        &["add", "a"][..],
+        &["add", "a", "--permission=eat x"],
+        &["set", "a"],
+        &["show", "../users"],
+    ] {
         assert_eq!(run(&[&["keys"], invalid].concat()).status.code(), Some(2), "{invalid:?}");
     }
 }
 
 #[test]
 fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
-    let server = TestServer::start("127.0.0.1", &["--closed"]);
+    let server = TestServer::start("127.0.0.1", &["--require-auth"]);
     let conn = server.stdout(&["users", "add", "Ada", "--role=admin"]);
     // The command has used TLS, but a browser does not trust the cluster's own certificate.
     assert!(conn.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{conn}");
     assert_eq!(server.follow(&conn), 200);
-    assert_eq!(server.follow(&server.stdout(&["login-link", "--user=ada"])), 200);
-    assert_eq!(server.follow(&server.stdout(&["login-link"])), 200);
+    assert_eq!(server.follow(&server.stdout(&["users", "login-link", "--user=ada"])), 200);
+    assert_eq!(server.follow(&server.stdout(&["users", "login-link"])), 200);
 
     let sessions = || server.json(&["users", "sessions"]).as_array().expect("a list").clone();
     let of_ada =
@@ -232,7 +237,7 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
 
 #[test]
 fn the_secret_of_a_service_is_replaced_while_it_runs() {
-    let mut server = TestServer::start("127.0.0.1", &["--closed", "--tls=required"]);
+    let mut server = TestServer::start("127.0.0.1", &["--require-auth", "--tls=required"]);
     let (key_file, ca_file) =
         (server.file("keys/producer/producer.key"), server.file("keys/producer/ca.pem"));
     let old_key = read(&key_file);
@@ -313,7 +318,8 @@ fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
 #[test]
 fn up_with_authentication_refuses_workers() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut up = aklight(&["up", "--closed", "--workers=1", &format!("--port={}", free_ports(3))]);
+    let mut up =
+        aklight(&["up", "--require-auth", "--workers=1", &format!("--port={}", free_ports(3))]);
     let ended = up.env("AKLIGHT_UP_DIR", dir.path()).output().expect("ran");
     assert!(String::from_utf8_lossy(&ended.stderr).contains("use --workers 0"), "{ended:?}");
 }
@@ -321,7 +327,7 @@ fn up_with_authentication_refuses_workers() {
 #[test]
 fn up_can_require_authentication() {
     let (dir, port) = (tempfile::tempdir().expect("a directory"), free_ports(3));
-    let mut command = aklight(&["up", "--closed", "--samples", &format!("--port={port}")]);
+    let mut command = aklight(&["up", "--require-auth", "--samples", &format!("--port={port}")]);
     command.env("AKLIGHT_UP_DIR", dir.path());
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);

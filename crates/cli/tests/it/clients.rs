@@ -175,7 +175,7 @@ fn messages_are_sent_received_counted_and_moved() {
     let json = |args: &[&str]| -> serde_json::Value {
         serde_json::from_str(&queue(&[args, &["--output=json"]].concat())).expect("JSON")
     };
-    queue(&["create", "jobs", "--attempts=1", "--hold=1h"]);
+    queue(&["create", "jobs", "--attempts=1", "--visibility-timeout=1h"]);
     assert_eq!(run(&["queue", "create", "jobs", to]).status.code(), Some(1));
     let first = ["send", "jobs", "a|b", "--group=g", "--dedup=1", "--ttl=1h", "--header=by=me"];
     queue(&first);
@@ -190,8 +190,9 @@ fn messages_are_sent_received_counted_and_moved() {
     assert!(wait_for_end(&mut child).success());
 
     // The only attempt of the first message times out, so it becomes a dead letter.
-    assert_eq!(json(&["receive", "jobs", "--keep", "--hold=1ms"])["data"], "a|b");
-    let dead = json(&["receive", "jobs.dead", "--keep", "--hold=1ms", "--wait=60s"]);
+    assert_eq!(json(&["receive", "jobs", "--no-ack", "--visibility-timeout=1ms"])["data"], "a|b");
+    let dead =
+        json(&["receive", "jobs.dead", "--no-ack", "--visibility-timeout=1ms", "--wait=60s"]);
     assert_eq!(dead["attributes"]["$from"], "jobs");
     let received = queue(&["receive", "jobs", "--max=10"]);
     assert!(received.contains(".1  one\n") && received.ends_with(".1  two\n"), "{received}");

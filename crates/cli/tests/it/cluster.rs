@@ -1,4 +1,4 @@
-//! Tests of `aklight cluster` and `aklight fault`, with a fake server that responds like the HTTP
+//! Tests of `aklight cluster` and `aklight debug fault`, with a fake server that responds like the HTTP
 //! port of a broker.
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -162,10 +162,14 @@ fn mutations_are_posted_with_the_right_body() {
         check(&["cluster", "transfer-leader", group, "3"], "/cluster/transfer-leader", body);
     }
     for fault in ["dead", "alive", "isolate"] {
-        check(&["fault", "broker2", fault], "/fault", json!({ "broker": 2, "fault": fault }));
+        check(
+            &["debug", "fault", "broker2", fault],
+            "/fault",
+            json!({ "broker": 2, "fault": fault }),
+        );
     }
     let slow = json!({ "broker": 2, "fault": "slow", "ms": 100 });
-    check(&["fault", "2", "slow", "100"], "/fault", slow);
+    check(&["debug", "fault", "2", "slow", "100ms"], "/fault", slow);
 }
 
 #[test]
@@ -173,9 +177,9 @@ fn the_brokers_error_message_is_shown() {
     let refusal = json!({ "error": "start broker 2 with --allow-faults" });
     let http = FakeBroker::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
     let flag = format!("--http={}", http.address);
-    let text = failed(&["fault", "2", "dead", &flag]);
+    let text = failed(&["debug", "fault", "2", "dead", &flag]);
     assert!(text.contains("refuses: start broker 2 with --allow-faults"), "{text}");
-    let text = failed(&["fault", "2", "dead", &flag]);
+    let text = failed(&["debug", "fault", "2", "dead", &flag]);
     assert!(text.contains("is this the HTTP port of a broker?"), "{text}");
 }
 

@@ -8,33 +8,13 @@ use std::process::{Command, Output, Stdio};
 use assert_cmd::cargo::cargo_bin;
 
 const COMMANDS: [&str; 26] = [
-    "up",
-    "broker",
-    "producer",
-    "consumer",
-    "stress",
-    "top",
-    "tail",
-    "produce",
-    "fetch",
-    "queue",
-    "sql",
-    "job",
-    "topics",
-    "cluster",
-    "login-link",
-    "users",
-    "keys",
-    "secret",
-    "fault",
-    "debug",
-    "rules",
-    "check-rules",
-    "alerts",
-    "serve",
-    "completions",
-    "man",
+    "serve", "up", "broker", "producer", "consumer", "top", "alerts", "rules", "forget", "topics",
+    "produce", "tail", "fetch", "queue", "work", "sql", "job", "cluster", "users", "keys",
+    "secret", "backup", "restore", "doctor", "debug", "stress",
 ];
+
+const HIDDEN_COMMANDS: [&str; 6] =
+    ["check-rules", "completions", "man", "login-link", "fault", "verify"];
 
 fn aklight(args: &[&str]) -> Output {
     Command::new(cargo_bin("aklight"))
@@ -62,14 +42,19 @@ fn unused_address() -> String {
 
 #[test]
 fn every_command_has_help_and_knows_the_common_flags() {
-    check(&["--help"], 0, &COMMANDS);
-    for command in COMMANDS {
+    let help = String::from_utf8(aklight(&["--help"]).stdout).expect("text");
+    let (_, listed) = help.split_once("Services:").expect("groups");
+    let (listed, _) = listed.split_once("Options:").expect("options");
+    let listed = listed.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    assert_eq!(listed.collect::<Vec<_>>(), COMMANDS);
+    check(&["--help"], 0, &["Monitoring:", "Troubleshooting:", "--config", "--version"]);
+    for command in COMMANDS.into_iter().chain(HIDDEN_COMMANDS) {
         check(&[command, "--help"], 0, &["Usage:", "--config", "--log-level", "--log-format"]);
     }
 }
 
 #[test]
-fn a_daemon_has_the_same_flags_with_and_without_the_shortcut_of_the_parser() {
+fn a_daemon_has_the_same_flags_after_a_common_flag() {
     let help = |args: &[&str]| aklight(args).stdout;
     for daemon in ["broker", "producer", "consumer"] {
         assert_eq!(help(&[daemon, "--help"]), help(&["--log-level=info", daemon, "--help"]));
@@ -99,11 +84,12 @@ fn usage_errors_exit_with_code_2() {
     check(&["cluster", "remove", "two"], 2, &["write 2 or broker2"]);
     check(&["cluster", "transfer-leader", "data", "2"], 2, &["write metadata"]);
     check(&["cluster", "--http", "7070"], 2, &["write host:port"]);
-    check(&["fault", "broker2", "die"], 2, &["dead", "alive", "isolate", "slow"]);
-    check(&["fault", "broker2", "slow"], 2, &["<MS>"]);
-    check(&["fault", "broker2", "dead", "5"], 2, &["only the fault 'slow' takes milliseconds"]);
-    check(&["debug"], 2, &["events"]);
-    check(&["stress", "cpu", "0"], 2, &["1..=86400"]);
+    check(&["debug", "fault", "broker2", "die"], 2, &["dead", "alive", "isolate", "slow"]);
+    check(&["debug", "fault", "broker2", "slow"], 2, &["<DELAY>"]);
+    check(&["debug", "fault", "broker2", "dead", "5"], 2, &["only the fault 'slow' takes a delay"]);
+    check(&["debug"], 2, &["events", "fault", "verify"]);
+    check(&["broker", "--retention", "24"], 2, &["unit"]);
+    check(&["stress", "cpu", "0"], 2, &["from 1s to 1d"]);
 }
 
 #[test]
@@ -121,7 +107,7 @@ fn an_unreachable_broker_is_reported_with_a_hint() {
             (&["produce", "a", "", "x"], &line),
             (&["debug", "events"], &http),
             (&["cluster"], &http),
-            (&["fault", "2", "dead"], &http),
+            (&["debug", "fault", "2", "dead"], &http),
         ] {
             let (args, address) = ([command, &[flag]].concat(), &address);
             scope.spawn(move || check(&args, 1, &["no broker responds", address, hint]));
@@ -188,6 +174,9 @@ fn completions_and_manual_pages_know_every_command() {
     let dir = temp_dir.path().to_str().expect("text");
     check(&["man", dir], 0, &[]);
     for command in COMMANDS {
+        assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
+    }
+    for command in ["users-login-link", "debug-fault", "debug-verify", "rules-check"] {
         assert!(temp_dir.path().join(format!("aklight-{command}.1")).exists(), "{command}");
     }
     check(&["man", "/no/such/directory"], 1, &["/no/such/directory", "does this directory exist?"]);

@@ -39,7 +39,7 @@ impl Fixture {
         let secrets = Secrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
         let (data, listen) =
             (format!("--data-dir={}", data.display()), format!("--listen=127.0.0.1:{port}"));
-        let broker = RunningProcess::start(aklight(&["broker", "--closed", &data, &listen]));
+        let broker = RunningProcess::start(aklight(&["broker", "--require-auth", &data, &listen]));
         let fixture =
             Self { broker, port, brokers: format!("--brokers=127.0.0.1:{port}"), secrets, dir };
         fixture.write("ca.pem", &fixture.secrets.ca_certificates_pem());
@@ -350,13 +350,16 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     };
     for command in [&["topics", "#"][..], &["producer", "--docker=off", &spool]] {
         assert_eq!(sent(command, "brokers"), "");
-        let allowed = sent(&[command, &["--plain-key"]].concat(), "brokers");
+        let allowed = sent(&[command, &["--allow-plaintext-auth"]].concat(), "brokers");
         assert!(allowed.starts_with("AUTH|shop.canary\n"), "{allowed}");
     }
-    assert!(sent(&["cluster", "status", "--plain-key"], "http").contains("Bearer shop.canary"));
+    assert!(
+        sent(&["cluster", "status", "--allow-plaintext-auth"], "http")
+            .contains("Bearer shop.canary")
+    );
     let http = format!("--http={}:9", outer.ip());
     let text = failure(aklight(&["cluster", "status", &http]).env("AKLIGHT_KEY", "shop.canary"));
-    assert!(text.contains("--ca") && text.contains("--plain-key"), "{text}");
+    assert!(text.contains("--ca") && text.contains("--allow-plaintext-auth"), "{text}");
     let help =
         aklight(&["topics", "--help"]).env("AKLIGHT_KEY", "shop.canary").output().expect("ran");
     assert!(!(text + &String::from_utf8_lossy(&help.stdout)).contains("canary"));
@@ -419,8 +422,7 @@ fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
 #[test]
 fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     let fixture = Fixture::start_broker();
-    let add =
-        ["keys", "add", "machine2", "--machine", "machine2", &fixture.brokers, &fixture.root()];
+    let add = ["keys", "add", "machine2", "--host", "machine2", &fixture.brokers, &fixture.root()];
     fixture.write("machine2.key", &stdout_of(&add));
     let (spool, statsd) =
         (fixture.flag("spool-dir", "spool"), format!("127.0.0.1:{}", free_port()));

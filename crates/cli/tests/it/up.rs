@@ -250,7 +250,7 @@ fn a_service_reports_a_consumer_that_is_suspended_or_killed_again_and_again() {
     let scenario = |signal: Signal, cause: &str| {
         let dir = tempfile::tempdir().expect("a directory");
         let port = free_port();
-        let mut command = aklight(&["serve", "--closed"]);
+        let mut command = aklight(&["serve", "--require-auth"]);
         command
             .env("AKLIGHT_DIR", dir.path())
             .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"))

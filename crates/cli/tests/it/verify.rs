@@ -1,4 +1,4 @@
-//! Tests of `aklight verify` with running brokers, and with the directories of brokers that have ended.
+//! Tests of `aklight debug verify` with running brokers, and with the directories of brokers that have ended.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ impl TestBroker {
 /// Compares brokers. Returns the exit code and the standard output.
 fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
     let addresses: Vec<_> = brokers.iter().map(|broker| broker.address.as_str()).collect();
-    let output = run(&["verify", "--brokers", &addresses.join(",")]);
+    let output = run(&["debug", "verify", "--brokers", &addresses.join(",")]);
     (output.status.code(), String::from_utf8(output.stdout).expect("text"))
 }
 
@@ -70,7 +70,7 @@ fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
     assert!(line.contains(&one.address) && line.contains(&other.address), "{text}");
     assert!(text.contains(": 1 findings"), "{text}");
 
-    let output = run(&["verify", "--output=json", "--brokers", &one.address]);
+    let output = run(&["debug", "verify", "--output=json", "--brokers", &one.address]);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("json");
     assert_eq!(
         (&report["checked"]["records"], &report["more"]),
@@ -81,20 +81,22 @@ fn brokers_that_serve_the_same_agree_and_the_first_difference_is_named() {
     let TestBroker { process: mut ended, address, .. } = other;
     ended.signal(Signal::SIGKILL);
     ended.wait();
-    let output = run(&["verify", "--brokers", &format!("{},{address}", one.address)]);
+    let output = run(&["debug", "verify", "--brokers", &format!("{},{address}", one.address)]);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains(&address), "the silent one is named");
 }
 
 #[test]
 fn usage_errors_exit_with_code_2() {
-    for invalid in
-        [&["verify"][..], &["verify", "--brokers", "a:b"], &["verify", "x", "--brokers", "a:7000"]]
-    {
+    for invalid in [
+        &["debug", "verify"][..],
+        &["debug", "verify", "--brokers", "a:b"],
+        &["debug", "verify", "x", "--brokers", "a:7000"],
+    ] {
         assert_eq!(run(invalid).status.code(), Some(2), "{invalid:?}");
     }
     let empty = tempfile::tempdir().expect("a directory");
-    let output = run(&["verify", &empty.path().display().to_string()]);
+    let output = run(&["debug", "verify", &empty.path().display().to_string()]);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("holds no log"));
 }
@@ -109,7 +111,7 @@ fn data_dir_with(payloads: &[&str]) -> tempfile::TempDir {
 }
 
 fn verify_dirs(dirs: &[&Path]) -> (Option<i32>, String) {
-    let mut args = vec!["verify"];
+    let mut args = vec!["debug", "verify"];
     args.extend(dirs.iter().map(|dir| dir.to_str().expect("text")));
     let output = run(&args);
     let text = [output.stdout, output.stderr].concat();

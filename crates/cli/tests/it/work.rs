@@ -181,7 +181,7 @@ fn after_one_signal_the_running_commands_finish() {
 #[test]
 fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     let fixture = Fixture::new(&["1"]);
-    let mut worker = fixture.work(&["--hold=1h"], WAITS);
+    let mut worker = fixture.work(&["--visibility-timeout=1h"], WAITS);
     let process = started(&mut worker, 1);
     worker.signal(Signal::SIGINT);
     fixture.wait_for_log("stopping");
@@ -189,7 +189,7 @@ fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     assert_eq!(worker.wait().code(), Some(130));
     wait_until("the process ends after a second signal", || !is_alive(process));
 
-    let mut worker = fixture.work(&["--hold=1h"], WAITS);
+    let mut worker = fixture.work(&["--visibility-timeout=1h"], WAITS);
     let process = started(&mut worker, 2);
     worker.signal(Signal::SIGKILL);
     wait_until("the process ends with its worker", || !is_alive(process));
@@ -201,7 +201,7 @@ fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
 #[test]
 fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() {
     let fixture = Fixture::new(&["1"]);
-    let mut worker = fixture.work(&["--hold=1s"], WAITS);
+    let mut worker = fixture.work(&["--visibility-timeout=1s"], WAITS);
     let process = started(&mut worker, 1);
     wait_until("the timeout is extended", || {
         fixture.queue_events().matches("\"hold\"").count() >= 2
@@ -220,7 +220,7 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
 #[test]
 fn a_result_is_repeated_until_the_broker_is_back() {
     let mut fixture = Fixture::new(&["1"]);
-    let mut worker = fixture.work(&["--hold=1h"], WAITS);
+    let mut worker = fixture.work(&["--visibility-timeout=1h"], WAITS);
     started(&mut worker, 1);
     fixture.broker.signal(Signal::SIGKILL);
     fixture.broker.wait();

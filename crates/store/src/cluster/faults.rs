@@ -1,4 +1,4 @@
-//! Fault injection, to show and to test how the other brokers react: `aklight fault`.
+//! Fault injection, to show and to test how the other brokers react: `aklight debug fault`.
 //!
 //! A broker that allows faults ([`FaultInjector::allowed`]) has at most one at a time. A fault affects outgoing
 //! messages ([`FaultyTransport`]) and incoming messages ([`super::PeerRpcHandler`] checks
@@ -108,7 +108,7 @@ async fn delay(faults: &FaultInjector) -> Result<(), PeerError> {
 }
 
 fn injected_error() -> PeerError {
-    PeerError::Unreachable("injected fault (aklight fault)".to_owned())
+    PeerError::Unreachable("injected fault (aklight debug fault)".to_owned())
 }
 
 impl PeerTransport for FaultyTransport {

@@ -169,7 +169,7 @@ impl PeerRpcHandler {
         drop(components);
         self.check_sender(BrokerId(message.from), id, kind)?;
         if self.faults.is_isolated() && kind != RpcKind::Fault {
-            return Err(PeerError::Unreachable("injected fault (aklight fault)".to_owned()));
+            return Err(PeerError::Unreachable("injected fault (aklight debug fault)".to_owned()));
         }
         Ok((id, kind))
     }

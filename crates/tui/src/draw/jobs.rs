@@ -124,7 +124,8 @@ fn problems(name: &str, status: &Status) -> impl Iterator<Item = (String, Tone)>
     let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), tone));
     // Only a valid name is safe to copy into a shell.
     let name = check_name(name).unwrap_or_default();
-    let hint = || (format!("list the dead letters with: aklight job dead {name}"), Tone::Warn);
+    let hint =
+        || (format!("list the dead letters with: aklight job dead-letters {name}"), Tone::Warn);
     error.into_iter().chain((status.dead > 0).then(hint))
 }
 

@@ -63,7 +63,7 @@ fn recovers_from_a_failed_fsync(log: &str) {
         Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status();
     assert!(compiled.expect("a C compiler").success());
     let variables = [("LD_PRELOAD", &*library), ("FAIL_FSYNC", &*trigger)];
-    let mut server = TestServer::start_in(dir, "127.0.0.1", &["--closed"], &variables);
+    let mut server = TestServer::start_in(dir, "127.0.0.1", &["--require-auth"], &variables);
     for key in ["a", "b"] {
         server.stdout(&["produce", "kept", key, &format!("acknowledged-{key}")]);
     }
@@ -89,7 +89,7 @@ fn a_single_broker_recovers_from_a_failed_fsync_and_reports_it() {
 
 #[test]
 fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
-    let server = TestServer::start("127.0.0.1", &["--closed"]);
+    let server = TestServer::start("127.0.0.1", &["--require-auth"]);
     wait_until("the check passes", || server.health_check(&[]).0);
     let processes = children(server.serve.child.id());
     let consumer = processes.iter().find(|(_, line)| line.contains("--id=consumer1"));
@@ -113,7 +113,7 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
 
 #[test]
 fn the_keys_that_the_server_uses_cannot_be_broken() {
-    let mut server = TestServer::start("127.0.0.1", &["--closed"]);
+    let mut server = TestServer::start("127.0.0.1", &["--require-auth"]);
     for id in ["producer", "consumer"] {
         for change in [&["remove"][..], &["set", "--role=viewer"], &["set", "--connections=1"]] {
             let output =
@@ -133,7 +133,7 @@ fn the_keys_that_the_server_uses_cannot_be_broken() {
     server.serve.signal(Signal::SIGTERM);
     server.serve.wait();
     fs::remove_dir_all(server.file("keys")).expect("removed");
-    TestServer::start_in(server.dir, "127.0.0.1", &["--closed"], &[]);
+    TestServer::start_in(server.dir, "127.0.0.1", &["--require-auth"], &[]);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn commands_wait_for_a_broker_that_is_starting() {
         send(child.id(), Signal::SIGSTOP);
         child
     });
-    let mut broker = aklight(&["broker", "--closed", &format!("--listen=127.0.0.1:{port}")]);
+    let mut broker = aklight(&["broker", "--require-auth", &format!("--listen=127.0.0.1:{port}")]);
     broker.env("AKLIGHT_DATA_DIR", dir.path());
     let _broker = RunningProcess::start(broker);
     wait_until("the broker listens", || get(port, "/livez").contains("alive"));

@@ -105,7 +105,8 @@ fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
     let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
         { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
     std::fs::write(&rules, text).expect("written");
-    let mut serve = aklight(&["serve", "--closed", &format!("--dir={}", dir.path().display())]);
+    let mut serve =
+        aklight(&["serve", "--require-auth", &format!("--dir={}", dir.path().display())]);
     serve.env("AKLIGHT_LISTEN", format!("127.0.0.1:{line}")).env("AKLIGHT_RULES", &rules);
     serve.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", line + 70));
     serve.env("AKLIGHT_DOCKER", "off");
@@ -133,8 +134,8 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         &format!("--dir={}", dir.path().display()),
         &format!("--listen=127.0.0.1:{line}"),
         &format!("--listen-http=127.0.0.1:{http}"),
-        &format!("--mqtt-listen=127.0.0.1:{mqtt}"),
-        &format!("--kafka-listen=127.0.0.1:{kafka}"),
+        &format!("--listen-mqtt=127.0.0.1:{mqtt}"),
+        &format!("--listen-kafka=127.0.0.1:{kafka}"),
         "--public-url=http://mon.lan:8080",
     ]);
     serve.env("AKLIGHT_RULES", &rules).env("AKLIGHT_WEBHOOK_URL", webhook);
