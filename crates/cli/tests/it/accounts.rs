@@ -13,6 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::terminal::Terminal;
 use crate::support::{
     RunningProcess, aklight, children, free_port, free_ports, run, stdout_of, wait_until,
 };
@@ -376,4 +377,18 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
     // A new host knows nothing about revocations.
     let elsewhere = format!("--dir={}", server.file("new").display());
     assert!(server.stdout(&["restore", &file, &elsewhere]).contains("keys remove untouched"));
+}
+
+#[test]
+fn a_password_is_asked_for_twice_on_a_terminal_and_ctrl_c_cancels() {
+    let program = assert_cmd::cargo::cargo_bin("aklight");
+    for (keys, expected) in [("two\r", "the two passwords differ"), ("secret\x03", "code 130")] {
+        let command = format!("trap : INT; {} users password ada; echo code $?", program.display());
+        let mut terminal = Terminal::start(&command);
+        terminal.wait_for_log("New password of ada:");
+        terminal.press("one\r");
+        terminal.wait_for_log("Again:");
+        terminal.press(keys);
+        terminal.wait_for_log(expected);
+    }
 }
