@@ -1,7 +1,7 @@
 //! AKLight's consumer: subscribes to topics, checks their samples against rules, and notifies users of problems.
 //!
 //! ```text
-//! broker ─▶ Subscription ─▶ engine ─┬─▶ rules (pure): sample → change
+//! broker ─▶ Consumer ─▶ engine ─┬─▶ rules (pure): sample → change
 //!    ▲                        │     ├─▶ alerts: one file with offsets, states, unsent messages
 //!    └── acknowledgements ────┘     └─▶ notify: console, WhatsApp, webhook, e-mail, records
 //!                                        under alerts/ and deliveries/

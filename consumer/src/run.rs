@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use activity::{Activity, send_heartbeats};
 use aklight_app::file_mode;
-use aklight_client::{BrokerInfo, Client, ClientConfig, Subscription, SubscriptionEvent};
+use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
@@ -191,12 +191,12 @@ struct MainLoop {
     lease_task: Option<LeaseTask>,
     /// The subscription to the topics. It is opened when this consumer becomes the active one among the consumers with
     /// the same id.
-    subscription: Option<Subscription>,
+    subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
     /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
     /// at most one record.
-    buffered: VecDeque<SubscriptionEvent>,
+    buffered: VecDeque<ConsumerEvent>,
     progress: Progress,
     activity: Activity,
     brokers: mpsc::Receiver<Vec<BrokerInfo>>,
@@ -268,9 +268,9 @@ impl MainLoop {
         Ok(())
     }
 
-    async fn on_subscription(&mut self, event: SubscriptionEvent) -> anyhow::Result<()> {
+    async fn on_subscription(&mut self, event: ConsumerEvent) -> anyhow::Result<()> {
         match event {
-            SubscriptionEvent::Message(message) => {
+            ConsumerEvent::Message(message) => {
                 let now_ms = self.now_ms();
                 self.engine.on_message(&message, now_ms);
                 self.activity.has_evaluated = true;
@@ -278,27 +278,27 @@ impl MainLoop {
                     self.resubscribe().await;
                 }
             }
-            SubscriptionEvent::Connected { broker, positions } => {
+            ConsumerEvent::Connected { broker, positions } => {
                 debug!(%broker, "connected");
                 self.connected = true;
                 self.catch_up(&positions).await;
                 let now_ms = self.now_ms();
                 self.engine.set_receiving_since(Some(now_ms));
             }
-            SubscriptionEvent::Disconnected { reason, retry_in } => {
+            ConsumerEvent::Disconnected { reason, retry_in } => {
                 debug!(reason, retry_in_ms = retry_in.as_millis(), "not connected");
                 self.connected = false;
                 self.engine.set_receiving_since(None);
             }
-            SubscriptionEvent::Rejected(error) if is_permanent(&error) => {
+            ConsumerEvent::Rejected(error) if is_permanent(&error) => {
                 bail!("the broker refused: {error}")
             }
-            SubscriptionEvent::Rejected(error) if error.code == ErrorCode::Forbidden => {
+            ConsumerEvent::Rejected(error) if error.code == ErrorCode::Forbidden => {
                 self.drop_forbidden_patterns().await;
             }
             // The subscription itself logs a denial of access once and tries again.
-            SubscriptionEvent::Rejected(error) if error.code.is_auth_error() => {}
-            SubscriptionEvent::Rejected(error) => warn!(%error, "the broker refused"),
+            ConsumerEvent::Rejected(error) if error.code.is_auth_error() => {}
+            ConsumerEvent::Rejected(error) => warn!(%error, "the broker refused"),
         }
         Ok(())
     }
@@ -461,7 +461,7 @@ impl MainLoop {
 }
 
 /// Returns the next event of the subscription. Waits forever if there is no subscription yet.
-async fn next_event(subscription: &mut Option<Subscription>) -> Option<SubscriptionEvent> {
+async fn next_event(subscription: &mut Option<Consumer>) -> Option<ConsumerEvent> {
     match subscription {
         Some(subscription) => subscription.next().await,
         None => std::future::pending().await,

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use aklight_client::SubscriptionEvent;
+use aklight_client::ConsumerEvent;
 use aklight_common::clock::SharedClock;
 use tracing::{info, warn};
 
@@ -42,15 +42,15 @@ impl MainLoop {
     /// over.
     pub(super) async fn on_subscription_event(
         &mut self,
-        event: SubscriptionEvent,
+        event: ConsumerEvent,
     ) -> anyhow::Result<()> {
         let needs_lease = match &event {
-            SubscriptionEvent::Message(_) => true,
-            SubscriptionEvent::Connected { .. } => {
+            ConsumerEvent::Message(_) => true,
+            ConsumerEvent::Connected { .. } => {
                 self.activity.connected_ticks = Some(0);
                 true
             }
-            SubscriptionEvent::Disconnected { reason, .. } => {
+            ConsumerEvent::Disconnected { reason, .. } => {
                 let error = format!("the subscription has no connection: {reason}");
                 self.progress.set_error(Component::Subscription, Some(error));
                 self.activity.connected_ticks = None;
@@ -58,7 +58,7 @@ impl MainLoop {
                 self.buffered.clear();
                 false
             }
-            SubscriptionEvent::Rejected(_) => false,
+            ConsumerEvent::Rejected(_) => false,
         };
         if needs_lease && !(self.can_evaluate() && self.buffered.is_empty()) {
             self.buffered.push_back(event);
@@ -79,7 +79,7 @@ impl MainLoop {
 
     /// Whether a record waits until this consumer may process it.
     pub(super) fn has_buffered_record(&self) -> bool {
-        matches!(self.buffered.back(), Some(SubscriptionEvent::Message(_)))
+        matches!(self.buffered.back(), Some(ConsumerEvent::Message(_)))
     }
 
     /// Reports what has happened since the last tick.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use aklight_client::{Client, ClientError, FetchRequest, Subscription};
+use aklight_client::{Client, ClientError, Consumer, FetchRequest};
 use aklight_common::{Offset, Pattern};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::bail;
@@ -122,7 +122,7 @@ impl MainLoop {
         let list = patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         info!("subscribing to {list}");
         let subscription =
-            Subscription::open(self.config.clone(), self.args.persistent, patterns.clone());
+            Consumer::open(self.config.clone(), self.args.persistent, patterns.clone());
         self.subscription = Some(subscription);
         self.subscribed = patterns;
     }

@@ -13,7 +13,7 @@ use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::merge_reader::{MergeReader, StartPosition, parse_time};
 use aklight_cli_support::output::{Output, OutputArgs};
-use aklight_client::{Client, Subscription, SubscriptionEvent};
+use aklight_client::{Client, Consumer, ConsumerEvent};
 use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::{Offset, PartitionId, Pattern};
 use anyhow::bail;
@@ -73,7 +73,7 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
     let client = Client::connect(config.clone()).await?;
     let mut output = Output::new(&args.output);
     let patterns = vec![args.pattern.clone()];
-    let mut live = Subscription::open(config, false, patterns);
+    let mut live = Consumer::open(config, false, patterns);
     let history = match args {
         TailArgs { from_start: true, .. } => Some(StartPosition::Offset(0)),
         TailArgs { offset: Some(offset), .. } => Some(StartPosition::Offset(*offset)),
@@ -93,30 +93,30 @@ async fn watch(args: &TailArgs) -> anyhow::Result<u8> {
     let first = Offset(args.offset.unwrap_or_default());
     while let Some(event) = live.next().await {
         match event {
-            SubscriptionEvent::Message(message) => {
+            ConsumerEvent::Message(message) => {
                 if message.offset >= first {
                     output.message(&message)?;
                 }
             }
-            SubscriptionEvent::Disconnected { reason, retry_in } => {
+            ConsumerEvent::Disconnected { reason, retry_in } => {
                 tracing::debug!(%reason, ?retry_in, "the connection is lost; trying again");
             }
-            SubscriptionEvent::Connected { broker, .. } => {
+            ConsumerEvent::Connected { broker, .. } => {
                 tracing::debug!(broker, "connected");
             }
-            SubscriptionEvent::Rejected(error) => bail!("refused: {error}"),
+            ConsumerEvent::Rejected(error) => bail!("refused: {error}"),
         }
     }
     Ok(EXIT_SUCCESS)
 }
 
 /// Returns the offset at which the subscription begins in each partition.
-async fn positions(live: &mut Subscription) -> anyhow::Result<Vec<(PartitionId, Offset)>> {
+async fn positions(live: &mut Consumer) -> anyhow::Result<Vec<(PartitionId, Offset)>> {
     while let Some(event) = live.next().await {
         match event {
-            SubscriptionEvent::Connected { positions, .. } => return Ok(positions),
-            SubscriptionEvent::Rejected(error) => bail!("refused: {error}"),
-            SubscriptionEvent::Message(_) | SubscriptionEvent::Disconnected { .. } => {}
+            ConsumerEvent::Connected { positions, .. } => return Ok(positions),
+            ConsumerEvent::Rejected(error) => bail!("refused: {error}"),
+            ConsumerEvent::Message(_) | ConsumerEvent::Disconnected { .. } => {}
         }
     }
     bail!("the subscription ended before it began")

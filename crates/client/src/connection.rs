@@ -2,7 +2,7 @@
 //!
 //! It is meant for interactive commands and for tests. It does not reconnect. After an error other than
 //! [`ClientError::Rejected`], the state of the connection is unknown, and it is best dropped. [`super::Producer`] and
-//! [`super::Subscription`] reconnect by themselves.
+//! [`super::Consumer`] reconnect by themselves.
 //!
 //! No request here makes the broker push records, so every line that arrives belongs to the reply to the current
 //! request.

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`blocking::ProducerLink`] | programs with a poll loop and no runtime: the producer | yes |
 //! | [`Producer`] | async programs that store records | yes |
-//! | [`Subscription`] | async programs that follow topics: the consumer, `aklight tail` | yes |
+//! | [`Consumer`] | async programs that follow topics: the consumer, `aklight tail` | yes |
 //! | [`ConnectionPool`] | many tasks that each send a request and wait for its response: jobs | yes |
 //! | [`Client`] | one request at a time: `aklight fetch`, `topics`, `cluster`, and workers of queues | no |
 //!
@@ -25,6 +25,7 @@ pub mod blocking;
 pub mod config;
 mod connection;
 mod connection_log;
+mod consumer;
 mod dial;
 mod dialer;
 mod dns_cache;
@@ -39,20 +40,19 @@ mod producer;
 mod queue;
 mod socket;
 mod stream;
-mod subscription;
 mod tls;
 pub mod types;
 
 pub use backoff::Backoff;
 pub use config::{BrokersError, ClientConfig, parse_brokers};
 pub use connection::Client;
+pub use consumer::{Consumer, ConsumerEvent};
 pub use dial::can_connect;
 pub use error::ClientError;
 pub use login::{Credentials, Login, LoginArgs, LoginError};
 pub use pool::ConnectionPool;
 pub use producer::{DeliveryHandle, Producer};
 pub use queue::QueueMessage;
-pub use subscription::{Subscription, SubscriptionEvent};
 pub use tls::TlsConfig;
 pub use types::{
     BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,

@@ -5,7 +5,7 @@
 //! again at any time.
 
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
-use aklight_client::{Message, SubscriptionEvent};
+use aklight_client::{ConsumerEvent, Message};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::widgets::TableState;
 
@@ -159,23 +159,21 @@ impl App {
     }
 
     /// Applies an event of the subscription. Returns whether anything on the screen may have changed.
-    pub fn on_event(&mut self, event: SubscriptionEvent) -> bool {
+    pub fn on_event(&mut self, event: ConsumerEvent) -> bool {
         match event {
-            SubscriptionEvent::Message(message) => return self.apply(&message, RecordSource::Live),
-            SubscriptionEvent::Connected { broker, .. } => {
+            ConsumerEvent::Message(message) => return self.apply(&message, RecordSource::Live),
+            ConsumerEvent::Connected { broker, .. } => {
                 if matches!(self.connection, ConnectionState::Lost(..)) {
                     self.show_message(format!("connected to {broker} again"), false);
                 }
                 self.connection = ConnectionState::Connected(broker);
             }
-            SubscriptionEvent::Disconnected { reason, retry_in } => {
+            ConsumerEvent::Disconnected { reason, retry_in } => {
                 let retry_ms = u64::try_from(retry_in.as_millis()).unwrap_or(u64::MAX);
                 self.connection =
                     ConnectionState::Lost(reason, self.now_ms.saturating_add(retry_ms));
             }
-            SubscriptionEvent::Rejected(error) => {
-                self.show_message(format!("refused: {error}"), true)
-            }
+            ConsumerEvent::Rejected(error) => self.show_message(format!("refused: {error}"), true),
         }
         true
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
-use aklight_client::{Subscription, SubscriptionEvent};
+use aklight_client::{Consumer, ConsumerEvent};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
@@ -58,7 +58,7 @@ pub async fn run(
 ) -> anyhow::Result<u8> {
     let clock = SystemClock::new();
     let patterns = PATTERNS.iter().map(|text| Pattern::new(text)).collect::<Result<_, _>>()?;
-    let mut live = Subscription::open(requester.config.clone(), false, patterns);
+    let mut live = Consumer::open(requester.config.clone(), false, patterns);
     let mut requests = PendingRequests { requester, in_flight: JoinSet::new() };
     let suspend_signal = SuspendSignal::new()?;
     let mut signals = Signals::new()?;
@@ -85,7 +85,7 @@ pub async fn run(
             }
             event = live.next() => {
                 let Some(event) = event else { bail!("the subscription ended unexpectedly") };
-                if let SubscriptionEvent::Rejected(error) = &event
+                if let ConsumerEvent::Rejected(error) = &event
                     && error.code.is_auth_error()
                 {
                     bail!("refused: {error}");

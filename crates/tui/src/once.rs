@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
-use aklight_client::Subscription;
+use aklight_client::Consumer;
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ pub async fn print(
     client.quit().await?;
     if app.rows().iter().any(|row| row.stale) {
         let samples = vec![Pattern::new("metrics/docker/#")?];
-        let mut live = Subscription::open(brokers.config().await?, false, samples);
+        let mut live = Consumer::open(brokers.config().await?, false, samples);
         let listen = async {
             while let Some(event) = live.next().await {
                 app.on_event(event);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use aklight_client::{BrokerInfo, ClusterInfo, Message, PartitionInfo, SubscriptionEvent};
+use aklight_client::{BrokerInfo, ClusterInfo, ConsumerEvent, Message, PartitionInfo};
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
 use bytes::Bytes;
 use ratatui::Terminal;
@@ -44,10 +44,7 @@ fn record(topic: &str, seconds_ago: u64, fields: &Value) -> Message {
 
 fn app() -> App {
     let mut app = App::new(Filter::default(), "ada@laptop".to_owned(), NOW_MS);
-    app.on_event(SubscriptionEvent::Connected {
-        broker: "b1:7000".to_owned(),
-        positions: Vec::new(),
-    });
+    app.on_event(ConsumerEvent::Connected { broker: "b1:7000".to_owned(), positions: Vec::new() });
     app
 }
 
@@ -203,7 +200,7 @@ fn a_host_with_clock_skew_is_not_stale() {
         store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
         for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
         {
-            app.on_event(SubscriptionEvent::Message(message(&topic, &cpu)));
+            app.on_event(ConsumerEvent::Message(message(&topic, &cpu)));
         }
     }
     let shown = screen(&mut app, 140, 24).join("\n");
@@ -212,7 +209,7 @@ fn a_host_with_clock_skew_is_not_stale() {
     // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
     // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
-    app.on_event(SubscriptionEvent::Message(message("metrics/docker/web/cpu", &late)));
+    app.on_event(ConsumerEvent::Message(message("metrics/docker/web/cpu", &late)));
     assert_eq!(app.model.clock_behind_ms("web"), 0);
 }
 
@@ -304,18 +301,18 @@ fn inactive_alerting_and_mutes_are_shown() {
     let mut app = sample_app();
     let mute = json!({ "rule": "+", "match": "metrics/#", "by": "ada", "until": NOW_MS + 60_000,
                        "reason": "deploy" });
-    app.on_event(SubscriptionEvent::Message(consumer("working", &[mute])));
+    app.on_event(ConsumerEvent::Message(consumer("working", &[mute])));
     press(&mut app, "2");
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"), "{shown}");
     assert!(shown.contains("by ada: every rule for metrics/# (deploy)"), "{shown}");
-    app.on_event(SubscriptionEvent::Message(consumer("ended", &[])));
+    app.on_event(ConsumerEvent::Message(consumer("ended", &[])));
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(shown.contains("No consumer is running") && shown.contains("c has not run"), "{shown}");
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
     assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
-    app.on_event(SubscriptionEvent::Message(consumer("forgotten", &[])));
+    app.on_event(ConsumerEvent::Message(consumer("forgotten", &[])));
     assert!(!screen(&mut app, 140, 24).join("\n").contains("c has not run"));
 }
 
@@ -556,7 +553,7 @@ fn the_selection_survives_resorting() {
 fn a_late_sample_does_not_change_the_current_value() {
     let mut app = sample_app();
     let late = json!({ "value": 400, "cpus": 4, "late": true });
-    app.on_event(SubscriptionEvent::Message(record("metrics/docker/web/db/cpu", 90, &late)));
+    app.on_event(ConsumerEvent::Message(record("metrics/docker/web/db/cpu", 90, &late)));
     let rows = app.rows();
     let db = rows.iter().find(|row| row.name == "db").expect("there");
     assert_eq!(db.container.usage.cpu.get().map(|cpu| cpu.percent), Some(12.5));
@@ -567,14 +564,14 @@ fn a_late_sample_does_not_change_the_current_value() {
 fn late_samples_do_not_resurrect_a_removed_container() {
     let mut app = sample_app();
     let gone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
-    app.on_event(SubscriptionEvent::Message(gone));
+    app.on_event(ConsumerEvent::Message(gone));
     assert_eq!(names(&app), ["api", "batch"]);
     let late_sample = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
-    app.on_event(SubscriptionEvent::Message(late_sample));
+    app.on_event(ConsumerEvent::Message(late_sample));
     assert_eq!(names(&app), ["api", "batch"]);
     app.now_ms += 5_000;
     let again = json!({ "ts": NOW_MS + 5_000, "value": 1, "image": "db:2" });
-    app.on_event(SubscriptionEvent::Message(message("info/docker/web/db", &again)));
+    app.on_event(ConsumerEvent::Message(message("info/docker/web/db", &again)));
     assert_eq!(names(&app), ["api", "db", "batch"]);
 }
 
@@ -587,7 +584,7 @@ fn stale_containers_turn_grey_and_are_later_hidden() {
     let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
     // This sample's timestamp is two hours old, because the clock of its host is behind. The app must
     // still treat the sample as current, because it arrives now.
-    app.on_event(SubscriptionEvent::Message(message("metrics/docker/web/db/state", &sample)));
+    app.on_event(ConsumerEvent::Message(message("metrics/docker/web/db/state", &sample)));
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("● running"), "{shown}");
     app.tick(NOW_MS + 3_610_000);
@@ -644,14 +641,14 @@ fn a_failed_request_is_retried() {
 #[test]
 fn disconnects_and_reconnects_are_shown() {
     let mut app = sample_app();
-    app.on_event(SubscriptionEvent::Disconnected {
+    app.on_event(ConsumerEvent::Disconnected {
         reason: "connection refused".to_owned(),
         retry_in: Duration::from_millis(2_300),
     });
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("○ lost, trying again in 3s: connection refused"), "{}", shown[0]);
     let connected =
-        SubscriptionEvent::Connected { broker: "b2:7000".to_owned(), positions: Vec::new() };
+        ConsumerEvent::Connected { broker: "b2:7000".to_owned(), positions: Vec::new() };
     app.on_event(connected);
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("● b2:7000") && shown[23].contains("connected to b2:7000 again"));
@@ -695,15 +692,15 @@ fn the_model_size_is_bounded() {
     let mut app = app();
     for n in 0..5_000 {
         let sample = record(&format!("metrics/docker/web/c{n}/cpu"), 1, &json!({}));
-        app.on_event(SubscriptionEvent::Message(sample));
+        app.on_event(ConsumerEvent::Message(sample));
     }
     for n in 0..1_100 {
         let topic = format!("alerts/r{n}/metrics/docker/web/db/cpu");
-        app.on_event(SubscriptionEvent::Message(record(&topic, 1, &json!({ "state": "firing" }))));
+        app.on_event(ConsumerEvent::Message(record(&topic, 1, &json!({ "state": "firing" }))));
     }
     for n in 0..600 {
         let sample = record(&format!("metrics/docker/h{n}/cpu"), 1, &json!({}));
-        app.on_event(SubscriptionEvent::Message(sample));
+        app.on_event(ConsumerEvent::Message(sample));
     }
     let model = &app.model;
     let retained = [model.containers.len(), model.alerts.len(), model.hosts.len()];

@@ -5,7 +5,7 @@
 //! so that the next session begins with the unacknowledged records. After the producers have stopped, a session lasts
 //! until the connection is lost or the run is over.
 //!
-//! This module does not use the client library's `Subscription`, which reconnects by itself and would hide details that
+//! This module does not use the client library's `Consumer`, which reconnects by itself and would hide details that
 //! the oracle needs. See the module `connection`.
 
 use std::collections::BTreeMap;

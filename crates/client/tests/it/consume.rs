@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use aklight_client::{
-    Client, ClientConfig, ClientError, FetchRequest, Message, Producer, Subscription,
-    SubscriptionEvent,
+    Client, ClientConfig, ClientError, Consumer, ConsumerEvent, FetchRequest, Message, Producer,
 };
 use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
@@ -26,12 +25,12 @@ fn pattern(text: &str) -> Pattern {
 }
 
 /// Returns the next record. Skips other events, but fails if the broker rejects something.
-async fn message(subscription: &mut Subscription) -> Message {
+async fn message(subscription: &mut Consumer) -> Message {
     let wait = async {
         loop {
             match subscription.next().await.expect("the task runs") {
-                SubscriptionEvent::Message(message) => return message,
-                SubscriptionEvent::Rejected(error) => panic!("refused: {error}"),
+                ConsumerEvent::Message(message) => return message,
+                ConsumerEvent::Rejected(error) => panic!("refused: {error}"),
                 _ => {}
             }
         }
@@ -39,7 +38,7 @@ async fn message(subscription: &mut Subscription) -> Message {
     timeout(Duration::from_secs(10), wait).await.expect("a record in time")
 }
 
-async fn payloads(subscription: &mut Subscription, count: usize) -> Vec<String> {
+async fn payloads(subscription: &mut Consumer, count: usize) -> Vec<String> {
     let mut payloads = Vec::new();
     for _ in 0..count {
         let message = message(subscription).await;
@@ -48,11 +47,11 @@ async fn payloads(subscription: &mut Subscription, count: usize) -> Vec<String> 
     payloads
 }
 
-async fn connected(subscription: &mut Subscription) -> (String, Vec<(PartitionId, Offset)>) {
+async fn connected(subscription: &mut Consumer) -> (String, Vec<(PartitionId, Offset)>) {
     let wait = async {
         loop {
             let event = subscription.next().await.expect("the task runs");
-            if let SubscriptionEvent::Connected { broker, positions } = event {
+            if let ConsumerEvent::Connected { broker, positions } = event {
                 return (broker, positions);
             }
         }
@@ -183,7 +182,7 @@ async fn a_producer_reports_rejections_and_its_shutdown() {
 #[tokio::test]
 async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let broker = FakeBroker::start(vec![]);
-    let open = || Subscription::open(config(&[broker.name()]), true, vec![pattern("metrics/#")]);
+    let open = || Consumer::open(config(&[broker.name()]), true, vec![pattern("metrics/#")]);
     let mut first = open();
     connected(&mut first).await;
     for n in 0..10 {
@@ -213,7 +212,7 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
 #[tokio::test]
 async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
     let broker = FakeBroker::start(vec![FaultPlan { chunk: Some(5), ..FaultPlan::default() }]);
-    let mut subscription = Subscription::open(
+    let mut subscription = Consumer::open(
         config(&[broker.name()]),
         true,
         vec![pattern("metrics/a"), pattern("metrics/#")],
@@ -249,7 +248,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
 #[tokio::test]
 async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anything_else() {
     let broker = FakeBroker::start(vec![FaultPlan { lose_ack: true, ..FaultPlan::default() }]);
-    let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
     broker.append("a", "0", 0);
     broker.append("a", "1", 0);
@@ -277,7 +276,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     broker.append("b", "older", 0);
     broker.append("a", "ran ahead", 0);
     let patterns = vec![pattern("a"), pattern("b")];
-    let mut subscription = Subscription::open(config(&[broker.name()]), true, patterns);
+    let mut subscription = Consumer::open(config(&[broker.name()]), true, patterns);
     let first = message(&mut subscription).await;
     assert_eq!(&*first.payload, b"ran ahead", "the patterns are subscribed in order");
     subscription.ack(&first.topic, first.offset, first.partition);
@@ -301,7 +300,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
 async fn a_live_subscription_fetches_what_it_missed() {
     let broker = FakeBroker::start(vec![]);
     broker.append("metrics/a", "before its time", 0);
-    let mut live = Subscription::open(config(&[broker.name()]), false, vec![pattern("metrics/#")]);
+    let mut live = Consumer::open(config(&[broker.name()]), false, vec![pattern("metrics/#")]);
     connected(&mut live).await;
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(payloads(&mut live, 1).await, ["pushed"]);
@@ -336,7 +335,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
 async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
-    let mut live = Subscription::open(config(&[broker.name()]), false, patterns);
+    let mut live = Consumer::open(config(&[broker.name()]), false, patterns);
     connected(&mut live).await;
     const RECORDS: usize = 4000;
     let writer = {
@@ -375,11 +374,11 @@ async fn a_subscription_fails_over_and_reports_it() {
     let first = FakeBroker::start(vec![]);
     let second = FakeBroker::start(vec![]);
     let brokers = [first.name(), second.name()];
-    let mut live = Subscription::open(config(&brokers), false, vec![Pattern::all()]);
+    let mut live = Consumer::open(config(&brokers), false, vec![Pattern::all()]);
     assert_eq!(connected(&mut live).await.0, first.name());
     first.stop();
     match live.next().await {
-        Some(SubscriptionEvent::Disconnected { reason, .. }) => {
+        Some(ConsumerEvent::Disconnected { reason, .. }) => {
             assert!(reason.contains("closed") || reason.contains("reset"), "{reason}");
         }
         other => panic!("{other:?}"),
@@ -390,11 +389,11 @@ async fn a_subscription_fails_over_and_reports_it() {
 #[tokio::test]
 async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let broker = FakeBroker::start(vec![]);
-    let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
     subscription.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
     match timeout(Duration::from_secs(10), subscription.next()).await.expect("in time") {
-        Some(SubscriptionEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
+        Some(ConsumerEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
     assert!(subscription.acknowledged().is_empty());
@@ -409,7 +408,7 @@ async fn a_silent_broker_is_detected_on_an_idle_connection() {
     let mut config = config(&[silent.name(), broker.name()]);
     config.handshake_timeout = Duration::from_millis(60);
     config.request_timeout = Duration::from_millis(60);
-    let mut live = Subscription::open(config, false, vec![Pattern::all()]);
+    let mut live = Consumer::open(config, false, vec![Pattern::all()]);
     assert_eq!(connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
@@ -429,7 +428,7 @@ async fn a_subscription_leaves_a_partitioned_broker() {
         let second = FakeBroker::start(vec![]);
         let mut config = config(&[first.name(), second.name()]);
         config.request_timeout = Duration::from_millis(60);
-        let mut live = Subscription::open(config, persistent, vec![Pattern::all()]);
+        let mut live = Consumer::open(config, persistent, vec![Pattern::all()]);
         assert_eq!(connected(&mut live).await.0, first.name());
         first.lock().cut_off = true;
         assert_eq!(connected(&mut live).await.0, second.name());
@@ -444,9 +443,9 @@ async fn a_registration_without_a_leader_is_tried_elsewhere() {
     cut_off.lock().cut_off = true;
     let other = FakeBroker::start(vec![]);
     let brokers = [cut_off.name(), other.name()];
-    let mut live = Subscription::open(config(&brokers), true, vec![Pattern::all()]);
+    let mut live = Consumer::open(config(&brokers), true, vec![Pattern::all()]);
     match live.next().await {
-        Some(SubscriptionEvent::Disconnected { reason, .. }) => {
+        Some(ConsumerEvent::Disconnected { reason, .. }) => {
             assert!(reason.contains("no leader"), "{reason}");
         }
         other => panic!("{other:?}"),
@@ -457,7 +456,7 @@ async fn a_registration_without_a_leader_is_tried_elsewhere() {
 #[tokio::test]
 async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
-    let mut subscription = Subscription::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut subscription = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     connected(&mut subscription).await;
     let payload = "x".repeat(2_000);
     for n in 0..300 {

@@ -15,10 +15,10 @@
 use aklight_common::{Offset, PartitionId};
 use aklight_protocol::wire::ErrorCode;
 
-use super::SubscriptionEvent;
+use super::ConsumerEvent;
 use super::connection::{Connection, ServerMessage};
 use super::progress::DeliveryProgress;
-use super::task::{SubscriptionTask, next_message};
+use super::task::{ConsumerTask, next_message};
 use crate::connection::Client;
 use crate::error::ClientError;
 use crate::types::{FetchRequest, FetchResponse};
@@ -32,14 +32,14 @@ const BUFFERED_MAX: usize = 65_536;
 /// of the protocol (1 MiB by default).
 const CATCH_UP_RECORDS: u64 = 256;
 
-impl SubscriptionTask {
+impl ConsumerTask {
     /// Subscribes to the patterns. After a reconnection, also fetches the missed records: most of them before
     /// subscribing, and the rest afterwards.
     pub(super) async fn begin_live(
         &mut self,
         connection: &mut Connection,
         broker: &str,
-        connected: SubscriptionEvent,
+        connected: ConsumerEvent,
     ) -> Result<(), String> {
         if self.connected_before {
             self.catch_up(broker).await?;
@@ -92,7 +92,7 @@ impl SubscriptionTask {
                 let full = fetched.messages.len() as u64 >= CATCH_UP_RECORDS;
                 for message in fetched.messages {
                     if live.mark_fetched(pattern_index, &message) {
-                        self.pending.push_back(SubscriptionEvent::Message(message));
+                        self.pending.push_back(ConsumerEvent::Message(message));
                     }
                 }
                 let reported = fetched.next.iter().find(|(at, _)| *at == partition);

@@ -40,7 +40,7 @@ const EVENTS_MAX: usize = 256;
 
 /// An event of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SubscriptionEvent {
+pub enum ConsumerEvent {
     /// The consumer is registered. It will miss no record that is stored from now on.
     Connected {
         /// The broker's address, as it was configured.
@@ -65,36 +65,36 @@ pub enum SubscriptionEvent {
     Rejected(WireError),
 }
 
-/// The state that a [`Subscription`] and its background task share.
+/// The state that a [`Consumer`] and its background task share.
 #[derive(Debug, Default)]
-struct SubscriptionInner {
+struct ConsumerInner {
     acks: Mutex<AckTracker>,
     /// Wakes the background task after an acknowledgement was queued.
     acked: Notify,
 }
 
 /// A consumer's subscription that reconnects by itself. Dropping it stops the background task at once,
-/// so queued acknowledgements are not sent. Call [`Subscription::close`] to send them before the task
+/// so queued acknowledgements are not sent. Call [`Consumer::close`] to send them before the task
 /// stops.
 #[derive(Debug)]
-pub struct Subscription {
-    shared: Arc<SubscriptionInner>,
+pub struct Consumer {
+    shared: Arc<ConsumerInner>,
     persistent: bool,
     close_timeout: Duration,
-    events: mpsc::Receiver<SubscriptionEvent>,
+    events: mpsc::Receiver<ConsumerEvent>,
     closing: watch::Sender<bool>,
     task: JoinHandle<bool>,
 }
 
-impl Subscription {
+impl Consumer {
     /// Starts the background task. Call it within a tokio runtime.
     #[must_use]
     pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
-        let shared = Arc::new(SubscriptionInner::default());
+        let shared = Arc::new(ConsumerInner::default());
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (closing, closed) = watch::channel(false);
         let close_timeout = config.request_timeout;
-        let task = task::SubscriptionTask::new(
+        let task = task::ConsumerTask::new(
             config,
             persistent,
             patterns,
@@ -107,7 +107,7 @@ impl Subscription {
     }
 
     /// Returns the next event; `None` only when the runtime is shutting down. Safe to be cancelled: no event is lost.
-    pub async fn next(&mut self) -> Option<SubscriptionEvent> {
+    pub async fn next(&mut self) -> Option<ConsumerEvent> {
         self.events.recv().await
     }
 
@@ -138,7 +138,7 @@ impl Subscription {
     }
 }
 
-impl Drop for Subscription {
+impl Drop for Consumer {
     fn drop(&mut self) {
         self.task.abort();
     }

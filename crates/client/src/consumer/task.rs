@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::connection::{Connection, ServerMessage};
 use super::progress::{DeliveredOffsets, DeliveryProgress, LivePositions};
-use super::{SubscriptionEvent, SubscriptionInner};
+use super::{ConsumerEvent, ConsumerInner};
 use crate::config::{ClientConfig, prefixed};
 use crate::dial::dial;
 use crate::dialer::Dialer;
@@ -45,12 +45,12 @@ impl From<String> for DisconnectReason {
     }
 }
 
-pub(super) struct SubscriptionTask {
+pub(super) struct ConsumerTask {
     pub(super) config: ClientConfig,
     persistent: bool,
     pub(super) patterns: Vec<Pattern>,
-    shared: Arc<SubscriptionInner>,
-    events: mpsc::Sender<SubscriptionEvent>,
+    shared: Arc<ConsumerInner>,
+    events: mpsc::Sender<ConsumerEvent>,
     closing: watch::Receiver<bool>,
     dialer: Dialer,
     pub(super) progress: DeliveryProgress,
@@ -58,16 +58,16 @@ pub(super) struct SubscriptionTask {
     /// The number of SUBSCRIBEs that the broker has not confirmed yet. Used only for persistent consumers.
     pending_subscribes: usize,
     /// The events that wait for capacity in the caller's queue.
-    pub(super) pending: VecDeque<SubscriptionEvent>,
+    pub(super) pending: VecDeque<ConsumerEvent>,
 }
 
-impl SubscriptionTask {
+impl ConsumerTask {
     pub(super) fn new(
         config: ClientConfig,
         persistent: bool,
         patterns: Vec<Pattern>,
-        shared: Arc<SubscriptionInner>,
-        events: mpsc::Sender<SubscriptionEvent>,
+        shared: Arc<ConsumerInner>,
+        events: mpsc::Sender<ConsumerEvent>,
         closing: watch::Receiver<bool>,
     ) -> Self {
         let progress = if persistent {
@@ -99,7 +99,7 @@ impl SubscriptionTask {
             };
             self.shared.acks.lock().requeue();
             let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
-            self.pending.push_back(SubscriptionEvent::Disconnected { reason, retry_in });
+            self.pending.push_back(ConsumerEvent::Disconnected { reason, retry_in });
             let mut closing = self.closing.clone();
             let delivered_and_waited = async {
                 self.deliver_pending().await;
@@ -148,7 +148,7 @@ impl SubscriptionTask {
         let positions = self.await_registration(&mut connection).await?;
         connection.set_reply_timeout(self.config.request_timeout);
         self.dialer.on_connected();
-        let connected = SubscriptionEvent::Connected { broker: broker.clone(), positions };
+        let connected = ConsumerEvent::Connected { broker: broker.clone(), positions };
         if self.persistent {
             self.begin_persistent(&mut connection).await?;
             self.pending.push_back(connected);
@@ -304,7 +304,7 @@ impl SubscriptionTask {
             DeliveryProgress::Live(live) => live.mark_pushed(&message),
         };
         if is_new {
-            self.pending.push_back(SubscriptionEvent::Message(message));
+            self.pending.push_back(ConsumerEvent::Message(message));
         }
     }
 
@@ -318,7 +318,7 @@ impl SubscriptionTask {
 
     pub(super) fn report_rejection(&mut self, error: WireError) {
         if !error.code.is_retryable() {
-            self.pending.push_back(SubscriptionEvent::Rejected(error));
+            self.pending.push_back(ConsumerEvent::Rejected(error));
         }
     }
 
@@ -341,10 +341,7 @@ impl SubscriptionTask {
     }
 }
 
-fn send_next(
-    pending: &mut VecDeque<SubscriptionEvent>,
-    permit: mpsc::Permit<'_, SubscriptionEvent>,
-) {
+fn send_next(pending: &mut VecDeque<ConsumerEvent>, permit: mpsc::Permit<'_, ConsumerEvent>) {
     if let Some(event) = pending.pop_front() {
         permit.send(event);
     }
