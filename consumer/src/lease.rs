@@ -362,8 +362,9 @@ impl Lease {
         let sent = producer.send(&self.topic, self.topic.as_bytes(), payload.as_bytes()).await;
         self.is_storing = false;
         let stored = match sent {
-            Err(error) if error.code == ErrorCode::BadSequence => return Ok(None),
-            sent => sent.map_err(LeaseError::Refused)?,
+            Err(error) if error.code() == Some(ErrorCode::BadSequence) => return Ok(None),
+            Err(ClientError::Rejected(error)) => return Err(LeaseError::Refused(error)),
+            sent => sent?,
         };
         // `producer` is saved for reuse only here, after the send has succeeded. After a failure or a timeout it is
         // dropped, so that it cannot resend an outdated lease record later.

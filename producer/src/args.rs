@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_app::settings::state_dir;
-use aklight_client::{BrokersError, Login, LoginArgs, parse_brokers};
+use aklight_client::{ClientError, Login, LoginArgs, parse_brokers};
 use aklight_protocol::wire::command::check_client_id;
 use anyhow::{Context, bail};
 use bytesize::ByteSize;
@@ -138,7 +138,7 @@ const SPOOL_SIZE_DEFAULT: ByteSize = ByteSize::mib(64);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerList(pub Vec<String>);
 
-fn brokers(list: &str) -> Result<BrokerList, BrokersError> {
+fn brokers(list: &str) -> Result<BrokerList, ClientError> {
     parse_brokers(list).map(BrokerList)
 }
 

@@ -53,11 +53,11 @@ pub async fn publish_alert_events(
                     Ok(_) => {}
                     // The broker has already seen a much higher sequence number from this producer. So this record was
                     // stored earlier, before the consumer crashed.
-                    Err(error) if error.code == ErrorCode::BadSequence => {
+                    Err(error) if error.code() == Some(ErrorCode::BadSequence) => {
                         debug!(%topic, sequence, "recorded by an earlier run");
                     }
                     // Without permission, every record is refused. Only the 1st, 2nd, 4th, ... refusal is logged.
-                    Err(error) if error.code == ErrorCode::Forbidden => {
+                    Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
                         forbidden += 1;
                         if forbidden.is_power_of_two() {
                             warn!(%topic, %error, so_far = forbidden, "the broker refused to record an alert");

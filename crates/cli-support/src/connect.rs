@@ -4,13 +4,12 @@
 use std::future::Future;
 use std::process;
 
-use aklight_client::{Client, ClientConfig, parse_brokers};
-use aklight_protocol::HTTP_PORT_OFFSET;
+use aklight_client::{Client, ClientConfig, default_http_address, parse_brokers};
 use anyhow::Context;
 use clap::Args;
 
 use crate::login::CommandLoginArgs;
-use crate::startup::StartupWait;
+use crate::startup::wait_for_broker;
 
 /// The default address of the first broker on a host.
 const DEFAULT_BROKER: &str = "127.0.0.1:7000";
@@ -65,17 +64,7 @@ impl BrokerListArgs {
 
     /// Connects to the first broker that responds. Waits for a broker that is starting.
     pub async fn connect(&self) -> anyhow::Result<Client> {
-        let mut wait = StartupWait::new();
-        loop {
-            match self.try_connect().await {
-                Ok(client) => return Ok(client),
-                Err(error) => wait.pause(error).await?,
-            }
-        }
-    }
-
-    async fn try_connect(&self) -> anyhow::Result<Client> {
-        Ok(Client::connect(self.config().await?).await?)
+        wait_for_broker(|| async { Ok(Client::connect(self.config().await?).await?) }).await
     }
 }
 
@@ -84,13 +73,6 @@ impl BrokerListArgs {
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
     Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
-}
-
-/// Returns the default HTTP address of a broker. `address` is the broker's address for clients.
-pub fn default_http_address(address: &str) -> Option<String> {
-    let (host, port) = address.rsplit_once(':')?;
-    let port = port.parse::<u16>().ok()?.checked_add(HTTP_PORT_OFFSET)?;
-    Some(format!("{host}:{port}"))
 }
 
 /// Runs an async command to completion. The runtime has only one thread, which is enough because

@@ -47,7 +47,7 @@ pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
 
 /// Prints the latest events of a broker, which keeps them in a ring buffer.
 fn events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
-    let response = block_on(async { args.http.first()?.get("/debug/events").await })?;
+    let response = block_on(async { args.http.first().get("/debug/events").await })?;
     let Value::Array(events) = response else {
         bail!("the response is not a list of events: is this the HTTP port of a broker?")
     };

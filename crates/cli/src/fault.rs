@@ -61,7 +61,7 @@ pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     request["broker"] = args.broker.into();
-    let result = block_on(async { args.http.any()?.post("/fault", &request).await })?;
+    let result = block_on(async { args.http.any().post("/fault", &request).await })?;
     anstream::println!("{result}");
     Ok(ExitCode::SUCCESS)
 }

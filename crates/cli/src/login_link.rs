@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use aklight_auth::ROOT;
-use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login::is_login_error;
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_client::Method;
 use aklight_common::clock::{Clock as _, SystemClock};
 use anyhow::Context;
 use clap::Args;
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::accounts;
@@ -80,7 +80,7 @@ pub async fn print(args: &LoginLinkArgs) -> anyhow::Result<()> {
 }
 
 async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
-    let mut http = args.http.any()?;
+    let mut http = args.http.any();
     if args.wait {
         wait_until_ready(&mut http).await?;
     }
@@ -105,7 +105,7 @@ async fn link(args: &LoginLinkArgs) -> anyhow::Result<String> {
 
 /// Requests a login link for `user` from a broker.
 pub async fn from_broker(
-    http: &AdminClient,
+    http: &HttpSession,
     user: &str,
     public_url_args: &PublicUrlArgs,
 ) -> anyhow::Result<String> {
@@ -118,7 +118,7 @@ pub async fn from_broker(
 }
 
 /// Waits until a broker knows a leader of the metadata and of every partition.
-async fn wait_until_ready(http: &mut AdminClient) -> anyhow::Result<()> {
+async fn wait_until_ready(http: &mut HttpSession) -> anyhow::Result<()> {
     let clock = SystemClock::new();
     let is_ready = |cluster: &Value| {
         let groups = cluster["groups"].as_array().filter(|groups| !groups.is_empty());

@@ -4,34 +4,38 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use aklight_common::limits::{CLIENT_ID_BYTES_MAX, LINE_BYTES_MAX};
+use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_protocol::wire::Command;
 
 use super::backoff::Backoff;
+use super::error::ClientError;
 use super::login::{Credentials, Login, LoginError};
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
-pub const PORT_DEFAULT: u16 = 7000;
+const PORT_DEFAULT: u16 = 7000;
 
 /// How long an attempt to connect may take. Three seconds allow TCP to repeat a lost SYN once or twice
 /// (it waits 1 s, then 2 s), but are short enough that the client soon tries the next broker.
-pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 /// How long the client waits for the first reply on a connection. A broker without a leader replies `unavailable` after
 /// five seconds, so the timeout must exceed five seconds. The margin is small, because a broker that is suspended or
 /// waiting for its peers accepts connections but does not reply.
-pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
 /// How long the client waits for a reply. It must be more than six seconds, because a broker may take that long to
 /// reply `unavailable`. It is also how long a connection may be silent before the client checks that the broker is
 /// alive.
-pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The configuration with which every type of client in this module is created.
+/// The configuration with which every type of client is created. See [`ClientConfig::builder`].
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// The brokers, each as `host:port`. Names are resolved again for every connection, except by
-    /// [`super::blocking`], which keeps using an address until it has failed for half a minute.
+    /// The brokers, each as `host:port`. Names are resolved again for every connection.
     pub brokers: Vec<String>,
+    /// Where the brokers serve HTTP, each as `host:port`. If the list is empty, the ports are 70 above those of
+    /// `brokers`.
+    pub http_addresses: Vec<String>,
     /// The id of this client. It must be valid as one level of a topic name, and at most 128 bytes long.
     pub id: String,
     /// Whether a client that logs in with a key registers as `KEY_ID:id` instead of `id`. An account needs no special
@@ -55,11 +59,13 @@ pub struct ClientConfig {
 }
 
 impl ClientConfig {
-    /// Returns the default configuration for a client with this `id`.
+    /// Returns the default configuration for a client with this `id`. Nothing is validated.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(brokers: Vec<String>, id: &str) -> Self {
         Self {
             brokers,
+            http_addresses: Vec::new(),
             id: id.to_owned(),
             prefixes_id: false,
             login: Login::default(),
@@ -113,30 +119,32 @@ pub(super) fn prefixed(prefix: &str, id: &str) -> String {
     format!("{prefix}{}", &id[start..])
 }
 
-/// The reason why a list of brokers is not valid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BrokersError {
-    /// The list, or an entry between two commas, is empty.
-    #[error("the list of brokers has an empty entry: write host:port,host:port")]
-    Empty,
-    /// An entry has an invalid host or port.
-    #[error("'{0}' is not a broker address: write host:port, as in broker1:7000 or [::1]:7000")]
-    Malformed(String),
+/// Returns the default HTTP address of a broker. `address` is the broker's address for clients.
+#[must_use]
+pub fn default_http_address(address: &str) -> Option<String> {
+    let (host, port) = address.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok()?.checked_add(HTTP_PORT_OFFSET)?;
+    Some(format!("{host}:{port}"))
 }
 
-/// Parses a list such as `a:7000,b:7001`. An entry without a port gets [`PORT_DEFAULT`].
+/// Parses a list such as `a:7000,b:7001`. An entry without a port gets port 7000.
 ///
 /// # Errors
 /// When an entry is invalid. The error names the entry and shows the correct form.
-pub fn parse_brokers(list: &str) -> Result<Vec<String>, BrokersError> {
+pub fn parse_brokers(list: &str) -> Result<Vec<String>, ClientError> {
     list.split(',').map(|entry| parse_broker(entry.trim())).collect()
 }
 
-fn parse_broker(entry: &str) -> Result<String, BrokersError> {
+fn parse_broker(entry: &str) -> Result<String, ClientError> {
     if entry.is_empty() {
-        return Err(BrokersError::Empty);
+        let text = "the list of brokers has an empty entry: write host:port,host:port";
+        return Err(ClientError::InvalidInput(text.to_owned()));
     }
-    let malformed = || BrokersError::Malformed(entry.to_owned());
+    let malformed = || {
+        ClientError::InvalidInput(format!(
+            "'{entry}' is not a broker address: write host:port, as in broker1:7000 or [::1]:7000"
+        ))
+    };
     // An IPv6 address needs brackets if a port follows, because the address itself contains colons.
     let host_end = match entry.strip_prefix('[') {
         Some(rest) => rest.find(']').ok_or_else(malformed)? + 2,
@@ -181,9 +189,13 @@ mod tests {
     fn an_invalid_broker_address_is_named() {
         for bad in ["a:", "a:x", "a:0", "a:70000", ":7000", "a:1:2", "[::1", "http://a:1", "a b"] {
             let error = parse_brokers(&format!("ok:7000,{bad}")).expect_err(bad);
-            assert_eq!(error, BrokersError::Malformed(bad.to_owned()));
+            assert!(
+                error.to_string().starts_with(&format!("'{bad}' is not a broker address")),
+                "{error}"
+            );
         }
-        assert_eq!(parse_brokers(""), Err(BrokersError::Empty));
-        assert_eq!(parse_brokers("a:1,"), Err(BrokersError::Empty));
+        for list in ["", "a:1,"] {
+            assert!(parse_brokers(list).expect_err(list).to_string().contains("an empty entry"));
+        }
     }
 }

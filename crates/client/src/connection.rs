@@ -30,7 +30,19 @@ use super::types::{
 /// The buffer space that is reserved for each read from the socket, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// One connection to one broker.
+/// One connection to one broker, for single requests. It does not reconnect: after an error other than
+/// [`ClientError::Rejected`], or after a cancelled request, drop it and connect again.
+///
+/// ```no_run
+/// # async fn run(config: aklight_client::ClientConfig) -> Result<(), aklight_client::ClientError> {
+/// use aklight_client::{Client, Pattern};
+///
+/// let mut client = Client::connect(config).await?;
+/// for newest in client.last(&Pattern::new("orders/#")?).await? {
+///     println!("{}: {:?}", newest.topic, newest.payload);
+/// }
+/// # Ok(()) }
+/// ```
 pub struct Client {
     pub(super) config: ClientConfig,
     broker: String,
@@ -124,6 +136,7 @@ impl Client {
     /// # Errors
     /// Returns an error if the connection is lost. It is then unknown which records were stored. If the broker rejects
     /// a single record, only the result of that record is an error.
+    #[doc(hidden)]
     pub async fn produce_all(
         &mut self,
         records: &[(&str, &[u8], &[u8])],
@@ -136,6 +149,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::produce_all`].
+    #[doc(hidden)]
     pub async fn produce_with_attributes(
         &mut self,
         attributes: &RecordAttributesBuf,

@@ -3,14 +3,29 @@
 use std::io;
 use std::time::Duration;
 
-use aklight_protocol::wire::WireError;
+use aklight_common::PatternError;
 use aklight_protocol::wire::reply::InvalidReply;
+use aklight_protocol::wire::{ErrorCode, WireError};
 
 use super::login::LoginError;
 
-/// The reason why a request failed.
+/// The error text with which a broker refuses requests during its start, in both protocols.
+pub(crate) const STARTING: &str = "this broker is starting";
+
+/// The reason why an operation of any client failed.
+///
+/// ```
+/// use aklight_client::ClientConfig;
+///
+/// let error = ClientConfig::builder("broker1:http", "shop").build().unwrap_err();
+/// assert!(!error.is_retryable());
+/// ```
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
+    /// A setting or an argument is not valid. Nothing was sent.
+    #[error("{0}")]
+    InvalidInput(String),
     /// None of the brokers could be reached.
     #[error("no broker responds at {tried}: is one running, and is this its address?")]
     NoBroker {
@@ -52,6 +67,39 @@ pub enum ClientError {
         /// The unexpected reply that came from this address.
         detail: String,
     },
+    /// The client was dropped, or its runtime is shutting down. A record without a result may be stored.
+    #[error("the client was closed before a reply arrived: the request may have been carried out")]
+    Closed,
+    /// None of the brokers could be reached over HTTP.
+    #[error("no broker responds at {tried}: is one running, and is this its HTTP port?")]
+    NoHttpBroker {
+        /// Each URL that was tried, with the reason.
+        tried: String,
+    },
+    /// An HTTP request that must not be applied twice was sent, but no response arrived.
+    #[error(
+        "{url} received the request but did not respond ({reason}): check whether it was done, for example with `aklight cluster status`"
+    )]
+    OutcomeUnknown {
+        /// The URL of the request.
+        url: String,
+        /// The reason.
+        reason: String,
+    },
+    /// An HTTP response is an error, or is not the expected JSON.
+    #[error("{message}")]
+    Http {
+        /// The status code of the response.
+        status: u16,
+        /// The URL of the request, and the broker's explanation.
+        message: String,
+    },
+}
+
+impl From<PatternError> for ClientError {
+    fn from(error: PatternError) -> Self {
+        Self::InvalidInput(error.to_string())
+    }
 }
 
 // With `#[from]`, a report that lists the causes of an error would show the inner text twice.
@@ -62,14 +110,38 @@ impl From<WireError> for ClientError {
 }
 
 impl ClientError {
-    /// Whether the same request may succeed later, or at another broker.
+    /// Whether the same request may succeed later, or at another broker. After a lost connection or a timeout, the
+    /// first request may have been carried out too.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self {
-            Self::NoBroker { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => true,
+            Self::NoBroker { .. }
+            | Self::NoHttpBroker { .. }
+            | Self::ConnectionLost { .. }
+            | Self::TimedOut { .. }
+            | Self::Closed => true,
+            Self::Http { status, .. } => matches!(status, 408 | 429 | 502..=504),
             Self::Rejected(error) => error.code.is_retryable(),
-            Self::Login { .. } | Self::NotABroker { .. } => false,
+            Self::InvalidInput(_)
+            | Self::Login { .. }
+            | Self::NotABroker { .. }
+            | Self::OutcomeUnknown { .. } => false,
         }
+    }
+
+    /// Returns the broker's error code, if this is [`Self::Rejected`].
+    #[must_use]
+    pub const fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Rejected(error) => Some(error.code),
+            _ => None,
+        }
+    }
+
+    /// Whether no broker has accepted the request, and at least one reported that it is starting.
+    #[must_use]
+    pub fn is_broker_starting(&self) -> bool {
+        matches!(self, Self::NoBroker { tried } | Self::NoHttpBroker { tried } if tried.contains(STARTING))
     }
 
     pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {
@@ -84,8 +156,6 @@ impl ClientError {
 #[cfg(test)]
 mod tests {
     use std::error::Error;
-
-    use aklight_protocol::wire::ErrorCode;
 
     use super::*;
 

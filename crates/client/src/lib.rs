@@ -1,28 +1,40 @@
-//! The client library that all programs of AKLight use, in several forms.
+//! The client library of AKLight, for async programs that use tokio.
 //!
-//! | form | for | reconnects by itself |
+//! Describe the cluster and the login with [`ClientConfig::builder`], and create clients from the result:
+//!
+//! | client | purpose | after a lost connection |
 //! |---|---|---|
-//! | [`blocking::ProducerLink`] | programs with a poll loop and no runtime: the producer | yes |
-//! | [`Producer`] | async programs that store records | yes |
-//! | [`Consumer`] | async programs that follow topics: the consumer, `aklight tail` | yes |
-//! | [`ConnectionPool`] | many tasks that each send a request and wait for its response: jobs | yes |
-//! | [`Client`] | one request at a time: `aklight fetch`, `topics`, `cluster`, and workers of queues | no |
+//! | [`Producer`] | stores records exactly once | reconnects and sends them again |
+//! | [`Consumer`] | follows topics | reconnects and continues where it was |
+//! | [`QueueClient`] | sends, receives and acknowledges the messages of a queue | fails, then uses the next broker |
+//! | `AdminClient` | manages queues, accounts and the cluster over HTTP | tries the next broker if that is safe |
+//! | [`Client`] | reads stored records and lists topics, over one connection | fails |
 //!
-//! Both producers use the same state machine without sockets (`pipeline`). Producers and subscriptions use
-//! the same rule (`dialer`, [`Backoff`]) for which broker is tried next and when. [`Client`] uses the first broker of
-//! the list that responds. The client guarantees:
+//! Every operation fails with a [`ClientError`], and [`ClientError::is_retryable`] says whether to try again.
+//!
+//! # Features
+//!
+//! - `admin` (default): `AdminClient`.
+//! - `clap`: `LoginArgs`, the flags with which AKLight's own programs log in.
+//!
+//! # Guarantees
 //!
 //! - *A reconnection neither loses nor duplicates a record.* A producer keeps each record until a broker has acknowledged it. After a reconnection the producer sends all unacknowledged records again, in order and under the same sequences. PRODUCE_ONCE lets the broker detect repeated records.
-//! - *Temporary errors are retried, all others go to the caller.* After `busy` and `unavailable` the request is repeated after a pause ([`aklight_protocol::wire::ErrorCode::is_retryable`]).
-//! - *Any broker can be used.* The client goes through the list by itself and resolves names again each time (`ProducerLink` does this only when an address has failed for half a minute). If a broker runs but cannot serve (it has no leader, or is cut off from the others), the client moves on to the next one. A change of broker, an outage and its end are each logged once (`connection_log`).
-//! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a form waits for its caller, or for a broker to come back, its documentation states this.
-//! - *A rejected login loses no record.* Every form reads its key and its certificates again for each connection ([`Login`]), and sends `AUTH` first. If a broker rejects the key, or rejects a registration or a subscription for lack of a permission, the forms that reconnect log this once and try again.
+//! - *A producer or consumer retries temporary errors, and passes all others to the caller.*
+//! - *Any broker can be used.* The client goes through the list by itself and resolves names again each time. If a broker runs but cannot serve (it has no leader, or is cut off from the others), the client moves on to the next one. A change of broker, an outage and its end are each logged once, with `tracing`.
+//! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a client waits for its caller, or for a broker to come back, its documentation states this.
+//! - *A rejected login loses no record.* The key and the certificates are read again for each connection. If a broker rejects the key later, a producer or consumer logs this once and tries again.
+//! - *A key never crosses a network in clear text*, unless [`ClientBuilder::allow_plaintext_auth`] is set.
 //!
-//! The client does not support client certificates, and does not renew tokens.
+//! The client supports only Linux. It does not support client certificates, and does not renew tokens.
 
+#[cfg(feature = "admin")]
+mod admin;
 pub mod backoff;
+#[doc(hidden)]
 pub mod blocking;
-pub mod config;
+mod builder;
+mod config;
 mod connection;
 mod connection_log;
 mod consumer;
@@ -30,6 +42,8 @@ mod dial;
 mod dialer;
 mod dns_cache;
 mod error;
+mod failover;
+#[doc(hidden)]
 pub mod journal;
 mod login;
 mod nonblocking_socket;
@@ -41,20 +55,40 @@ mod queue;
 mod socket;
 mod stream;
 mod tls;
-pub mod types;
+mod types;
 
+#[cfg(feature = "admin")]
+pub use admin::AdminClient;
+pub use aklight_common::queue::Receipt;
+pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
+pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
+pub use aklight_protocol::wire::{ErrorCode, WireError};
 pub use backoff::Backoff;
-pub use config::{BrokersError, ClientConfig, parse_brokers};
+pub use builder::ClientBuilder;
+pub use config::ClientConfig;
 pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
-pub use dial::can_connect;
 pub use error::ClientError;
-pub use login::{Credentials, Login, LoginArgs, LoginError};
-pub use pool::ConnectionPool;
+#[cfg(feature = "clap")]
+pub use login::args::LoginArgs;
+pub use login::{Login, LoginError};
 pub use producer::{DeliveryHandle, Producer};
-pub use queue::QueueMessage;
-pub use tls::TlsConfig;
+pub use queue::{QueueClient, QueueMessage};
+#[cfg(feature = "admin")]
+pub use reqwest::Method;
 pub use types::{
     BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,
     TopicCount,
 };
+// Hidden items serve AKLight's own programs, and may change in any release.
+#[doc(hidden)]
+pub use {
+    config::{default_http_address, parse_brokers},
+    dial::can_connect,
+    failover::FailoverConnection,
+    pool::ConnectionPool,
+};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

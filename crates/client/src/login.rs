@@ -1,6 +1,6 @@
 //! How a client logs in: the key that it presents, and the certificate authorities that it trusts.
 //!
-//! [`LoginArgs`] are the flags, and a [`Login`] specifies where the key and the certificates are. The client reads the
+//! A [`Login`] specifies where the key and the certificates are. The client reads the
 //! files again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a
 //! program runs.
 //!
@@ -8,7 +8,9 @@
 //! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
 
-use std::convert::Infallible;
+#[cfg(feature = "clap")]
+pub(crate) mod args;
+
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
@@ -27,63 +29,12 @@ const KEY_BYTES_MAX: usize = 2048;
 /// The maximum size of a file of certificates. Even the bundle of all public authorities is four times smaller.
 const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 
-/// With this value of `--ca`, the client trusts the certificate authorities of the operating system.
-const SYSTEM: &str = "system";
-
 /// The beginning of the text of every [`LoginError`].
 const ERROR_PREFIX: &str = "cannot log in: ";
 
-/// The flags with which a client logs in. An empty value counts as absent, because Docker Compose passes variables
-/// that are not set as empty strings.
-#[derive(Debug, Clone, Default, clap::Args)]
-pub struct LoginArgs {
-    /// The key for brokers that require one; `aklight keys` makes keys
-    #[arg(id = "login_key", long = "key", env = "AKLIGHT_KEY", hide_env_values = true, value_name = "ID.SECRET",
-          value_parser = key, help_heading = "Login")]
-    key: Option<Key>,
-    /// A file that holds the key; it is read again for each connection, and takes precedence over --key
-    #[arg(long, env = "AKLIGHT_KEY_FILE", value_name = "FILE", value_parser = path, help_heading = "Login")]
-    key_file: Option<PathBuf>,
-    /// Use TLS, and trust the certificate authorities in this PEM file, or those of the operating system
-    #[arg(long, env = "AKLIGHT_CA", value_name = "FILE|system", value_parser = path, help_heading = "Login")]
-    ca: Option<PathBuf>,
-    /// Send the key without TLS even to another host; everybody on the network can then read it
-    #[arg(long, alias = "plain-key", env = "AKLIGHT_ALLOW_PLAINTEXT_AUTH",
-          value_parser = clap::builder::FalseyValueParser::new(), action = clap::ArgAction::SetTrue, help_heading = "Login")]
-    allow_plaintext_auth: bool,
-}
-
-/// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
-/// checked when it is used.
-#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn key(text: &str) -> Result<Key, Infallible> {
-    Ok(Key(text.trim().to_owned()))
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn path(text: &str) -> Result<PathBuf, Infallible> {
-    Ok(PathBuf::from(text))
-}
-
-impl LoginArgs {
-    /// Returns the login that the flags describe. No file is read yet.
-    #[must_use]
-    pub fn login(&self) -> Login {
-        let non_empty =
-            |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
-        let typed = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
-        let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
-            true => CaSource::System,
-            false => CaSource::File(path),
-        });
-        let key = non_empty(&self.key_file).map(KeySource::File).or(typed);
-        Login { key, ca_source, allows_plaintext_auth: self.allow_plaintext_auth }
-    }
-}
-
 /// A key (`id.secret`) or a token. Its `Debug` output hides the text.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Key(String);
+pub(crate) struct Key(pub(crate) String);
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,13 +55,13 @@ impl Key {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum KeySource {
+pub(crate) enum KeySource {
     Given(Key),
     File(PathBuf),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum CaSource {
+pub(crate) enum CaSource {
     Pem(String),
     File(PathBuf),
     System,
@@ -119,11 +70,11 @@ enum CaSource {
 /// Where a client finds its key and its certificate authorities. The default is no key and no TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
-    key: Option<KeySource>,
+    pub(crate) key: Option<KeySource>,
     #[serde(rename = "authorities")]
-    ca_source: Option<CaSource>,
+    pub(crate) ca_source: Option<CaSource>,
     #[serde(rename = "allows_plain_key")]
-    allows_plaintext_auth: bool,
+    pub(crate) allows_plaintext_auth: bool,
 }
 
 impl Login {
@@ -134,12 +85,14 @@ impl Login {
     }
 
     /// Sets the key, unless one is set already.
+    #[doc(hidden)]
     #[must_use]
     pub fn or_key(self, key: String) -> Self {
         Self { key: self.key.or(Some(KeySource::Given(Key(key)))), ..self }
     }
 
     /// Turns TLS on with the certificates in `pem`, unless it is on already.
+    #[doc(hidden)]
     #[must_use]
     pub fn or_ca_pem(self, pem: String) -> Self {
         Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
@@ -150,7 +103,7 @@ impl Login {
     /// # Errors
     /// When a file is missing or has the wrong content. A long-running caller, such as the producer, should try again
     /// later.
-    pub fn read(&self) -> Result<Credentials, LoginError> {
+    pub(crate) fn read(&self) -> Result<Credentials, LoginError> {
         let key = match &self.key {
             None => None,
             Some(KeySource::Given(key)) => Some(key.clone().validated("--key (AKLIGHT_KEY)")?),
@@ -193,7 +146,7 @@ fn read(flag: &str, path: &Path, bytes_max: usize) -> Result<Vec<u8>, LoginError
 
 /// The key and the TLS settings for one connection.
 #[derive(Debug)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     key: Option<Key>,
     tls_config: Option<TlsConfig>,
     allows_plaintext_auth: bool,
@@ -251,7 +204,7 @@ impl LoginError {
 
     /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
     #[must_use]
-    pub fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+    pub(crate) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         super::tls::explain(error).map(Self)
     }
 
@@ -296,13 +249,5 @@ mod tests {
             let error = Login::default().or_key(invalid.to_owned()).read().expect_err(invalid);
             assert!(!error.to_string().contains("canary"), "{error}");
         }
-    }
-
-    #[test]
-    fn an_empty_setting_is_absent() {
-        let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
-        let args =
-            LoginArgs { key: Some(Key(String::new())), key_file, ca, allow_plaintext_auth: false };
-        assert!(args.login().is_empty());
     }
 }

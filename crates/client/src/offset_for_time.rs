@@ -24,6 +24,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails in the same cases as [`Client::fetch`].
+    #[doc(hidden)]
     pub async fn offset_for_time(
         &mut self,
         pattern: &Pattern,

@@ -17,17 +17,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::clock::SharedClock;
+use aklight_common::clock::{SharedClock, SystemClock};
+use aklight_common::limits::CLIENT_ID_BYTES_MAX;
 use aklight_common::record::RecordAttributes;
-use aklight_protocol::wire::{ErrorCode, WireError};
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
 use super::config::{ClientConfig, Handshake};
+use super::connection::Client;
 use super::dial::dial;
 use super::dialer::Dialer;
+use super::error::ClientError;
 use super::pipeline::{DeliveryResult, Pipeline};
 use super::stream::MaybeTlsStream;
 use super::types::RecordMetadata;
@@ -35,7 +37,7 @@ use super::types::RecordMetadata;
 /// The buffer space that is reserved for each read from the socket, in bytes. Replies are short.
 const CHUNK_BYTES: usize = 16 << 10;
 
-type SendResult = Result<RecordMetadata, WireError>;
+type SendResult = Result<RecordMetadata, ClientError>;
 
 struct ProducerState {
     pipeline: Pipeline,
@@ -51,7 +53,18 @@ struct ProducerInner {
     capacity_freed: Notify,
 }
 
-/// A producer that several tasks can share in an `Arc`.
+/// Stores records exactly once and in order, however often the connection breaks. Tasks can share it in an `Arc`.
+///
+/// While no broker is available, its methods wait without a limit; wrap them in `tokio::time::timeout` to set one.
+/// Dropping the producer abandons the records that have no result yet.
+///
+/// ```no_run
+/// # async fn run(config: aklight_client::ClientConfig) -> Result<(), aklight_client::ClientError> {
+/// let producer = aklight_client::Producer::connect(config).await?;
+/// let stored = producer.send("orders/new", b"customer-7", b"2 espressos").await?;
+/// println!("partition {}, offset {}", stored.partition, stored.offset);
+/// # Ok(()) }
+/// ```
 pub struct Producer {
     shared: Arc<ProducerInner>,
     /// Makes callers add their records one at a time, in the order in which they came. A caller keeps this
@@ -75,6 +88,7 @@ pub struct DeliveryHandle {
 
 impl DeliveryHandle {
     /// The record's sequence number.
+    #[doc(hidden)]
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
@@ -83,21 +97,29 @@ impl DeliveryHandle {
     /// Waits until a broker has acknowledged or rejected the record, however often the connection breaks.
     ///
     /// # Errors
-    /// The error with which a broker rejected the record permanently, or `unavailable` if the producer was dropped
-    /// before a reply arrived.
-    pub async fn wait(self) -> Result<RecordMetadata, WireError> {
-        let dropped = || {
-            ErrorCode::Unavailable.with_message(
-                "the producer was closed before a reply arrived: the record may be stored",
-            )
-        };
-        self.receiver.await.unwrap_or_else(|_| Err(dropped()))
+    /// [`ClientError::Rejected`] if a broker rejected the record permanently. [`ClientError::Closed`] if the producer
+    /// was dropped before a reply arrived.
+    pub async fn wait(self) -> Result<RecordMetadata, ClientError> {
+        self.receiver.await.unwrap_or(Err(ClientError::Closed))
     }
 }
 
 impl Producer {
+    /// Checks that a broker accepts the login, and starts a producer.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Client::connect`].
+    pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
+        Client::connect(config.clone()).await?.quit().await?;
+        // Each producer needs a new id. With an old one, the broker would drop its records as duplicates.
+        let name = &config.id[..config.id.floor_char_boundary(CLIENT_ID_BYTES_MAX / 2)];
+        let id = format!("{name}.{:016x}", rand::random::<u64>());
+        Ok(Self::open(ClientConfig { id, ..config }, 1, SystemClock::shared()))
+    }
+
     /// Starts the background task. Call it within a tokio runtime. `next_sequence` is 1 for a new producer id.
     /// Otherwise it must be higher than every sequence number used with that id.
+    #[doc(hidden)]
     #[must_use]
     pub fn open(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
         let state = ProducerState {
@@ -117,13 +139,13 @@ impl Producer {
     /// fewer.
     ///
     /// # Errors
-    /// Fails in the same cases as [`DeliveryHandle::answer`].
+    /// Fails in the same cases as [`DeliveryHandle::wait`].
     pub async fn send(
         &self,
         topic: &str,
         key: &[u8],
         payload: &[u8],
-    ) -> Result<RecordMetadata, WireError> {
+    ) -> Result<RecordMetadata, ClientError> {
         self.enqueue(topic, key, payload).await.wait().await
     }
 
@@ -173,6 +195,7 @@ impl Producer {
     }
 
     /// The sequence number that the next record will have.
+    #[doc(hidden)]
     #[must_use]
     pub fn next_sequence(&self) -> u64 {
         self.shared.state.lock().pipeline.next_sequence()
@@ -187,7 +210,7 @@ impl Producer {
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        // Aborting the task drops the channel senders in `waiting`. Each pending handle then gets an error
+        // Aborting the task drops the channel senders in `waiters`. Each pending handle then gets an error
         // instead of waiting forever.
         self.task.abort();
     }
@@ -201,7 +224,7 @@ impl ProducerState {
                 DeliveryResult::Stored { sequence, offset, partition } => {
                     (sequence, Ok(RecordMetadata { offset, partition }))
                 }
-                DeliveryResult::Rejected { sequence, error } => (sequence, Err(error)),
+                DeliveryResult::Rejected { sequence, error } => (sequence, Err(error.into())),
             };
             if let Some(waiter) = self.waiters.remove(&sequence) {
                 // `send` fails if the caller has dropped the receiving end, and so no longer needs the result.

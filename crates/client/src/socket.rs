@@ -33,7 +33,7 @@ pub(crate) fn configure(socket: &SockRef<'_>, user_timeout: Duration) -> io::Res
 }
 
 /// Returns the text of a system error in lower case, without the suffix `(os error N)`.
-pub(super) fn error_text(error: &io::Error) -> String {
+pub(super) fn error_text(error: &dyn std::error::Error) -> String {
     let text = error.to_string();
     let cut = text.find(" (os error").unwrap_or(text.len());
     text[..cut].to_lowercase()

@@ -16,7 +16,7 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 
 /// The TLS settings of a client: the certificate authorities that it trusts.
 #[derive(Debug, Clone)]
-pub struct TlsConfig {
+pub(crate) struct TlsConfig {
     config: Arc<ClientConfig>,
     is_cluster_ca: bool,
 }

@@ -153,7 +153,7 @@ impl Requester {
 
     /// Requests the queues, and the recent reports of their workers.
     async fn queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
-        let mut http = self.http.polling()?;
+        let mut http = self.http.polling();
         let queues = http.get("/messages/queues").await?;
         let (pattern, from) =
             (REPORTS_PATTERN.replace('+', "%2B"), now_ms.saturating_sub(REPORT_TTL_MS));
@@ -164,7 +164,7 @@ impl Requester {
     }
 
     async fn metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {
-        let mut http = self.http.polling()?;
+        let mut http = self.http.polling();
         let mut listing = MetricList::new(&http.get(&query.path()).await?);
         if let Some(row) = listing.rows.get(listing.selected_index(query)) {
             listing.set_chart(row.topic.clone(), &http.get(&row.chart_path(now_ms)).await?);
@@ -176,7 +176,7 @@ impl Requester {
     /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
     async fn view(&self, info: &ClusterInfo) -> Option<ClusterView> {
         let view: ClusterView =
-            serde_json::from_value(self.http.polling().ok()?.get("/cluster").await.ok()?).ok()?;
+            serde_json::from_value(self.http.polling().get("/cluster").await.ok()?).ok()?;
         let is_member = |(id, address): (u64, &str)| {
             info.brokers.iter().any(|broker| broker.id.get() == id && broker.address == address)
         };

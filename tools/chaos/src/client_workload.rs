@@ -101,7 +101,7 @@ async fn send(
 async fn record_outcome(context: ChaosContext, record: RecordId, receipt: DeliveryHandle) {
     let outcome = match receipt.wait().await {
         Ok(metadata) => ProduceOutcome::Acked(metadata.partition, metadata.offset),
-        Err(error) if error.code.is_retryable() => return,
+        Err(error) if error.is_retryable() => return,
         Err(error) => {
             context.recorder.record_error(format!("{record} got a permanent error: {error}"));
             ProduceOutcome::Refused

@@ -7,8 +7,7 @@
 
 use std::time::Duration;
 
-use aklight_cli_support::connect::default_http_address;
-use aklight_client::PartitionInfo;
+use aklight_client::{PartitionInfo, default_http_address};
 use aklight_common::{BrokerId, Term};
 use serde_json::{Value, json};
 use tokio::time::sleep;

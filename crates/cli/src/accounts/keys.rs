@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use aklight_auth::AccountKind::Key;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::output::printable;
+use aklight_client::Method;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, remove, set};
@@ -68,11 +68,11 @@ pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
             Some(KeysCommand::Add(AddArgs { key, grants })) => {
                 let mut fields = grants.fields(Map::new());
                 fields["id"] = key.name.clone().into();
-                let http = key.common.http()?;
+                let http = key.common.http();
                 print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
             }
             Some(KeysCommand::Show(key)) => {
-                print(key, &key.common.http()?.get(&key.path(Key)).await?)
+                print(key, &key.common.http().get(&key.path(Key)).await?)
             }
             Some(KeysCommand::Set(args)) => set(Key, args).await,
             Some(KeysCommand::Renew(key)) => {

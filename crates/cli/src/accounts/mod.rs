@@ -11,12 +11,12 @@ mod password;
 pub mod users;
 
 use aklight_auth::{AccountKind, Grant};
-use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_client::Method;
 use anyhow::Context;
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 /// The flags of every subcommand.
@@ -129,12 +129,12 @@ impl NameArgs {
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http()?.mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common.http().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
     }
 }
 
 impl CommonArgs {
-    fn http(&self) -> anyhow::Result<AdminClient> {
+    fn http(&self) -> HttpSession {
         self.http.any()
     }
 
@@ -170,13 +170,13 @@ impl CommonArgs {
 }
 
 async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
-    let accounts = args.http()?.get(&collection_path(kind)).await?;
+    let accounts = args.http().get(&collection_path(kind)).await?;
     args.table(kind, items(&accounts), &accounts)
 }
 
 async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
     // The list is read instead of the one account, because the response for one key includes its secret.
-    let all = account.common.http()?.get(&collection_path(kind)).await?;
+    let all = account.common.http().get(&collection_path(kind)).await?;
     let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
         format!(
             "there is no {0} {1} that you may change: see `aklight {0}s`",
@@ -190,7 +190,7 @@ async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
-    let response = args.common.http()?.mutate(Method::DELETE, &args.path(kind), None).await?;
+    let response = args.common.http().mutate(Method::DELETE, &args.path(kind), None).await?;
     args.common.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
 }
 

@@ -7,8 +7,8 @@ use aklight_auth::ROOT;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::merge_reader::zoned;
 use aklight_cli_support::output::Output;
+use aklight_client::Method;
 use clap::{Args, Subcommand};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -118,7 +118,7 @@ async fn add(
     if *with_password {
         fields["password"] = password::read(name)?.into();
     }
-    let http = common.http()?;
+    let http = common.http();
     let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
     let added =
         format!("The user {name} is added, with the permissions: {}.", permissions(&account));
@@ -136,7 +136,7 @@ async fn add(
 }
 
 async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
-    let sessions = args.http()?.get(SESSIONS).await?;
+    let sessions = args.http().get(SESSIONS).await?;
     let time = |seconds: &Value| {
         let time = seconds.as_u64().and_then(|seconds| zoned(seconds.saturating_mul(1000)));
         time.map(|time| time.strftime("%F %T").to_string()).unwrap_or_default()
@@ -151,7 +151,7 @@ async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
 }
 
 async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
-    let mut http = common.http()?;
+    let mut http = common.http();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.

@@ -94,7 +94,7 @@ pub fn run(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
             ("/cluster/transfer-leader", json!({ "group": group, "to": to }), http)
         }
     };
-    let result = block_on(async { http.any()?.post(path, &request).await })?;
+    let result = block_on(async { http.any().post(path, &request).await })?;
     anstream::println!("{result}");
     Ok(ExitCode::SUCCESS)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use aklight_cli_support::cluster_view::ClusterView;
 use aklight_cli_support::connect::block_on;
-use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use anyhow::Context;
@@ -37,7 +37,7 @@ pub struct StatusArgs {
 /// Prints the state of the cluster.
 pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        let mut http = args.http.any()?;
+        let mut http = args.http.any();
         let mut output = Output::new(&args.output);
         if args.watch {
             watch(&mut http, &mut output).await?;
@@ -52,7 +52,7 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-async fn watch(http: &mut AdminClient, output: &mut Output) -> anyhow::Result<()> {
+async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()> {
     let mut ticks = interval(WATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before: Option<ClusterView> = None;
@@ -83,7 +83,7 @@ async fn watch(http: &mut AdminClient, output: &mut Output) -> anyhow::Result<()
     }
 }
 
-async fn fetch_status(http: &mut AdminClient) -> anyhow::Result<(Value, ClusterView)> {
+async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<(Value, ClusterView)> {
     let value = http.get("/cluster").await?;
     let view = ClusterView::deserialize(&value)
         .context("the response is not a cluster status: does the broker have another version?")?;

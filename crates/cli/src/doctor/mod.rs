@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use aklight_app::settings::state_dir;
 use aklight_cli_support::connect::block_on;
-use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_common::clock::{Clock as _, SystemClock};
@@ -47,7 +47,7 @@ pub struct DoctorArgs {
 /// Runs the checks and prints the findings.
 pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let findings = block_on(async {
-        let mut http = args.http.any()?;
+        let mut http = args.http.any();
         Ok(match collect(&mut http).await {
             Ok(diagnostics) => {
                 let refusals = readiness::findings(&diagnostics.cluster, http.address()).await;
@@ -75,7 +75,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn collect(http: &mut AdminClient) -> anyhow::Result<Diagnostics> {
+async fn collect(http: &mut HttpSession) -> anyhow::Result<Diagnostics> {
     let cluster = http.get("/cluster").await?;
     let me = http.get("/auth/me").await.unwrap_or_default();
     for _ in 0..CONSUMER_START_SECONDS {

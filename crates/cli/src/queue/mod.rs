@@ -11,10 +11,10 @@ use std::process::ExitCode;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
+use aklight_client::Method;
 use aklight_common::queue::{QueueCounts, QueueName, QueueView};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -140,7 +140,7 @@ impl NameArgs {
         action: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        self.http.any()?.mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
+        self.http.any().mutate(method, &format!("{QUEUES}/{}{action}", self.queue), body).await
     }
 
     /// Prints the broker's `response` if the output format is JSON, and `line` otherwise.
@@ -165,7 +165,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
-    let response = name.http.any()?.mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
+    let response = name.http.any().mutate(Method::POST, QUEUES, Some(&fields.into())).await?;
     name.print(&response, &format!("The queue {} is created.", name.queue))
 }
 
@@ -174,7 +174,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
     let response = name.request(Method::POST, "/redrive", Some(&json!({ "to": to }))).await?;
     let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
     // An error in reading the counts is ignored, because the redrive has already succeeded.
-    let view = name.http.any()?.get(&format!("{QUEUES}/{queue}")).await;
+    let view = name.http.any().get(&format!("{QUEUES}/{queue}")).await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
     if let Some(QueueView { counts, settings, .. }) = view {
         if counts.in_flight > 0 {
@@ -189,7 +189,7 @@ async fn redrive(RedriveArgs { name, to }: &RedriveArgs) -> anyhow::Result<()> {
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
-    let response = args.http.any()?.get(QUEUES).await?;
+    let response = args.http.any().get(QUEUES).await?;
     let mut views = Vec::<QueueView>::deserialize(&response["queues"])
         .context("the broker's response contains no list of queues")?;
     if let Some(queue) = &args.queue {

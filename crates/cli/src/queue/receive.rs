@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
-use aklight_client::QueueMessage;
+use aklight_cli_support::startup::wait_for_broker;
+use aklight_client::{QueueClient, QueueMessage};
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
 use anyhow::Context;
 use clap::Args;
@@ -51,31 +52,32 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
             args.visibility_timeout.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
         let path =
             format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
-        let response = args.http.any()?.receive(&path, args.wait).await?;
+        let response = args.http.any().receive(&path, args.wait).await?;
         let messages = response["messages"]
             .as_array()
             .context("the broker's response contains no messages")?;
         return messages.iter().try_for_each(|message| print(&mut output, message));
     }
-    let mut client = args.http.brokers.connect().await?;
-    let tasks = client.receive(queue, max, wait_ms, None).await?;
-    tasks.iter().try_for_each(|task| print(&mut output, &message_json(task)))?;
-    let receipts: Vec<_> = tasks.iter().map(|task| task.receipt).collect();
-    client.ack(queue, &receipts).await.context("the messages may be redelivered")?;
-    Ok(client.quit().await?)
+    let connect =
+        || async { Ok(QueueClient::connect(args.http.brokers.config().await?, queue).await?) };
+    let mut client = wait_for_broker(connect).await?;
+    let messages = client.receive(max, args.wait, None).await?;
+    messages.iter().try_for_each(|message| print(&mut output, &message_json(message)))?;
+    let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
+    client.ack(&receipts).await.context("the messages may be redelivered")
 }
 
 /// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
-fn message_json(task: &QueueMessage) -> Value {
-    let attributes = task.attributes.get().headers();
+fn message_json(message: &QueueMessage) -> Value {
+    let attributes = message.attributes.get().headers();
     let attributes: Map<_, _> =
         attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
     json!({
-        "id": task.receipt.id,
-        "receipt": task.receipt,
-        "attempt": task.receipt.attempt,
-        "group": bytes_json(&task.group),
-        "data": bytes_json(&task.payload),
+        "id": message.receipt.id,
+        "receipt": message.receipt,
+        "attempt": message.receipt.attempt,
+        "group": bytes_json(&message.group),
+        "data": bytes_json(&message.payload),
         "attributes": attributes,
     })
 }

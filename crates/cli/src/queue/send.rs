@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
-use aklight_client::{Client, ClientConfig, Producer};
-use aklight_common::clock::SystemClock;
+use aklight_client::Producer;
 use aklight_common::queue::{QueueName, header};
 use aklight_common::record::RecordAttributesBuf;
 use anyhow::{anyhow, bail};
@@ -74,12 +73,7 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     if message.is_none() && args.dedup.is_some() {
         bail!("--dedup would drop every line but the first: give the message as an argument");
     }
-    let config = args.brokers.config().await?;
-    // A test connection fails at once if no broker runs or the login is refused. The producer would keep retrying.
-    Client::connect(config.clone()).await?.quit().await?;
-    // Each run uses a new producer id. With an old id, the broker would drop the messages as duplicates.
-    let config = ClientConfig { id: format!("cli.{:016x}", rand::random::<u64>()), ..config };
-    let producer = Producer::open(config, 1, SystemClock::shared());
+    let producer = Producer::connect(args.brokers.config().await?).await?;
     let mut sender =
         MessageSender { args, producer, output: Output::new(&args.output), refused: 0 };
     if let Some(message) = message {

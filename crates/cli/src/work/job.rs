@@ -10,7 +10,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use aklight_client::{Client, ClientError, QueueMessage};
+use aklight_client::{ClientError, QueueClient, QueueMessage};
 use aklight_common::queue::{REASON_BYTES_MAX, Receipt};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::Context;
@@ -21,15 +21,15 @@ use tokio::time::{sleep, timeout};
 use super::args::WorkArgs;
 use super::backoff::delay_ms;
 use super::breaker::Outcome;
-use super::connection::{FailoverConnection, is_transient};
 use super::environment::MessageEnv;
 use super::guard::ProcessGuard;
+use super::is_transient;
 use super::process::CommandProcess;
 use super::state::{Phase, WorkerState};
 
 /// How long a RECEIVE waits for a message. While it waits, the job notices neither a signal nor an open circuit
 /// breaker.
-const WAIT_MS: u32 = 1000;
+const RECEIVE_WAIT: Duration = Duration::from_secs(1);
 
 /// While the circuit breaker forbids taking a message, a job retries at this interval. It is too short to notice.
 const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,9 +37,6 @@ const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a job extends a message's visibility timeout (HOLD) within the length of that timeout. With three
 /// extensions, the job keeps the message even if one of them is lost or late.
 const EXTENSIONS_PER_TIMEOUT: u32 = 3;
-
-/// A job waits at least this long for the reply to a HOLD. The time is enough for the brokers to elect a new leader.
-const EXTEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// The time between SIGTERM and SIGKILL for a command that exceeds `--timeout`. It is enough to remove temporary files.
 const GRACE: Duration = Duration::from_secs(5);
@@ -69,40 +66,37 @@ pub struct WorkerJob<'a> {
 
 impl WorkerJob<'_> {
     /// Processes messages until the worker stops. If this returns an error, the caller must stop the whole worker.
-    pub async fn work(&self, mut conn: FailoverConnection) -> anyhow::Result<()> {
-        let WorkArgs { queue, visibility_timeout_ms, .. } = self.args;
+    pub async fn work(&self, mut conn: QueueClient) -> anyhow::Result<()> {
         while self.state.phase() == Phase::Working {
             let Some(permit) = self.state.try_acquire() else {
                 sleep(PERMIT_POLL_INTERVAL).await;
                 continue;
             };
-            let receive = async |client: &mut Client| {
-                client.receive(queue.as_str(), 1, WAIT_MS, Some(*visibility_timeout_ms)).await
-            };
-            let received = self.attempt(&mut conn, receive).await;
+            let received = conn.receive(1, RECEIVE_WAIT, Some(self.visibility_timeout())).await;
+            let received = self.unless_transient(received);
             let Some(task) = received.transpose()?.and_then(|mut tasks| tasks.pop()) else {
                 self.state.record(permit, Outcome::Unknown);
                 let _ = timeout(conn.retry_delay(), self.state.reached(Phase::Finishing)).await;
                 continue;
             };
-            conn.set_has_message(true);
             self.state.update_report(|report| report.running += 1);
             let end = self.run_with_extension(&task, &mut conn).await;
             self.state.update_report(|report| report.running -= 1);
             self.state.record(permit, self.count(&end));
             self.settle(task.receipt, end, &mut conn).await?;
-            conn.set_has_message(false);
         }
         Ok(())
     }
 
-    /// Sends a request once. Returns `None` after a temporary error, and the caller should then repeat the request.
-    async fn attempt<T>(
+    fn visibility_timeout(&self) -> Duration {
+        Duration::from_millis(self.args.visibility_timeout_ms.into())
+    }
+
+    /// Returns the result of a request, or `None` after a temporary error. The caller should then repeat the request.
+    fn unless_transient<T>(
         &self,
-        conn: &mut FailoverConnection,
-        request: impl AsyncFnOnce(&mut Client) -> Result<T, ClientError>,
+        result: Result<T, ClientError>,
     ) -> Option<Result<T, ClientError>> {
-        let result = conn.request(request).await;
         let transient_error = result.as_ref().err().filter(|error| is_transient(error));
         self.state.note_broker(transient_error);
         transient_error.is_none().then_some(result)
@@ -112,7 +106,7 @@ impl WorkerJob<'_> {
     async fn run_with_extension(
         &self,
         task: &QueueMessage,
-        conn: &mut FailoverConnection,
+        conn: &mut QueueClient,
     ) -> CommandResult {
         let (ended, stale) = (Notify::new(), Notify::new());
         let running = async {
@@ -126,27 +120,12 @@ impl WorkerJob<'_> {
             end
         };
         let extending = async {
-            let WorkArgs { queue, visibility_timeout_ms, .. } = self.args;
-            let interval =
-                Duration::from_millis((visibility_timeout_ms / EXTENSIONS_PER_TIMEOUT).into());
+            let interval = self.visibility_timeout() / EXTENSIONS_PER_TIMEOUT;
             let mut pause = interval;
             while timeout(pause, ended.notified()).await.is_err() {
-                let extend = async |client: &mut Client| {
-                    // The request has a time limit. If the broker hangs, the job can then try another broker before the
-                    // visibility timeout expires.
-                    let (broker, waited) =
-                        (client.broker().to_owned(), interval.max(EXTEND_TIMEOUT_MIN));
-                    let extended = timeout(
-                        waited,
-                        client.change_visibility(
-                            queue.as_str(),
-                            task.receipt,
-                            *visibility_timeout_ms,
-                        ),
-                    );
-                    extended.await.unwrap_or(Err(ClientError::TimedOut { broker, waited }))
-                };
-                pause = match self.attempt(conn, extend).await {
+                let extended =
+                    conn.change_visibility(task.receipt, self.visibility_timeout()).await;
+                pause = match self.unless_transient(extended) {
                     Some(Ok(())) => interval,
                     None => conn.retry_delay().min(interval),
                     Some(Err(error)) => {
@@ -226,7 +205,7 @@ impl WorkerJob<'_> {
         &self,
         receipt: Receipt,
         end: CommandResult,
-        conn: &mut FailoverConnection,
+        conn: &mut QueueClient,
     ) -> anyhow::Result<()> {
         let Receipt { id, attempt, .. } = receipt;
         match end {
@@ -261,17 +240,21 @@ impl WorkerJob<'_> {
         &self,
         receipt: Receipt,
         nack: Option<(u32, &str)>,
-        conn: &mut FailoverConnection,
+        conn: &mut QueueClient,
     ) -> anyhow::Result<()> {
-        let queue = self.args.queue.as_str();
         loop {
-            let request = async |client: &mut Client| match nack {
-                None => client.ack(queue, &[receipt]).await,
+            let result = match nack {
+                None => conn.ack(&[receipt]).await,
                 Some((delay_ms, reason)) => {
-                    client.nack(queue, receipt, delay_ms, truncate_reason(reason)).await
+                    conn.nack(
+                        receipt,
+                        Duration::from_millis(delay_ms.into()),
+                        truncate_reason(reason),
+                    )
+                    .await
                 }
             };
-            match self.attempt(conn, request).await {
+            match self.unless_transient(result) {
                 None => sleep(conn.retry_delay()).await,
                 Some(Err(ClientError::Rejected(error)))
                     if error.code == ErrorCode::StaleReceipt =>

@@ -1,6 +1,6 @@
 //! `aklight work QUEUE -- COMMAND`: runs a command for each message of a queue.
 //!
-//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection (`connection`) and at most
+//! A worker runs `--jobs` loops, called jobs (module `job`). Each job has its own connection and at most
 //! one running command (`process`, `environment`). The jobs share a circuit breaker and counters (`state`), which the
 //! worker reports to the brokers (`reports`). `breaker` and `backoff` do no I/O. A second process (`guard`) kills the
 //! commands if the worker dies.
@@ -11,7 +11,6 @@
 mod args;
 mod backoff;
 mod breaker;
-mod connection;
 mod environment;
 mod guard;
 mod job;
@@ -25,12 +24,11 @@ use std::time::Duration;
 
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::block_on;
-use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_client::{Client, ClientConfig, ClientError, FailoverConnection, QueueClient};
 use aklight_common::clock::SystemClock;
 use anyhow::{Context, anyhow};
 pub use args::WorkArgs;
 use breaker::CircuitBreaker;
-use connection::FailoverConnection;
 use futures_util::future::join_all;
 use guard::ProcessGuard;
 use job::WorkerJob;
@@ -67,6 +65,13 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
+/// Whether a worker repeats a request after this error. It also does so after a refused login, because the user may
+/// replace the key file.
+fn is_transient(error: &ClientError) -> bool {
+    error.is_retryable()
+        || matches!(error, ClientError::Login { .. } | ClientError::NotABroker { .. })
+}
+
 /// Runs the jobs and sends the reports. Returns the exit code.
 async fn work(
     args: &WorkArgs,
@@ -81,7 +86,7 @@ async fn work(
     let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
     let jobs = (0..args.jobs).map(|_| async {
-        if let Err(error) = job.work(FailoverConnection::new(config.clone())).await {
+        if let Err(error) = job.work(QueueClient::new(config.clone(), args.queue.clone())).await {
             state.enter(Phase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.

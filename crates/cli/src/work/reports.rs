@@ -9,13 +9,14 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use aklight_client::FailoverConnection;
 use aklight_common::Topic;
 use aklight_common::queue::{QueueName, WORKERS_PREFIX};
 use aklight_protocol::worker::REPORT_INTERVAL_MS;
 use anyhow::{Context, bail};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{FailoverConnection, is_transient};
+use super::is_transient;
 use super::state::{Phase, WorkerState};
 
 /// The shortest time between two reports. It keeps a fast worker from writing a report for each message.
@@ -74,8 +75,6 @@ impl StatusReporter {
             () = regular => return,
             () = state.reached(Phase::Ended) => {}
         }
-        // If a report was interrupted above, this call reads the reply to that report instead of its own. That is
-        // harmless, because both reports are stored, in order.
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.send_one(&mut conn, state)).await;
     }
 
@@ -83,10 +82,7 @@ impl StatusReporter {
     async fn send_one(&self, conn: &mut FailoverConnection, state: &WorkerState) -> bool {
         let topic = self.topic.as_str();
         let payload = serde_json::to_vec(&state.report()).unwrap_or_default();
-        match conn
-            .request(async |client| client.produce(topic, topic.as_bytes(), &payload).await)
-            .await
-        {
+        match conn.produce(topic, topic.as_bytes(), &payload).await {
             Err(error) if !is_transient(&error) => {
                 tracing::warn!(%error, "this worker is not shown in the web UI, because its reports are refused");
                 false

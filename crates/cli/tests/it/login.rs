@@ -1,5 +1,7 @@
 //! Tests of how the producer, the consumer and the commands log in, with a real broker that requires a login.
 
+mod client_library;
+
 use std::fs;
 use std::io::Read;
 use std::net::{TcpListener, UdpSocket};

@@ -31,6 +31,8 @@ use tokio::time::timeout;
 
 use self::acks::AckTracker;
 use super::config::ClientConfig;
+use super::connection::Client;
+use super::error::ClientError;
 use super::types::Message;
 
 /// The maximum number of events that wait for the caller. This is enough to keep the caller busy until the next packet
@@ -38,7 +40,7 @@ use super::types::Message;
 /// default).
 const EVENTS_MAX: usize = 256;
 
-/// An event of a subscription.
+/// An event of a [`Consumer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsumerEvent {
     /// The consumer is registered. It will miss no record that is stored from now on.
@@ -73,9 +75,21 @@ struct ConsumerInner {
     acked: Notify,
 }
 
-/// A consumer's subscription that reconnects by itself. Dropping it stops the background task at once,
-/// so queued acknowledgements are not sent. Call [`Consumer::close`] to send them before the task
-/// stops.
+/// Follows the topics that match some patterns, and reconnects by itself. In a pattern, `+` stands for one level of a
+/// topic and `#` for all levels below.
+///
+/// Dropping a consumer discards the acknowledgements that were not sent yet. [`Consumer::close`] sends them first.
+///
+/// ```no_run
+/// # async fn run(config: aklight_client::ClientConfig) -> Result<(), aklight_client::ClientError> {
+/// let mut consumer = aklight_client::Consumer::persistent(config, &["orders/#"]).await?;
+/// loop {
+///     let record = consumer.recv().await?;
+///     println!("{}: {:?}", record.topic, record.payload);
+///     consumer.ack(&record.topic, record.offset, record.partition);
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Consumer {
     shared: Arc<ConsumerInner>,
@@ -87,7 +101,55 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Starts the background task. Call it within a tokio runtime.
+    /// Connects a consumer whose offsets the brokers store under the client's id. It begins with the oldest stored
+    /// record, and after a restart with the first record that it has not acknowledged.
+    ///
+    /// # Errors
+    /// [`ClientError::InvalidInput`] for an invalid pattern, [`ClientError::Rejected`] if the broker refuses the
+    /// consumer, and the errors of [`Client::connect`]. A refused pattern is reported by [`Self::recv`].
+    pub async fn persistent(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
+        Self::connect(config, true, patterns).await
+    }
+
+    /// Connects a consumer that receives every record that is stored from now on, and stores no offsets.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::persistent`], and if the broker refuses a pattern.
+    pub async fn ephemeral(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
+        Self::connect(config, false, patterns).await
+    }
+
+    async fn connect(
+        config: ClientConfig,
+        persistent: bool,
+        patterns: &[&str],
+    ) -> Result<Self, ClientError> {
+        let patterns = patterns.iter().map(|it| Pattern::new(it)).collect::<Result<Vec<_>, _>>()?;
+        if patterns.is_empty() {
+            return Err(ClientError::InvalidInput(
+                "a consumer needs at least one pattern".to_owned(),
+            ));
+        }
+        // The background task would retry a wrong address or key for ever.
+        Client::connect(config.clone()).await?.quit().await?;
+        let (brokers, mut failures) = (config.brokers.len(), Vec::new());
+        let mut consumer = Self::open(config, persistent, patterns);
+        while failures.len() < brokers {
+            match consumer.next().await {
+                Some(ConsumerEvent::Connected { .. }) => return Ok(consumer),
+                Some(ConsumerEvent::Disconnected { reason, .. }) => failures.push(reason),
+                Some(ConsumerEvent::Rejected(error)) => return Err(error.into()),
+                Some(ConsumerEvent::Message(_)) => {
+                    unreachable!("`Connected` precedes every record")
+                }
+                None => return Err(ClientError::Closed),
+            }
+        }
+        Err(ClientError::NoBroker { tried: format!("any address ({})", failures.join("; ")) })
+    }
+
+    /// Starts the background task, without waiting for a broker. Call it within a tokio runtime.
+    #[doc(hidden)]
     #[must_use]
     pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
         let shared = Arc::new(ConsumerInner::default());
@@ -106,6 +168,21 @@ impl Consumer {
         Self { shared, persistent, close_timeout, events, closing, task }
     }
 
+    /// Returns the next record. It waits without a limit, also while no broker is available. Safe to be cancelled.
+    ///
+    /// # Errors
+    /// [`ClientError::Rejected`] in the cases of [`ConsumerEvent::Rejected`]; the consumer remains usable.
+    pub async fn recv(&mut self) -> Result<Message, ClientError> {
+        loop {
+            match self.next().await.ok_or(ClientError::Closed)? {
+                ConsumerEvent::Message(message) => return Ok(message),
+                ConsumerEvent::Rejected(error) => return Err(error.into()),
+                ConsumerEvent::Connected { .. } | ConsumerEvent::Disconnected { .. } => {}
+            }
+        }
+    }
+
+    /// Like [`Self::recv`], but also reports changes of the connection.
     /// Returns the next event; `None` only when the runtime is shutting down. Safe to be cancelled: no event is lost.
     pub async fn next(&mut self) -> Option<ConsumerEvent> {
         self.events.recv().await

@@ -170,13 +170,14 @@ async fn a_producer_reports_rejections_and_its_shutdown() {
     let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
     producer.send("a", b"", b"busy, then stored").await.expect("stored");
     let error = producer.send("a", b"", b"x").await.expect_err("refused");
-    assert_eq!(error.code, ErrorCode::Forbidden);
+    assert_eq!((error.code(), error.is_retryable()), (Some(ErrorCode::Forbidden), false));
     let error = producer.send("a/+", b"", b"x").await.expect_err("no topic");
-    assert_eq!(error.code, ErrorCode::BadTopic);
+    assert_eq!(error.code(), Some(ErrorCode::BadTopic));
     broker.stop();
     let handle = producer.enqueue("a", b"", b"x").await;
     drop(producer);
-    assert_eq!(handle.wait().await.expect_err("closed").code, ErrorCode::Unavailable);
+    let error = handle.wait().await.expect_err("closed");
+    assert!(matches!(error, ClientError::Closed) && error.is_retryable(), "{error}");
 }
 
 #[tokio::test]

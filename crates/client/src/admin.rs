@@ -1,0 +1,310 @@
+//! The client of the HTTP API.
+//!
+//! The key is sent as `Authorization: Bearer`, under the same rules as on the line protocol. These rules depend on the
+//! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
+//! it has checked. The same rules apply to a password in the body of a request.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use reqwest::header::HOST;
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+use super::config::{ClientConfig, default_http_address};
+use super::error::{ClientError, STARTING};
+use super::login::{Login, LoginError};
+use super::socket::error_text;
+
+/// How long opening a connection may take. The limit is short, because a healthy broker in the same network accepts a
+/// connection at once. If one broker does not, the next one can be tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a query may take. A healthy broker responds at once.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout of a mutation, such as one that removes a broker. It is longer than the broker's own
+/// timeout for the work, so it expires only if the broker is paused or disconnected.
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+type LoginFuture = Pin<Box<dyn Future<Output = Result<Login, ClientError>> + Send>>;
+
+/// Manages queues, accounts and the cluster through the HTTP API, which each broker describes at `/openapi.json`.
+///
+/// Requests begin with the broker that responded last. Responses are decoded from JSON into any type, such as
+/// [`serde_json::Value`]. Tasks can share the client in an `Arc`.
+///
+/// ```no_run
+/// # async fn run(config: aklight_client::ClientConfig) -> Result<(), aklight_client::ClientError> {
+/// use aklight_client::{AdminClient, Method};
+/// use serde_json::{Value, json};
+///
+/// let admin = AdminClient::new(config);
+/// let queue = json!({ "name": "thumbnails", "attempts": 3 });
+/// admin.mutate::<Value>(Method::POST, "/messages/queues", Some(&queue)).await?;
+/// let cluster: Value = admin.get("/cluster").await?;
+/// println!("{}", cluster["brokers"]);
+/// # Ok(()) }
+/// ```
+pub struct AdminClient {
+    login_for: Box<dyn Fn(String) -> LoginFuture + Send + Sync>,
+    addresses: Vec<String>,
+    /// The index of the address that is tried first.
+    preferred: AtomicUsize,
+}
+
+impl fmt::Debug for AdminClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AdminClient").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+/// Why a request to one broker failed.
+enum RequestError {
+    /// The request was not sent, or the broker is still starting. Holds the reason.
+    Unsent(String),
+    /// The request may have arrived, but no response came. Holds the reason.
+    NoResponse(String),
+    /// The login failed, or the broker refused the request.
+    Refused(ClientError),
+}
+
+impl RequestError {
+    fn login(address: &str, error: LoginError) -> Self {
+        Self::Refused(ClientError::Login { broker: address.to_owned(), error })
+    }
+}
+
+impl AdminClient {
+    /// Creates a client. Each request opens a connection of its own.
+    #[must_use]
+    pub fn new(config: ClientConfig) -> Self {
+        let ClientConfig { brokers, mut http_addresses, login, .. } = config;
+        if http_addresses.is_empty() {
+            http_addresses.extend(brokers.iter().filter_map(|broker| default_http_address(broker)));
+        }
+        Self::with_login_provider(http_addresses, move |_| std::future::ready(Ok(login.clone())))
+    }
+
+    /// Creates a client that calls `login_for` with the address of the broker before each request.
+    #[doc(hidden)]
+    pub fn with_login_provider<F>(
+        addresses: Vec<String>,
+        login_for: impl Fn(String) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<Login, ClientError>> + Send + 'static,
+    {
+        Self {
+            login_for: Box::new(move |address| Box::pin(login_for(address))),
+            addresses,
+            preferred: AtomicUsize::new(0),
+        }
+    }
+
+    /// Returns the address that is tried first. After a query, it is that of the broker that responded.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        self.addresses.get(self.preferred.load(Ordering::Relaxed)).map_or("", String::as_str)
+    }
+
+    /// Returns the indexes of the addresses, in the order in which they are tried.
+    fn order(&self) -> impl Iterator<Item = usize> + use<> {
+        let first = self.preferred.load(Ordering::Relaxed);
+        (first..self.addresses.len()).chain(0..first)
+    }
+
+    /// Sends a GET request to one broker after another, until one responds. `path` begins with `/`.
+    ///
+    /// # Errors
+    /// [`ClientError::Http`] or [`ClientError::Login`] if a broker refuses the request. [`ClientError::NoHttpBroker`],
+    /// which is retryable, if none responds.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        let mut failures = Vec::new();
+        let mut refusal = None;
+        for n in self.order() {
+            let url = format!("http://{}{path}", self.addresses[n]);
+            match self.send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT).await {
+                Ok(response) => {
+                    // The next query then does not wait for a silent broker again.
+                    self.preferred.store(n, Ordering::Relaxed);
+                    return json(&url, response).await;
+                }
+                Err(RequestError::Refused(error)) => refusal = refusal.or(Some(error)),
+                Err(RequestError::Unsent(reason) | RequestError::NoResponse(reason)) => {
+                    failures.push(format!("{url} ({reason})"));
+                }
+            }
+        }
+        Err(refusal.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
+    }
+
+    /// Sends a request that changes something. It must not be applied twice, so the next broker is tried only if the
+    /// previous one has certainly not accepted it.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`], and with [`ClientError::OutcomeUnknown`], which is not retryable.
+    pub async fn mutate<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        self.mutate_with_wait(method, path, body, Duration::ZERO).await
+    }
+
+    /// Like [`Self::mutate`], for a request that lets the broker wait up to `wait` before it responds.
+    #[doc(hidden)]
+    pub async fn mutate_with_wait<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        wait: Duration,
+    ) -> Result<T, ClientError> {
+        let mut failures = Vec::new();
+        for n in self.order() {
+            let address = &self.addresses[n];
+            let url = format!("http://{address}{path}");
+            match self.send(address, method.clone(), path, body, MUTATION_TIMEOUT + wait).await {
+                Ok(response) => return json(&url, response).await,
+                Err(RequestError::Refused(error)) => return Err(error),
+                Err(RequestError::Unsent(reason)) => failures.push(format!("{url} ({reason})")),
+                Err(RequestError::NoResponse(reason)) => {
+                    return Err(ClientError::OutcomeUnknown { url, reason });
+                }
+            }
+        }
+        Err(ClientError::NoHttpBroker { tried: failures.join(", ") })
+    }
+
+    /// Sends a request to one broker.
+    async fn send(
+        &self,
+        address: &str,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        timeout: Duration,
+    ) -> Result<Response, RequestError> {
+        let has_password = body.is_some_and(|body| body.get("password").is_some());
+        let mut request = self.request(address, method, path, has_password).await?.timeout(timeout);
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        match request.send().await {
+            Ok(response) if response.status().is_success() => Ok(response),
+            Ok(response) => Err(error_from_response(address, path, response).await),
+            Err(error) if error.is_connect() => Err(match LoginError::from_tls_error(&error) {
+                Some(error) => RequestError::login(address, error),
+                None => RequestError::Unsent(root_cause(&error)),
+            }),
+            Err(error) => Err(RequestError::NoResponse(root_cause(&error))),
+        }
+    }
+
+    /// Returns a request with the key and the TLS settings for one broker.
+    async fn request(
+        &self,
+        address: &str,
+        method: Method,
+        path: &str,
+        has_password: bool,
+    ) -> Result<RequestBuilder, RequestError> {
+        let invalid = |text| RequestError::Refused(ClientError::InvalidInput(text));
+        // Any other path would become a part of the URL's host, and could send the key elsewhere.
+        if !path.starts_with('/') {
+            return Err(invalid(format!("the path '{path}' must begin with /")));
+        }
+        let login = (self.login_for)(address.to_owned()).await.map_err(RequestError::Refused)?;
+        let credentials = login.read().map_err(|error| RequestError::login(address, error))?;
+        let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
+            Ok(peers) => peers.map_err(|error| RequestError::Unsent(error_text(&error)))?.collect(),
+            Err(_) => {
+                return Err(RequestError::Unsent("its name was not resolved in time".to_owned()));
+            }
+        };
+        let mut key = None;
+        for peer in &peers {
+            key = credentials
+                .key_for(peer.ip())
+                .map_err(|error| RequestError::login(address, error))?;
+            if has_password {
+                let checked = credentials.check_transport("password", peer.ip());
+                checked.map_err(|LoginError(text)| invalid(text))?;
+            }
+        }
+        // Brokers are contacted directly, even if the environment names a proxy.
+        let client = Client::builder().no_proxy().redirect(Policy::none());
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        let (scheme, host, client) = match credentials.tls_config() {
+            Some(trust) => {
+                let tls = Arc::unwrap_or_clone(trust.config());
+                ("https", trust.expected_host(address), client.tls_backend_preconfigured(tls))
+            }
+            // The empty list keeps the client from reading the system's certificates, which it would not use.
+            None => ("http", host, client.tls_certs_only([])),
+        };
+        let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
+        let client = client.map_err(|error| invalid(root_cause(&error)))?;
+        // With TLS, the URL must use the host name in the broker's certificate. The `Host` header keeps the address
+        // that the user gave, because the broker builds links from it.
+        let request =
+            client.request(method, format!("{scheme}://{host}:{port}{path}")).header(HOST, address);
+        Ok(match key {
+            Some(key) => request.bearer_auth(key),
+            None => request,
+        })
+    }
+}
+
+async fn json<T: DeserializeOwned>(url: &str, response: Response) -> Result<T, ClientError> {
+    let status = response.status().as_u16();
+    response.json().await.map_err(|error| {
+        let cause = root_cause(&error);
+        let message = format!("{url} did not respond with JSON of the expected form ({cause}): is this the HTTP port of a broker?");
+        ClientError::Http { status, message }
+    })
+}
+
+async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
+    let (status, url) =
+        (response.status(), format!("{}://{address}{path}", response.url().scheme()));
+    let response: Value = response.json().await.unwrap_or_default();
+    let message = match (response.get("error").and_then(Value::as_str), status) {
+        (Some(text), StatusCode::UNAUTHORIZED) => {
+            return RequestError::login(
+                address,
+                LoginError(format!("the broker responds with: {text}")),
+            );
+        }
+        (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(STARTING) => {
+            return RequestError::Unsent(text.to_owned());
+        }
+        (Some(text), _) => format!("{url} refuses: {text}"),
+        (None, StatusCode::NOT_FOUND) => {
+            format!("{url} was not found: is this the HTTP port of a broker?")
+        }
+        (None, status) => format!("{url} returned {status}: is this the HTTP port of a broker?"),
+    };
+    RequestError::Refused(ClientError::Http { status: status.as_u16(), message })
+}
+
+/// Returns the root cause of an error, because the root cause is what a user can act on.
+fn root_cause(error: &reqwest::Error) -> String {
+    if error.is_timeout() {
+        return "timed out".to_owned();
+    }
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    error_text(cause)
+}
