@@ -43,7 +43,7 @@ const WORKLOADS: [CountedWorkload; 4] = [
     CountedWorkload {
         key: "own",
         title: "send, one ACK per record",
-        flags: &["--own"],
+        flags: &["--per-record"],
         is_reading: false,
     },
     CountedWorkload {

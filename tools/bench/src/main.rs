@@ -56,9 +56,9 @@ struct RunArgs {
     #[arg(long, value_delimiter = ',')]
     systems: Vec<String>,
 
-    /// Start AKLight with --closed: clients authenticate with keys, and brokers use TLS between each other
+    /// Require authentication: AKLight's clients log in with keys, and its brokers use TLS between each other
     #[arg(long)]
-    closed: bool,
+    require_auth: bool,
 
     /// Number of rounds of each row
     #[arg(long)]
@@ -131,7 +131,7 @@ struct LoadArgs {
 
     /// Request an ACK line for each record, and check each line (the default)
     #[arg(long, conflicts_with = "cumulative")]
-    own: bool,
+    per_record: bool,
 
     /// Request one ACKS line for many records
     #[arg(long)]
@@ -184,7 +184,7 @@ fn main() -> anyhow::Result<()> {
         Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
         Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
         Command::Queue(args) => {
-            ensure!(!args.run.closed, "the bench has no key for queues: leave out --closed");
+            ensure!(!args.run.require_auth, "the bench has no key for queues: leave out --require-auth");
             run(
                 QUEUE_ROWS,
                 if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK },
@@ -270,7 +270,7 @@ fn measure_costs(
 
 fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> anyhow::Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
-    let all = systems::all(&program, args.closed);
+    let all = systems::all(&program, args.require_auth);
     let agents = agents::all(&program);
     let has_prefix = |name: &str| args.systems.iter().any(|begin| name.starts_with(begin.as_str()));
     let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));

@@ -127,6 +127,7 @@ impl SystemDriver for Aklight {
         command.args(&self.flags);
         if self.require_auth {
             login::write_secret(config.dir)?;
+            // The bench uses the former names of flags, so that it can measure the previous release too.
             command.arg("--closed");
         }
         if self.kind == AklightMode::OnePartition {

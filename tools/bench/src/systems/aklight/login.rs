@@ -1,4 +1,4 @@
-//! Supports `--closed`, which runs AKLight's brokers so that clients must authenticate.
+//! Supports `--require-auth`, which runs AKLight's brokers so that clients must authenticate.
 //!
 //! The bench does not derive access keys itself. It gives the brokers a fixed secret, and contains two keys that were
 //! derived from that secret. The keys have the roles `producer` and `consumer`, so the brokers check permissions as
