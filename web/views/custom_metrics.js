@@ -23,7 +23,7 @@ function instructions() {
   const instruction = (text, ...commands) => [el('p', { class: 'muted' }, text), el('pre', {}, el('code', {}, commands.filter(Boolean).join('\n')))];
   return el('section', { class: 'card padded' },
     el('h2', {}, 'Send metrics'),
-    ...(isAuthRequired() ? instruction('Clients need a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --right 'write metrics/#')`) : []),
+    ...(isAuthRequired() ? instruction('Clients need a key. Create one on the broker’s host:', `KEY=$(${CLI} keys add sender --permission 'write metrics/#')`) : []),
     ...instruction('Any script can send a value. Its chart appears here within a few seconds.', `curl ${isAuthRequired() ? '--oauth2-bearer "$KEY" ' : ''}-d 42 ${baseUrl}/metrics/shop/orders`),
     ...instruction('An application that uses OpenTelemetry needs these variables:',
       `export OTEL_EXPORTER_OTLP_ENDPOINT=${baseUrl} OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf`,

@@ -72,5 +72,5 @@ export function loginForm(reason) {
     form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
     el('p', { class: 'muted' }, 'Run this command on the broker’s host to get a login link:'),
-    el('pre', {}, el('code', {}, `${CLI} login-link`)));
+    el('pre', {}, el('code', {}, `${CLI} users login-link`)));
 }

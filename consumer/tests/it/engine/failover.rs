@@ -277,11 +277,24 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
         first.confirm(id, NOW_MS + 1);
     }
     first.engine.commit(NOW_MS + 1);
-    let mut second = Harness::new(BY_MAIL);
-    second.take_over(&first.take_records(), NOW_MS + 30_000);
-    assert_eq!(second.take_whatsapp_kinds(), []);
-    second.feed_at(CPU, NOW_MS + 40_000, 10.0);
-    assert_eq!(second.take_whatsapp_kinds(), [ChangeKind::Resolved]);
+    let stored = first.take_records();
+    // The records of the previous release have only the old names, and those of the next one only the new names.
+    for removed in [&[][..], &["firing_notified", "notified_via"], &["told", "told_by"]] {
+        let mut alerts = stored.alerts.clone();
+        for alert in &mut alerts {
+            let mut record: serde_json::Map<_, _> =
+                serde_json::from_slice(&alert.payload).expect("JSON");
+            record.retain(|name, _| !removed.contains(&name.as_str()));
+            alert.payload = serde_json::to_vec(&record).expect("JSON").into();
+        }
+        let deliveries = stored.deliveries.clone();
+        let predecessor = PredecessorState { alerts, deliveries, ..PredecessorState::default() };
+        let mut second = Harness::new(BY_MAIL);
+        second.take_over(&predecessor, NOW_MS + 30_000);
+        assert_eq!(second.take_whatsapp_kinds(), []);
+        second.feed_at(CPU, NOW_MS + 40_000, 10.0);
+        assert_eq!(second.take_whatsapp_kinds(), [ChangeKind::Resolved]);
+    }
 }
 
 #[test]

@@ -7,17 +7,17 @@ use std::process::ExitCode;
 use aklight_auth::AccountKind::Key;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::output::printable;
+use aklight_client::Method;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::{CommonArgs, GrantArgs, NameArgs, SetArgs, collection_path, list, remove, set};
 
 const EXAMPLES: &str = "\
 Examples:
-  (umask 077; aklight keys add web1 --machine web1 > web1.key)
-  aklight keys add shop --right 'write metrics/shop/#' --requests-per-second 100
+  (umask 077; aklight keys add web1 --host web1 > web1.key)
+  aklight keys add shop --permission 'write metrics/shop/#' --requests-per-second 100
   aklight keys add prometheus --role viewer
   aklight keys renew web1 > web1.key
 
@@ -29,7 +29,7 @@ A program presents its key with --key-file, as `Authorization: Bearer ID.SECRET`
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct KeysArgs {
     #[command(subcommand)]
-    what: Option<KeysCommand>,
+    command: Option<KeysCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
@@ -51,7 +51,7 @@ enum KeysCommand {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["role", "right", "machine"]))]
+#[command(group = ArgGroup::new("permissions").required(true).multiple(true).args(["role", "permission", "host"]))]
 struct AddArgs {
     #[command(flatten)]
     key: NameArgs,
@@ -62,17 +62,17 @@ struct AddArgs {
 /// Runs the subcommand.
 pub fn run(args: &KeysArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        match &args.what {
+        match &args.command {
             None => list(Key, &args.list).await,
             Some(KeysCommand::List(args)) => list(Key, args).await,
             Some(KeysCommand::Add(AddArgs { key, grants })) => {
                 let mut fields = grants.fields(Map::new());
                 fields["id"] = key.name.clone().into();
-                let http = key.common.http()?;
+                let http = key.common.http();
                 print(key, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
             }
             Some(KeysCommand::Show(key)) => {
-                print(key, &key.common.http()?.get(&key.path(Key)).await?)
+                print(key, &key.common.http().get(&key.path(Key)).await?)
             }
             Some(KeysCommand::Set(args)) => set(Key, args).await,
             Some(KeysCommand::Renew(key)) => {

@@ -11,11 +11,12 @@ mod password;
 pub mod users;
 
 use aklight_auth::{AccountKind, Grant};
-use aklight_cli_support::http::{AdminClient, HttpArgs};
+use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
+use aklight_client::Method;
 use anyhow::Context;
+use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 /// The flags of every subcommand.
@@ -46,17 +47,18 @@ struct GrantArgs {
     role: Vec<String>,
     /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
     /// producer or consumer and the ids that may be used ('producer web-*')
-    #[arg(long, value_parser = parse_permission)]
-    right: Vec<String>,
+    #[arg(long, alias = "right", value_parser = parse_permission)]
+    permission: Vec<String>,
     /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
     /// metrics, and nothing about other hosts; may be repeated
-    #[arg(long, value_name = "ID", value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
-    machine: Vec<String>,
+    #[arg(long, alias = "machine", value_name = "ID",
+          value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
+    host: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines in a second, at each broker; 0 for no limit
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
-    /// The maximum number of bytes that the account sends in a second, at each broker; 0 for no limit
-    #[arg(long, value_name = "BYTES")]
+    /// How much the account may send in a second, at each broker, as in 1MiB; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     bytes_per_second: Option<u32>,
     /// The maximum number of connections to each broker; 0 for no limit
     #[arg(long, value_name = "N")]
@@ -66,7 +68,7 @@ struct GrantArgs {
 /// The arguments of `users set` and `keys set`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
-    .args(["role", "right", "machine", "requests_per_second", "bytes_per_second", "connections"]))]
+    .args(["role", "permission", "host", "requests_per_second", "bytes_per_second", "connections"]))]
 struct SetArgs {
     #[command(flatten)]
     account: NameArgs,
@@ -81,6 +83,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
         "a name begins with a letter or digit, and has only letters, digits and the signs . _ - @".to_owned()
     })
+}
+
+fn parse_rate(text: &str) -> Result<u32, String> {
+    text.parse::<ByteSize>()?.0.try_into().map_err(|_| "write less than 4GiB".to_owned())
 }
 
 fn parse_permission(text: &str) -> Result<String, String> {
@@ -103,7 +109,7 @@ impl GrantArgs {
             }
         }
         let mut fields = json!({ "limits": limits });
-        let permissions = [&self.role[..], &self.right, &self.machine].concat();
+        let permissions = [&self.role[..], &self.permission, &self.host].concat();
         if !permissions.is_empty() {
             // Brokers of the previous release reject the new name, `permissions`.
             fields["rights"] = permissions.into();
@@ -124,12 +130,12 @@ impl NameArgs {
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http()?.mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common.http().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
     }
 }
 
 impl CommonArgs {
-    fn http(&self) -> anyhow::Result<AdminClient> {
+    fn http(&self) -> HttpSession {
         self.http.any()
     }
 
@@ -165,13 +171,13 @@ impl CommonArgs {
 }
 
 async fn list(kind: AccountKind, args: &CommonArgs) -> anyhow::Result<()> {
-    let accounts = args.http()?.get(&collection_path(kind)).await?;
+    let accounts = args.http().get(&collection_path(kind)).await?;
     args.table(kind, items(&accounts), &accounts)
 }
 
 async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow::Result<()> {
     // The list is read instead of the one account, because the response for one key includes its secret.
-    let all = account.common.http()?.get(&collection_path(kind)).await?;
+    let all = account.common.http().get(&collection_path(kind)).await?;
     let old = items(&all).iter().find(|old| old["name"] == account.name).with_context(|| {
         format!(
             "there is no {0} {1} that you may change: see `aklight {0}s`",
@@ -185,7 +191,7 @@ async fn set(kind: AccountKind, SetArgs { account, grants }: &SetArgs) -> anyhow
 }
 
 async fn remove(kind: AccountKind, args: &NameArgs) -> anyhow::Result<()> {
-    let response = args.common.http()?.mutate(Method::DELETE, &args.path(kind), None).await?;
+    let response = args.common.http().mutate(Method::DELETE, &args.path(kind), None).await?;
     args.common.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
 }
 

@@ -7,15 +7,15 @@ use aklight_auth::ROOT;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::merge_reader::zoned;
 use aklight_cli_support::output::Output;
+use aklight_client::Method;
 use clap::{Args, Subcommand};
-use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::{
     CommonArgs, GrantArgs, NameArgs, SetArgs, items, list, parse_name, password, permissions,
     remove, set, text,
 };
-use crate::login_link::{self, PublicUrlArgs};
+use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
 const SESSIONS: &str = "/auth/sessions";
 
@@ -23,7 +23,7 @@ const EXAMPLES: &str = "\
 Examples:
   aklight users add ada --role admin               prints a login link for her
   aklight users add bob --with-password            asks for his password
-  aklight users set bob --right 'read metrics/docker/web1/#'
+  aklight users set bob --permission 'read metrics/docker/web1/#'
   aklight users password bob < password.txt
   aklight users logout bob";
 
@@ -32,7 +32,7 @@ Examples:
 #[command(args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
 pub struct UsersArgs {
     #[command(subcommand)]
-    what: Option<UsersCommand>,
+    command: Option<UsersCommand>,
     #[command(flatten)]
     list: CommonArgs,
 }
@@ -53,6 +53,8 @@ enum UsersCommand {
     Sessions(CommonArgs),
     /// End all sessions of a user, or one session
     Logout(LogoutArgs),
+    /// Print a login link for the web UI
+    LoginLink(LoginLinkArgs),
 }
 
 #[derive(Debug, Args)]
@@ -61,7 +63,7 @@ struct AddArgs {
     #[arg(long)]
     with_password: bool,
     #[command(flatten)]
-    page: PublicUrlArgs,
+    link: PublicUrlArgs,
     #[command(flatten)]
     user: NameArgs,
     #[command(flatten)]
@@ -88,7 +90,7 @@ fn session(text: &str) -> Result<String, &'static str> {
 /// Runs the subcommand.
 pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
     block_on(async {
-        match &args.what {
+        match &args.command {
             None => list(User, &args.list).await,
             Some(UsersCommand::List(args)) => list(User, args).await,
             Some(UsersCommand::Add(args)) => add(args).await,
@@ -101,13 +103,14 @@ pub fn run(args: &UsersArgs) -> anyhow::Result<ExitCode> {
             Some(UsersCommand::Remove(user)) => remove(User, user).await,
             Some(UsersCommand::Sessions(args)) => sessions(args).await,
             Some(UsersCommand::Logout(args)) => logout(args).await,
+            Some(UsersCommand::LoginLink(args)) => login_link::print(args).await,
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn add(
-    AddArgs { with_password, page: public_url_args, user, grants }: &AddArgs,
+    AddArgs { with_password, link: public_url_args, user, grants }: &AddArgs,
 ) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
     let mut fields = grants.fields(Map::new());
@@ -115,7 +118,7 @@ async fn add(
     if *with_password {
         fields["password"] = password::read(name)?.into();
     }
-    let http = common.http()?;
+    let http = common.http();
     let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
     let added =
         format!("The user {name} is added, with the permissions: {}.", permissions(&account));
@@ -123,17 +126,17 @@ async fn add(
         return common.print(&account, &added);
     }
     anstream::eprintln!("{added}");
-    let conn = login_link::from_broker(&http, name, public_url_args).await?;
+    let link = login_link::from_broker(&http, name, public_url_args).await?;
     anstream::eprintln!(
-        "{} `aklight login-link --user {name}` prints another one.",
+        "{} `aklight users login-link --user {name}` prints another one.",
         login_link::VALIDITY_NOTE
     );
-    account["link"] = conn.clone().into();
-    common.print(&account, &conn)
+    account["link"] = link.clone().into();
+    common.print(&account, &link)
 }
 
 async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
-    let sessions = args.http()?.get(SESSIONS).await?;
+    let sessions = args.http().get(SESSIONS).await?;
     let time = |seconds: &Value| {
         let time = seconds.as_u64().and_then(|seconds| zoned(seconds.saturating_mul(1000)));
         time.map(|time| time.strftime("%F %T").to_string()).unwrap_or_default()
@@ -148,7 +151,7 @@ async fn sessions(args: &CommonArgs) -> anyhow::Result<()> {
 }
 
 async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
-    let mut http = common.http()?;
+    let mut http = common.http();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.

@@ -1,14 +1,15 @@
 //! `aklight queue receive`: prints the next messages of a queue, and acknowledges them.
 //!
 //! The messages are acknowledged after all of them are printed. If printing fails, the connection closes, and the
-//! broker returns them to the queue. With `--keep`, the messages must stay in flight after the command ends, so they
+//! broker returns them to the queue. With `--no-ack`, the messages must stay in flight after the command ends, so they
 //! are received over HTTP instead of the line protocol.
 
 use std::time::Duration;
 
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
-use aklight_client::QueueMessage;
+use aklight_cli_support::startup::wait_for_broker;
+use aklight_client::{QueueClient, QueueMessage};
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
 use anyhow::Context;
 use clap::Args;
@@ -27,14 +28,14 @@ pub(super) struct ReceiveArgs {
           value_parser = clap::value_parser!(u32).range(1..=i64::from(RECEIVE_MAX)))]
     max: u32,
     /// How long to wait for the first message
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = fetch::parse_wait)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = fetch::parse_wait)]
     wait: Duration,
     /// Do not acknowledge the messages; they come back after the visibility timeout, which counts as a failed attempt
-    #[arg(long)]
-    keep: bool,
-    /// The visibility timeout for --keep; that of the queue by default
-    #[arg(long, value_name = "TIME", requires = "keep", value_parser = milliseconds)]
-    hold: Option<u64>,
+    #[arg(long, alias = "keep")]
+    no_ack: bool,
+    /// The visibility timeout for --no-ack; that of the queue by default
+    #[arg(long, alias = "hold", value_name = "DURATION", requires = "no_ack", value_parser = milliseconds)]
+    visibility_timeout: Option<u64>,
     #[command(flatten)]
     http: HttpArgs,
     #[command(flatten)]
@@ -46,35 +47,37 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     let (queue, max, wait_ms) =
         (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
     let mut output = Output::new(&args.output);
-    if args.keep {
-        let timeout_param = args.hold.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+    if args.no_ack {
+        let timeout_param =
+            args.visibility_timeout.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
         let path =
             format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
-        let response = args.http.any()?.receive(&path, args.wait).await?;
+        let response = args.http.any().receive(&path, args.wait).await?;
         let messages = response["messages"]
             .as_array()
             .context("the broker's response contains no messages")?;
         return messages.iter().try_for_each(|message| print(&mut output, message));
     }
-    let mut client = args.http.brokers.connect().await?;
-    let tasks = client.receive(queue, max, wait_ms, None).await?;
-    tasks.iter().try_for_each(|task| print(&mut output, &message_json(task)))?;
-    let receipts: Vec<_> = tasks.iter().map(|task| task.receipt).collect();
-    client.ack(queue, &receipts).await.context("the messages may be redelivered")?;
-    Ok(client.quit().await?)
+    let connect =
+        || async { Ok(QueueClient::connect(args.http.brokers.config().await?, queue).await?) };
+    let mut client = wait_for_broker(connect).await?;
+    let messages = client.receive(max, args.wait, None).await?;
+    messages.iter().try_for_each(|message| print(&mut output, &message_json(message)))?;
+    let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
+    client.ack(&receipts).await.context("the messages may be redelivered")
 }
 
 /// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
-fn message_json(task: &QueueMessage) -> Value {
-    let attributes = task.attributes.get().headers();
+fn message_json(message: &QueueMessage) -> Value {
+    let attributes = message.attributes.get().headers();
     let attributes: Map<_, _> =
         attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
     json!({
-        "id": task.receipt.id,
-        "receipt": task.receipt,
-        "attempt": task.receipt.attempt,
-        "group": bytes_json(&task.group),
-        "data": bytes_json(&task.payload),
+        "id": message.receipt.id,
+        "receipt": message.receipt,
+        "attempt": message.receipt.attempt,
+        "group": bytes_json(&message.group),
+        "data": bytes_json(&message.payload),
         "attributes": attributes,
     })
 }
