@@ -37,8 +37,6 @@ COPY stress/Cargo.toml stress/
 COPY crates/cli/Cargo.toml cli/
 COPY tests/oracle/Cargo.toml oracle/
 COPY tests/sim/Cargo.toml sim/
-# A replacement for a crate that openraft depends on.
-COPY stand-ins stand-ins
 # Empty crates take the place of AKLight's own ones, so that cargo builds only the dependencies. The command is
 # the same as the one below, because other flags would build other features.
 RUN for crate in common auth log queue promql store broker producer consumer stress cli oracle sim; do \

@@ -37,6 +37,10 @@ fn membership_file(membership: &Membership) -> MembershipFile {
 }
 
 fn membership_from(file: MembershipFile) -> io::Result<Membership> {
+    // openraft accepts an empty set of voters here, although it can never form a majority.
+    if file.configs.iter().any(BTreeSet::is_empty) {
+        return Err(decode_error("membership"));
+    }
     let nodes: BTreeMap<_, _> =
         file.nodes.into_iter().map(|(id, addr)| (id, openraft::BasicNode { addr })).collect();
     Membership::new(file.configs, nodes).map_err(io::Error::other)
@@ -154,4 +158,18 @@ fn number(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
 
 fn decode_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("a stored {what} cannot be decoded"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_membership_needs_voters_with_addresses() {
+        let valid = br#"{"configs":[[1]],"nodes":{"1":"broker1:7090"}}"#;
+        let membership = decode_membership(valid).expect("decodes");
+        assert_eq!(encode_membership(&membership).expect("encodes"), &valid[..]);
+        assert!(decode_membership(br#"{"configs":[[]],"nodes":{"1":"broker1:7090"}}"#).is_err());
+        assert!(decode_membership(br#"{"configs":[[2]],"nodes":{"1":"broker1:7090"}}"#).is_err());
+    }
 }

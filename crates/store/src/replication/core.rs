@@ -55,9 +55,8 @@ fn raft_config(id: GroupId) -> io::Result<Config> {
         election_timeout_min: 250,
         election_timeout_max: 450,
         enable_pre_vote: Some(true),
-        // A restarted leader must not continue in its old term. It could then become the leader before it has applied
-        // its log's entries of that term. That would break the promise of `Role::Leader` that a leader has applied all
-        // entries from before it took over.
+        // A restarted leader waits for the election timeout like any follower. Otherwise it would campaign at once and
+        // without a pre-vote, and its higher term could depose the leader that has replaced it.
         enable_leader_restore: Some(false),
         max_payload_entries: 64,
         max_append_entries: Some(256),

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftStateMachine as _;
 
@@ -29,21 +30,20 @@ impl RaftGroup {
             _ => {}
         }
         let raft = self.raft().ok_or_else(single_replica_error)?;
+        let local_vote = || raft.server_metrics().borrow_watched().vote;
         match kind {
             RpcKind::Append | RpcKind::Heartbeat => {
                 let request = self.append_request(body)?;
-                let prev = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(prev);
                 let response = raft.append_entries(request).await.map_err(refused)?;
-                Ok(wire::encode_append_response(&response.into_stream_result(prev, last)))
+                Ok(wire::encode_append_response(&response))
             }
             RpcKind::Vote => {
-                let request = self.vote_request(body)?;
+                let request = self.vote_request(body, local_vote())?;
                 let response = raft.vote(request).await.map_err(refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
             RpcKind::PreVote => {
-                let request = self.vote_request(body)?;
+                let request = self.vote_request(body, local_vote())?;
                 let response = raft.pre_vote(request).await.map_err(refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
@@ -64,8 +64,8 @@ impl RaftGroup {
         Ok(request)
     }
 
-    fn vote_request(&self, body: Bytes) -> Result<VoteRequest<RaftTypes>, PeerError> {
-        let request = wire::decode_vote_request(body).map_err(refused)?;
+    fn vote_request(&self, body: Bytes, local: Vote) -> Result<VoteRequest<RaftTypes>, PeerError> {
+        let request = wire::decode_vote_request(body, local).map_err(refused)?;
         self.terms.check(&request.vote).map_err(refused)?;
         Ok(request)
     }

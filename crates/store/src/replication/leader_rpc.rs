@@ -7,8 +7,7 @@
 //!
 //! Every read that reaches the end of the local replica needs the commit index. So several readers share one such
 //! request ([`SingleFlight`]). The leader always confirms its leadership with a majority before it responds. It does
-//! not rely on a leader lease, because a follower forgets the lease when it is restarted, and may vote for another
-//! leader.
+//! not rely on a leader lease, because a lease is safe only if the clocks of all brokers run at the same rate.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

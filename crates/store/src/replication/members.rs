@@ -13,8 +13,8 @@ use super::group::RaftGroup;
 use super::role::{Role, role_of};
 use super::transport::Peer;
 
-/// How long a change of a group's members may take. A change needs two log entries, and a majority must
-/// store each of them.
+/// How long a change of a group's members may take. A change needs up to two log entries, and a majority
+/// must store each of them.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The brokers that have replicas of a Raft group's log.
@@ -73,7 +73,7 @@ impl RaftGroup {
             committed: metrics.local_committed.as_ref().map(index),
             members: Members {
                 voters: brokers(&mut membership.voter_ids()),
-                learners: brokers(&mut membership.learner_ids()),
+                learners: brokers(&mut membership.non_write_voter_ids()),
                 changing: configs.len() > 1,
                 committed: metrics.membership_config.log_id().as_ref().map(|id| id.index)
                     <= metrics.local_committed.as_ref().map(|id| id.index),

@@ -28,8 +28,8 @@ use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -122,10 +122,10 @@ impl RaftClient {
 fn decode_append_result(
     terms: &TermValidator,
     response: Bytes,
-) -> Result<StreamAppendResult<RaftTypes>, PeerError> {
+) -> Result<AppendResult<RaftTypes>, PeerError> {
     let refused = |error: &dyn std::fmt::Display| PeerError::Refused(error.to_string());
     let response = wire::decode_append_response(response).map_err(|error| refused(&error))?;
-    if let Err(StreamAppendError::HigherVote(vote)) = &response {
+    if let Err(AppendError::HigherVote(vote)) = &response {
         terms.check(vote).map_err(|error| refused(&error))?;
     }
     Ok(response)
@@ -138,14 +138,10 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         &mut self,
         rpc: AppendEntriesRequest<RaftTypes>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+    ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
         let body = wire::encode_append(rpc).map_err(unreachable)?;
         let response = self.call(self.appends, body).await?;
-        Ok(match decode_append_result(&self.terms, response).map_err(unreachable)? {
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        decode_append_result(&self.terms, response).map_err(unreachable)
     }
 
     fn stream_append<'s, S>(
@@ -155,7 +151,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>>,
+            BoxStream<'s, Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>>,
             RPCError<RaftTypes>,
         >,
     >
@@ -271,7 +267,7 @@ fn filter_responses(
     responses: ResponseStream,
     in_flight: InFlightAppends,
     terms: Arc<TermValidator>,
-) -> impl Stream<Item = Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>> {
+) -> impl Stream<Item = Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>> {
     stream::unfold(Some(responses), move |state| {
         let (in_flight, terms) = (in_flight.clone(), terms.clone());
         async move {
@@ -318,7 +314,7 @@ mod tests {
     /// entries 5 and 9 of the same term.
     struct FakeFollower {
         sender: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
-        results: BoxStream<'static, Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>>,
+        results: BoxStream<'static, Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>>,
     }
 
     impl FakeFollower {

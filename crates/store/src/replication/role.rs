@@ -39,9 +39,9 @@ type Metrics = openraft::RaftMetrics<RaftTypes>;
 
 /// Keeps `roles` up to date until the group stops.
 ///
-/// openraft publishes two sets of metrics. The full metrics change three times for each record, but the server metrics
-/// change only when the leader changes. So the task watches only the server metrics whenever it can (see `is_stable`).
-/// This saves a tenth of the CPU time when records are stored one at a time.
+/// openraft publishes two sets of metrics. The full metrics change three times for each record. The server metrics
+/// change with the role, and on a follower once for each message of the leader. So the task watches only the server
+/// metrics whenever it can (see `is_stable`).
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
     let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
     roles.send_replace(role_of(&metrics.borrow_watched(), me));
@@ -129,6 +129,7 @@ mod tests {
             vote: metrics.vote,
             state: metrics.state,
             current_leader: metrics.current_leader,
+            last_leader_contact: metrics.last_leader_contact,
             membership_config: metrics.membership_config.clone(),
             committed_membership_config: metrics.committed_membership_config.clone(),
         }

@@ -12,8 +12,8 @@ use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{Batch, BatchKind};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::vote::RaftVote as _;
 
@@ -81,18 +81,19 @@ fn are_in_order<'a>(
 }
 
 /// Encodes the response to one AppendEntries request.
-pub(super) fn encode_append_response(response: &StreamAppendResult<RaftTypes>) -> Bytes {
+pub(super) fn encode_append_response(response: &AppendResult<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(24);
     match response {
         Ok(matching) => {
             out.put_u8(0);
             put_log_id(&mut out, matching.as_ref());
         }
-        Err(StreamAppendError::Conflict(at)) => {
+        // The format has no field for the hint. Without it, the leader finds the last common entry by binary search.
+        Err(AppendError::Conflict { log_id: at, hint: _ }) => {
             out.put_u8(1);
             put_log_id(&mut out, Some(at));
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(2);
             put_vote(&mut out, vote);
         }
@@ -101,15 +102,15 @@ pub(super) fn encode_append_response(response: &StreamAppendResult<RaftTypes>) -
 }
 
 /// Reads what [`encode_append_response`] wrote.
-pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<StreamAppendResult<RaftTypes>> {
+pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<AppendResult<RaftTypes>> {
     Ok(match get_u8(&mut body)? {
         0 => Ok(get_log_id(&mut body)?),
         1 => {
             let at =
                 get_log_id(&mut body)?.ok_or_else(|| decode_error("a conflict names no entry"))?;
-            Err(StreamAppendError::Conflict(at))
+            Err(AppendError::Conflict { log_id: at, hint: None })
         }
-        2 => Err(StreamAppendError::HigherVote(get_vote(&mut body)?)),
+        2 => Err(AppendError::HigherVote(get_vote(&mut body)?)),
         _ => return Err(decode_error("the response is of an unknown kind")),
     })
 }
@@ -119,16 +120,25 @@ pub(super) fn encode_vote_request(request: &VoteRequest<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(40);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     out.freeze()
 }
 
-/// Reads what [`encode_vote_request`] wrote.
-pub(super) fn decode_vote_request(mut body: Bytes) -> io::Result<VoteRequest<RaftTypes>> {
+/// Reads what [`encode_vote_request`] wrote. `local` is the vote of the receiving replica.
+///
+/// During a leadership transfer, openraft ignores the lease only of the leader that started the transfer. The message
+/// does not name that leader. But the candidate's term directly follows that leader's, and a term has only one leader.
+pub(super) fn decode_vote_request(
+    mut body: Bytes,
+    local: Vote,
+) -> io::Result<VoteRequest<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
-    let leadership_transfer = get_u8(&mut body)? == 1;
-    Ok(VoteRequest { vote, last_log_id, leadership_transfer })
+    let is_transfer = get_u8(&mut body)? == 1;
+    let is_previous_leader =
+        local.committed && vote.leader_id.term.checked_sub(1) == Some(local.leader_id.term);
+    let leadership_transfer_from = (is_transfer && is_previous_leader).then_some(local);
+    Ok(VoteRequest { vote, last_log_id, leadership_transfer_from })
 }
 
 /// Encodes the response to a request for a vote.
@@ -432,21 +442,42 @@ mod tests {
         for response in [
             Ok(None),
             Ok(Some(log_id(3, 9))),
-            Err(StreamAppendError::Conflict(log_id(1, 2))),
-            Err(StreamAppendError::HigherVote(vote(8))),
+            Err(AppendError::Conflict { log_id: log_id(1, 2), hint: None }),
+            Err(AppendError::HigherVote(vote(8))),
         ] {
             let body = encode_append_response(&response);
             assert_eq!(decode_append_response(body).expect("decodes"), response);
         }
     }
 
+    fn transfer_vote_request() -> VoteRequest<RaftTypes> {
+        VoteRequest { vote: vote(2), last_log_id: None, leadership_transfer_from: Some(vote(1)) }
+    }
+
     #[test]
     fn a_truncated_message_is_rejected() {
-        let request = VoteRequest { vote: vote(2), last_log_id: None, leadership_transfer: true };
+        let request = transfer_vote_request();
         let whole = encode_vote_request(&request);
         for length in 0..whole.len() {
-            assert!(decode_vote_request(whole.slice(..length)).is_err(), "{length} bytes");
+            assert!(decode_vote_request(whole.slice(..length), vote(1)).is_err(), "{length} bytes");
         }
-        assert_eq!(decode_vote_request(whole).expect("decodes"), request);
+        assert_eq!(decode_vote_request(whole, vote(1)).expect("decodes"), request);
+    }
+
+    #[test]
+    fn a_leadership_transfer_overrides_only_the_lease_of_the_previous_leader() {
+        let transfer = encode_vote_request(&transfer_vote_request());
+        // Term, broker, committed, no log id, and the flag of the transfer.
+        assert_eq!(transfer, [&2_u64.to_le_bytes()[..], &2_u64.to_le_bytes(), &[1, 0, 1]].concat());
+        let election = encode_vote_request(&VoteRequest::new(vote(2), None));
+        for (body, local, expected) in [
+            (&transfer, vote(1), Some(vote(1))),
+            (&transfer, vote(0), None),
+            (&transfer, vote(2), None),
+            (&election, vote(1), None),
+        ] {
+            let request = decode_vote_request(body.clone(), local).expect("decodes");
+            assert_eq!(request.leadership_transfer_from, expected, "{local}");
+        }
     }
 }
