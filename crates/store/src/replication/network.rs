@@ -4,19 +4,12 @@
 //! If a follower receives entries and does not respond within [`APPEND_TIMEOUT`], the stream counts as broken and
 //! openraft opens another. A connection that fails silently is therefore replaced within the time that a few elections
 //! take.
-//!
-//! A response gives the position up to which a follower's log matches the leader's, but does not identify its request.
-//! openraft assigns responses to messages by this position. A message without entries has the same position as the
-//! message before it. So openraft can take the response to the older message for the response to the newer one. But the
-//! follower may have accepted another leader between the two messages. openraft would then believe that this broker
-//! still leads, and a read could miss committed entries. To prevent this, a response is dropped if a later message has
-//! the same position. Nothing is lost, because the response to the later message reports the position again
-//! ([`filter_responses`]).
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use aklight_common::BrokerId;
@@ -31,13 +24,12 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::peers::Peers;
 use super::terms::TermValidator;
 use super::transport::{GroupId, PeerError, ResponseStream, RpcKind};
-use super::types::{LogId, RaftTypes, Snapshot, Vote};
+use super::types::{RaftTypes, Snapshot, Vote};
 use super::wire;
 
 /// How long a follower may take to acknowledge entries. The limit is far above the time that a healthy disk needs for a
@@ -163,18 +155,8 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let in_flight = InFlightAppends::default();
-            let sent = in_flight.clone();
-            let mut bodies = input
-                // An error from `encode_append` is ignored, because entries from a working log can always be encoded.
-                // If an error did occur, the stream would end here, and the failure would show as an in-flight request.
-                .scan((), move |(), request| {
-                    let last = request.entries.last().map(|entry| entry.log_id);
-                    sent.lock().push_back(last.or(request.prev_log_id));
-                    ready(wire::encode_append(request).ok())
-                })
-                .boxed()
-                .peekable();
+            let due = DueResponses::default();
+            let mut bodies = encode_requests(input, due.clone()).boxed().peekable();
             // Wait for the first message before connecting. openraft delays messages to an unreachable
             // follower, but does not delay connection attempts. So without this wait, it would try to
             // connect thousands of times a second.
@@ -186,7 +168,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 .stream(self.target, self.group, self.appends, bodies.boxed(), CALL_TIMEOUT)
                 .await
                 .map_err(unreachable)?;
-            Ok(filter_responses(responses, in_flight, self.terms.clone()).boxed())
+            Ok(decode_responses(responses, due, self.terms.clone()).boxed())
         })
     }
 
@@ -255,44 +237,55 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
     }
 }
 
-/// The in-flight requests of one stream, oldest first. For each message, the queue holds the id of the entry that the
-/// follower's log will end with after that message.
-type InFlightAppends = Arc<Mutex<VecDeque<Option<LogId>>>>;
+/// The number of responses that a follower has yet to send on one stream.
+type DueResponses = Arc<AtomicUsize>;
+
+/// Encodes the requests of a stream, and counts a due response for each. After the last request, the end of the
+/// responses is due as well: openraft waits for it without a timeout, even if this broker no longer leads.
+fn encode_requests(
+    requests: impl Stream<Item = AppendEntriesRequest<RaftTypes>>,
+    due: DueResponses,
+) -> impl Stream<Item = Bytes> {
+    let due_at_end = due.clone();
+    requests
+        // An error from `encode_append` is ignored, because entries from a working log can always be encoded. If an
+        // error did occur, the stream would end here, and openraft would see a request without a response.
+        .scan((), move |(), request| {
+            due.fetch_add(1, Ordering::Relaxed);
+            ready(wire::encode_append(request).ok())
+        })
+        .chain(stream::poll_fn(move |_| {
+            due_at_end.fetch_add(1, Ordering::Relaxed);
+            Poll::Ready(None)
+        }))
+}
 
 /// Converts a follower's responses to the form that openraft expects. If a response is due and the follower is silent
-/// for [`APPEND_TIMEOUT`], the stream ends with an error. When several messages in a row end at the same log entry,
-/// their responses look alike. Only the last of these responses is passed on. openraft could take an earlier one for
-/// the response to the last message.
-fn filter_responses(
+/// for [`APPEND_TIMEOUT`], the stream ends with an error.
+fn decode_responses(
     responses: ResponseStream,
-    in_flight: InFlightAppends,
+    due: DueResponses,
     terms: Arc<TermValidator>,
 ) -> impl Stream<Item = Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>> {
     stream::unfold(Some(responses), move |state| {
-        let (in_flight, terms) = (in_flight.clone(), terms.clone());
+        let (due, terms) = (due.clone(), terms.clone());
         async move {
             let mut responses = state?;
-            loop {
-                let is_pending = !in_flight.lock().is_empty();
-                let response = match timeout(APPEND_TIMEOUT, responses.next()).await {
-                    Ok(None) => return None,
-                    Ok(Some(response)) => {
-                        response.and_then(|body| decode_append_result(&terms, body))
+            let response = loop {
+                let is_due = due.load(Ordering::Relaxed) > 0;
+                match timeout(APPEND_TIMEOUT, responses.next()).await {
+                    Ok(response) => break response?,
+                    Err(_) if is_due => {
+                        break Err(PeerError::Unreachable("it does not respond".to_owned()));
                     }
-                    Err(_) if is_pending => {
-                        Err(PeerError::Unreachable("it does not respond".to_owned()))
-                    }
-                    Err(_) => continue,
-                };
-                let Ok(Ok(matching)) = &response else {
-                    return Some((response.map_err(unreachable), None));
-                };
-                let mut in_flight = in_flight.lock();
-                in_flight.pop_front();
-                if in_flight.front().is_none_or(|later| later > matching) {
-                    return Some((response.map_err(unreachable), Some(responses)));
+                    Err(_) => {}
                 }
-            }
+            };
+            // A faulty follower may send more responses than it got requests.
+            let _ = due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            let result = response.and_then(|body| decode_append_result(&terms, body));
+            let rest = matches!(result, Ok(Ok(_))).then_some(responses);
+            Some((result.map_err(unreachable), rest))
         }
     })
 }
@@ -303,53 +296,31 @@ fn unreachable(error: impl std::fmt::Display) -> RPCError<RaftTypes> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-    use tokio::sync::mpsc;
-
     use super::super::types::log_id;
     use super::*;
 
-    /// Simulates a follower. A test sends the follower's responses into `answer` one by one, and reads from `told` what
-    /// openraft would receive. `FakeFollower::new(&[5, 9])` means that the leader has sent two messages, which end with
-    /// entries 5 and 9 of the same term.
-    struct FakeFollower {
-        sender: mpsc::UnboundedSender<Result<Bytes, PeerError>>,
-        results: BoxStream<'static, Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>>,
+    /// Sends `sent` requests to a follower that responds to the first `responses` of them and is then silent. Returns
+    /// whether each result that openraft gets is a success, or `None` if the results do not end.
+    async fn results(sent: usize, is_closed: bool, responses: usize) -> Option<Vec<bool>> {
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(3, 1),
+            prev_log_id: Some(log_id(3, 661)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let due = DueResponses::default();
+        let bodies = encode_requests(stream::repeat(request).take(sent), due.clone());
+        assert_eq!(bodies.take(sent + usize::from(is_closed)).count().await, sent);
+        let response = Ok(wire::encode_append_response(&Ok(Some(log_id(3, 661)))));
+        let responses = stream::repeat(response).take(responses).chain(stream::pending());
+        let results = decode_responses(responses.boxed(), due, Arc::default());
+        timeout(APPEND_TIMEOUT * 10, results.map(|result| result.is_ok()).collect()).await.ok()
     }
 
-    impl FakeFollower {
-        fn new(sent: &[u64]) -> Self {
-            let in_flight: InFlightAppends = Arc::default();
-            in_flight.lock().extend(sent.iter().map(|index| Some(log_id(3, *index))));
-            let (sender, responses) = mpsc::unbounded_channel();
-            let responses = stream::unfold(responses, async |mut responses| {
-                Some((responses.recv().await?, responses))
-            });
-            Self {
-                sender,
-                results: filter_responses(responses.boxed(), in_flight, Arc::default()).boxed(),
-            }
-        }
-
-        fn respond(&mut self, matching: u64) -> Option<u64> {
-            let body = wire::encode_append_response(&Ok(Some(log_id(3, matching))));
-            self.sender.send(Ok(body)).expect("the stream is read");
-            let result = self.results.next().now_or_never()?;
-            let matching = result.expect("goes on").expect("no error").expect("no conflict");
-            matching.map(|id| id.index)
-        }
-    }
-
-    #[tokio::test]
-    async fn a_response_is_not_attributed_to_a_later_empty_request() {
-        // The leader sent entry 661 and then two messages without entries, so the follower responds with 661 three
-        // times. Only the third response is passed to openraft, because only it proves that the follower still accepted
-        // this leader at the time of the last message.
-        let mut follower = FakeFollower::new(&[660, 661, 661, 661, 662]);
-        assert_eq!(follower.respond(660), Some(660));
-        assert_eq!(follower.respond(661), None);
-        assert_eq!(follower.respond(661), None);
-        assert_eq!(follower.respond(661), Some(661));
-        assert_eq!(follower.respond(662), Some(662));
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_follower_breaks_the_stream_only_if_something_is_due() {
+        assert_eq!(results(2, false, 2).await, None, "an idle stream stays open");
+        assert_eq!(results(2, false, 1).await, Some(vec![true, false]), "a response is due");
+        assert_eq!(results(2, true, 2).await, Some(vec![true, true, false]), "the end is due");
     }
 }
