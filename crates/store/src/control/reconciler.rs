@@ -120,7 +120,6 @@ impl Reconciler {
             self.announce(&brokers, status).await;
         }
         for group in groups(&store) {
-            group.pause_ticks_if_single();
             self.restart_if_repair_needed(group);
             if matches!(group.role(), Role::Leader(_)) {
                 self.step(group, &brokers, is_removed).await;

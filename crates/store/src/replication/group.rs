@@ -271,15 +271,6 @@ impl RaftGroup {
         }
     }
 
-    /// Stops openraft's timers if this broker leads and has the only replica of the log, and starts them otherwise.
-    /// Without followers, no heartbeats are needed. The timers tick fifty times a second, which would take most of the
-    /// processor time of an idle broker.
-    pub fn pause_ticks_if_single(&self) {
-        let Some(raft) = self.raft() else { return };
-        let is_idle = self.state.is_single_replica() && matches!(self.role(), Role::Leader(_));
-        raft.runtime_config().tick(!is_idle);
-    }
-
     /// Makes this broker the leader at once. As the only voter it need not wait for a message from another leader.
     async fn elect_sole_voter(
         &self,
