@@ -32,7 +32,7 @@ impl SimClock {
         self.skew_us.store(skew_us, Ordering::Relaxed);
     }
 
-    /// Moves the monotonic clock ahead. No real clock does this; it is a deliberate bug (see `injected_bugs`).
+    /// Moves the monotonic clock ahead. No real clock does this; it is an injected bug (see `injected_bugs`).
     pub fn leap(&self, us: u64) {
         self.leapt_us.fetch_add(us, Ordering::Relaxed);
     }

@@ -1,5 +1,5 @@
 //! A broker's simulated disk: a disk in memory that records its operations in the trace, has a variable speed, and
-//! reports false results if the run includes a deliberate bug (see `injected_bugs`).
+//! reports false results if the run includes an injected bug (see `injected_bugs`).
 //!
 //! Data that was not synced may be lost in a crash: see [`MemoryDisk`]. The disk itself does not delay syncs, because
 //! everything runs in one thread. Instead, the task that writes to a log sleeps for the duration of a sync before each
@@ -91,7 +91,7 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
-        if self.bugs.uncarried_messages
+        if self.bugs.purged_unacked_messages
             && dir.to_string_lossy().contains("partition")
             && let Ok(Some((covered, _))) = log.read_checkpoint()
         {
@@ -156,7 +156,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.record("sync names", dir, [0; 2]);
+        self.record("sync directory", dir, [0; 2]);
         self.inner.sync_dir(dir)
     }
 
@@ -176,7 +176,7 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     is_sync_deferred: AtomicBool,
-    /// Whether a queue's `take` record was written since the last sync. Set only for the deliberate bug `early_take`.
+    /// Whether a queue's `take` record was written since the last sync. Set only for the injected bug `delivery_before_sync`.
     has_take: AtomicBool,
 }
 
@@ -187,17 +187,17 @@ impl SimFile {
 
     /// Whether syncs of this file are reported as done but never happen.
     fn drops_syncs(&self) -> bool {
-        self.disk.bugs.forgotten_vote && self.has_name("vote")
+        self.disk.bugs.lost_vote && self.has_name("vote")
     }
 
-    /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync` or
-    /// `early_take`).
+    /// Whether syncs of this file are reported as done before they happen. This is an injected bug (`ack_before_sync` or
+    /// `delivery_before_sync`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
-        let InjectedBugs { early_sync, early_take, .. } = self.disk.bugs;
+        let InjectedBugs { ack_before_sync, delivery_before_sync, .. } = self.disk.bugs;
         let has_take = self.has_take.load(Ordering::Relaxed);
-        (is_segment && (early_sync || has_take))
-            || (self.has_name("committed") && (early_sync || early_take))
+        (is_segment && (ack_before_sync || has_take))
+            || (self.has_name("committed") && (ack_before_sync || delivery_before_sync))
     }
 }
 
@@ -217,7 +217,7 @@ impl DiskFile for SimFile {
             self.inner.sync()?;
             self.has_take.store(false, Ordering::Relaxed);
         }
-        if self.disk.bugs.early_take && parts.iter().any(|part| has_take(part)) {
+        if self.disk.bugs.delivery_before_sync && parts.iter().any(|part| has_take(part)) {
             self.has_take.store(true, Ordering::Relaxed);
         }
         self.inner.write_at(parts, at)
@@ -237,7 +237,7 @@ impl DiskFile for SimFile {
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
-        self.disk.record("reserve", &self.path, [from, bytes]);
+        self.disk.record("preallocate", &self.path, [from, bytes]);
         self.inner.preallocate(from, bytes)
     }
 }

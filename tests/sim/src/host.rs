@@ -98,7 +98,7 @@ pub struct SimContext {
     pub net: SimNetwork,
     /// The ports that clients connect to.
     pub listeners: SimListeners,
-    /// The deliberate bugs that this run includes.
+    /// The injected bugs that this run includes.
     pub bugs: InjectedBugs,
     /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
     /// power or corrupts a disk, because the records are then only guaranteed to survive `kill -9`.
@@ -276,7 +276,7 @@ impl Host {
     }
 
     fn config(&self) -> StoreConfig {
-        let age_us = if self.sim.bugs.hasty_retention { 1_000_000 } else { self.sim.retention_us };
+        let age_us = if self.sim.bugs.early_retention { 1_000_000 } else { self.sim.retention_us };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from("/data"),
@@ -318,7 +318,7 @@ impl Host {
             BrokerState::Serving(node) if !running.accepts_clients => {
                 running.accepts_clients = true;
                 self.has_stale_hint = false;
-                self.sim.trace.record("serves", &[self.id]);
+                self.sim.trace.record("ready", &[self.id]);
                 let runtime = running.runtime.handle().clone();
                 let servers = Servers {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
@@ -329,7 +329,7 @@ impl Host {
             }
             BrokerState::Serving(node) if node.store().shutdown_reason().borrow().is_some() => {
                 let reason = *node.store().shutdown_reason().borrow();
-                self.sim.trace.record("ends by itself", &[self.id]);
+                self.sim.trace.record("exit", &[self.id]);
                 drop(state);
                 self.shutdown();
                 // The broker has stopped by itself. Like a real broker, it restarts if it stopped to repair a log
@@ -399,7 +399,7 @@ impl Host {
         self.is_paused = false;
     }
 
-    /// Makes a backup of the disk. If the run includes the deliberate bug `restored_backup`, the backup replaces the
+    /// Makes a backup of the disk. If the run includes the injected bug `restored_backup`, the backup replaces the
     /// disk at the next crash.
     pub fn back_up(&mut self) {
         self.backup = Some(self.disk.kill());

@@ -40,40 +40,40 @@ pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
     bytes.into()
 }
 
-/// The deliberate bugs that a run includes.
+/// The injected bugs that a run includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct InjectedBugs {
     /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
     /// before they are synced. The bug deliberately also affects the file `committed`, which names the last
     /// acknowledged entry. If that file were up to date after a crash, the broker would notice that records are lost,
     /// and would not continue.
-    pub early_sync: bool,
+    pub ack_before_sync: bool,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
-    pub forgotten_vote: bool,
+    pub lost_vote: bool,
     /// A crashed broker comes back with an older state of its disk, as if somebody had restored a backup.
     pub restored_backup: bool,
     /// Two messages of a stream of records are swapped.
-    pub swapped_messages: bool,
+    pub reordered_messages: bool,
     /// The network drops a request to change the metadata, and replies with the response to an earlier request. So
     /// consumers' offsets are reported as stored although they are not.
     pub replayed_responses: bool,
     /// A broker that requests a partition's end offset from the leader gets an old response. So a reader may miss
     /// records that other readers have already seen.
-    pub old_ends: bool,
+    pub stale_high_watermark: bool,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
-    pub hasty_retention: bool,
-    /// The disk postpones the sync of a write that holds a queue's `take` record, as with [`Self::early_sync`]. So a
+    pub early_retention: bool,
+    /// The disk postpones the sync of a write that holds a queue's `take` record, as with [`Self::ack_before_sync`]. So a
     /// worker gets a message before the record of this delivery is durable.
-    pub early_take: bool,
+    pub delivery_before_sync: bool,
     /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
     /// timeouts of the previous leader end at once instead of starting again.
-    pub stale_timeouts: bool,
+    pub early_visibility_timeout: bool,
     /// The network changes the producer id of dead letters each time that one broker forwards them to another. So the
     /// receiver cannot recognize a repeated move by its sequence numbers.
-    pub unnumbered_moves: bool,
+    pub non_idempotent_moves: bool,
     /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
     /// first copy the unfinished messages of queues to the end of the log.
-    pub uncarried_messages: bool,
+    pub purged_unacked_messages: bool,
 }
 
 impl InjectedBugs {
@@ -81,7 +81,7 @@ impl InjectedBugs {
     #[must_use]
     pub const fn replays(&self, kind: u32) -> bool {
         kind == RpcKind::Command as u32 && self.replayed_responses
-            || kind == RpcKind::Barrier as u32 && self.old_ends
+            || kind == RpcKind::Barrier as u32 && self.stale_high_watermark
     }
 
     /// Whether any bug is injected.
@@ -91,47 +91,47 @@ impl InjectedBugs {
     }
 }
 
-/// A deliberate bug that can be switched on to check that the simulation finds it.
+/// An injected bug that can be switched on to check that the simulation finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// See [`InjectedBugs::early_sync`].
-    EarlySync,
-    /// See [`InjectedBugs::forgotten_vote`].
-    ForgottenVote,
+    /// See [`InjectedBugs::ack_before_sync`].
+    AckBeforeSync,
+    /// See [`InjectedBugs::lost_vote`].
+    LostVote,
     /// See [`InjectedBugs::restored_backup`].
     RestoredBackup,
-    /// See [`InjectedBugs::swapped_messages`].
-    SwappedMessages,
+    /// See [`InjectedBugs::reordered_messages`].
+    ReorderedMessages,
     /// See [`InjectedBugs::replayed_responses`].
     ReplayedResponses,
-    /// See [`InjectedBugs::old_ends`].
-    OldEnds,
-    /// See [`InjectedBugs::hasty_retention`].
-    HastyRetention,
-    /// See [`InjectedBugs::early_take`].
-    EarlyTake,
-    /// See [`InjectedBugs::stale_timeouts`].
-    StaleTimeouts,
-    /// See [`InjectedBugs::unnumbered_moves`].
-    UnnumberedMoves,
-    /// See [`InjectedBugs::uncarried_messages`].
-    UncarriedMessages,
+    /// See [`InjectedBugs::stale_high_watermark`].
+    StaleHighWatermark,
+    /// See [`InjectedBugs::early_retention`].
+    EarlyRetention,
+    /// See [`InjectedBugs::delivery_before_sync`].
+    DeliveryBeforeSync,
+    /// See [`InjectedBugs::early_visibility_timeout`].
+    EarlyVisibilityTimeout,
+    /// See [`InjectedBugs::non_idempotent_moves`].
+    NonIdempotentMoves,
+    /// See [`InjectedBugs::purged_unacked_messages`].
+    PurgedUnackedMessages,
 }
 
 impl InjectedBug {
-    /// All deliberate bugs.
+    /// All injected bugs.
     pub const ALL: [Self; 11] = [
-        Self::EarlySync,
-        Self::ForgottenVote,
+        Self::AckBeforeSync,
+        Self::LostVote,
         Self::RestoredBackup,
-        Self::SwappedMessages,
+        Self::ReorderedMessages,
         Self::ReplayedResponses,
-        Self::OldEnds,
-        Self::HastyRetention,
-        Self::EarlyTake,
-        Self::StaleTimeouts,
-        Self::UnnumberedMoves,
-        Self::UncarriedMessages,
+        Self::StaleHighWatermark,
+        Self::EarlyRetention,
+        Self::DeliveryBeforeSync,
+        Self::EarlyVisibilityTimeout,
+        Self::NonIdempotentMoves,
+        Self::PurgedUnackedMessages,
     ];
 
     /// Whether the bug shows only in a run with queues.
@@ -139,7 +139,10 @@ impl InjectedBug {
     pub const fn needs_queues(self) -> bool {
         matches!(
             self,
-            Self::EarlyTake | Self::StaleTimeouts | Self::UnnumberedMoves | Self::UncarriedMessages
+            Self::DeliveryBeforeSync
+                | Self::EarlyVisibilityTimeout
+                | Self::NonIdempotentMoves
+                | Self::PurgedUnackedMessages
         )
     }
 
@@ -148,33 +151,33 @@ impl InjectedBug {
     #[must_use]
     pub const fn violates(self) -> &'static [Rule] {
         match self {
-            Self::EarlySync => &[Rule::Durable, Rule::Immutability],
-            Self::ForgottenVote => &[Rule::Leaders],
+            Self::AckBeforeSync => &[Rule::Durable, Rule::Immutability],
+            Self::LostVote => &[Rule::Leaders],
             Self::RestoredBackup => &[Rule::Durable, Rule::Immutability, Rule::Leaders],
-            Self::SwappedMessages => &[Rule::Immutability, Rule::KeyOrder],
+            Self::ReorderedMessages => &[Rule::Immutability, Rule::KeyOrder],
             Self::ReplayedResponses => &[Rule::Positions],
-            Self::OldEnds => &[Rule::HighWatermarks, Rule::ReadFreshness],
-            Self::HastyRetention => &[Rule::Retention],
-            Self::EarlyTake => &[Rule::Attempts],
-            Self::StaleTimeouts => &[Rule::ExclusiveDelivery],
-            Self::UnnumberedMoves => &[Rule::DeadLetterOnce],
-            Self::UncarriedMessages => &[Rule::NoLoss],
+            Self::StaleHighWatermark => &[Rule::HighWatermarks, Rule::ReadFreshness],
+            Self::EarlyRetention => &[Rule::Retention],
+            Self::DeliveryBeforeSync => &[Rule::Attempts],
+            Self::EarlyVisibilityTimeout => &[Rule::ExclusiveDelivery],
+            Self::NonIdempotentMoves => &[Rule::DeadLetterOnce],
+            Self::PurgedUnackedMessages => &[Rule::NoLoss],
         }
     }
 
     const fn as_str(self) -> &'static str {
         match self {
-            Self::EarlySync => "early-sync",
-            Self::ForgottenVote => "forgotten-vote",
+            Self::AckBeforeSync => "ack-before-sync",
+            Self::LostVote => "lost-vote",
             Self::RestoredBackup => "restored-backup",
-            Self::SwappedMessages => "swapped-messages",
-            Self::ReplayedResponses => "replayed-answers",
-            Self::OldEnds => "old-ends",
-            Self::HastyRetention => "hasty-retention",
-            Self::EarlyTake => "early-take",
-            Self::StaleTimeouts => "stale-timeouts",
-            Self::UnnumberedMoves => "unnumbered-moves",
-            Self::UncarriedMessages => "uncarried-messages",
+            Self::ReorderedMessages => "reordered-messages",
+            Self::ReplayedResponses => "replayed-responses",
+            Self::StaleHighWatermark => "stale-high-watermark",
+            Self::EarlyRetention => "early-retention",
+            Self::DeliveryBeforeSync => "delivery-before-sync",
+            Self::EarlyVisibilityTimeout => "early-visibility-timeout",
+            Self::NonIdempotentMoves => "non-idempotent-moves",
+            Self::PurgedUnackedMessages => "purged-unacked-messages",
         }
     }
 }
@@ -191,7 +194,7 @@ impl FromStr for InjectedBug {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         Self::ALL.into_iter().find(|bug| bug.as_str() == name).ok_or_else(|| {
             let names: Vec<_> = Self::ALL.iter().map(ToString::to_string).collect();
-            format!("unknown plant: write one of {}", names.join(", "))
+            format!("unknown bug: write one of {}", names.join(", "))
         })
     }
 }
@@ -200,17 +203,17 @@ impl From<Option<InjectedBug>> for InjectedBugs {
     fn from(bug: Option<InjectedBug>) -> Self {
         let is = |other| bug == Some(other);
         Self {
-            early_sync: is(InjectedBug::EarlySync),
-            forgotten_vote: is(InjectedBug::ForgottenVote),
+            ack_before_sync: is(InjectedBug::AckBeforeSync),
+            lost_vote: is(InjectedBug::LostVote),
             restored_backup: is(InjectedBug::RestoredBackup),
-            swapped_messages: is(InjectedBug::SwappedMessages),
+            reordered_messages: is(InjectedBug::ReorderedMessages),
             replayed_responses: is(InjectedBug::ReplayedResponses),
-            old_ends: is(InjectedBug::OldEnds),
-            hasty_retention: is(InjectedBug::HastyRetention),
-            early_take: is(InjectedBug::EarlyTake),
-            stale_timeouts: is(InjectedBug::StaleTimeouts),
-            unnumbered_moves: is(InjectedBug::UnnumberedMoves),
-            uncarried_messages: is(InjectedBug::UncarriedMessages),
+            stale_high_watermark: is(InjectedBug::StaleHighWatermark),
+            early_retention: is(InjectedBug::EarlyRetention),
+            delivery_before_sync: is(InjectedBug::DeliveryBeforeSync),
+            early_visibility_timeout: is(InjectedBug::EarlyVisibilityTimeout),
+            non_idempotent_moves: is(InjectedBug::NonIdempotentMoves),
+            purged_unacked_messages: is(InjectedBug::PurgedUnackedMessages),
         }
     }
 }

@@ -37,24 +37,24 @@ struct Args {
 
     /// Run seeds that were not run before
     #[arg(long)]
-    fresh: bool,
+    random_seeds: bool,
 
     /// Start no more seeds after this number of minutes
     #[arg(long)]
     minutes: Option<f64>,
 
-    /// Add this deliberate bug, and stop when a seed finds it
+    /// Add this injected bug, and stop when a seed finds it
     #[arg(long)]
-    plant: Option<InjectedBug>,
+    inject_bug: Option<InjectedBug>,
 
     /// Let brokers acknowledge records before they sync them (their --fsync interval); processes are then killed, but
     /// hosts do not lose power
     #[arg(long)]
-    syncs_later: bool,
+    fsync_interval: bool,
 
     /// Begin with one broker; others may be added during the run
     #[arg(long)]
-    alone: bool,
+    single_replica: bool,
 
     /// Add senders and workers of queues, and let retention delete records after a second
     #[arg(long)]
@@ -62,7 +62,7 @@ struct Args {
 
     /// Add clients of Kafka and MQTT
     #[arg(long, conflicts_with = "queues")]
-    doors: bool,
+    kafka_mqtt: bool,
 
     /// With --seed: print all events of the run
     #[arg(long)]
@@ -76,32 +76,26 @@ struct Args {
     #[arg(long, default_value_t = 2)]
     jobs: usize,
 
-    /// Run one part of a broker instead of a simulation, for a tool that counts instructions (.ci/instructions)
+    /// Run one part of a broker instead of a simulation, for a tool that counts instructions (tools/bench/scripts/instructions.py)
     #[arg(long, value_name = "PATH")]
-    path: Option<HotPath>,
+    microbench: Option<HotPath>,
 
-    /// With --path: how many times to run it
+    /// With --microbench: how many times to run it
     #[arg(long, default_value_t = 1)]
     rounds: u64,
 }
 
 impl Args {
     const fn variant(&self) -> RunOptions {
-        let Self {
-            plant: bug,
-            syncs_later,
-            alone: single_broker,
-            queues,
-            doors: all_protocols,
-            ..
-        } = *self;
-        RunOptions { bug, syncs_later, single_broker, queues, all_protocols }
+        let Self { inject_bug: bug, fsync_interval, single_replica, queues, kafka_mqtt, .. } =
+            *self;
+        RunOptions { bug, fsync_interval, single_replica, queues, kafka_mqtt }
     }
 }
 
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
-    match (args.path, args.seed) {
+    match (args.microbench, args.seed) {
         (Some(path), _) => run_hot_path(path, args.rounds),
         (None, Some(seed)) => run_one(seed, &args),
         (None, None) => run_many(&args),
@@ -149,12 +143,13 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::shared();
     let mut seeds = Vec::new();
     // A seed that has failed is repeated only in the kind of run in which it failed.
-    if args.plant.is_none() && !args.syncs_later && !args.alone && !args.doors {
+    if args.inject_bug.is_none() && !args.fsync_interval && !args.single_replica && !args.kafka_mqtt
+    {
         seeds.extend(regressions(args.queues));
     }
     match &args.seeds {
         Some(range) => seeds.extend(range.clone()),
-        None if args.fresh => {
+        None if args.random_seeds => {
             let first = clock.wall_us();
             seeds.extend(first..first + SEEDS_MAX);
         }
@@ -171,7 +166,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let summary = runner::run(&batch);
     println!("{summary}");
     let found = !summary.failed.is_empty();
-    Ok(if found == args.plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if found == args.inject_bug.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Returns the seeds in the file `regressions.txt`. Each line has a seed, `--queues` if its run had queues, and a

@@ -122,7 +122,7 @@ pub struct Nemesis {
 
 impl Nemesis {
     /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
-    /// includes a deliberate bug, the faults that reveal it are always included.
+    /// includes an injected bug, the faults that reveal it are always included.
     #[must_use]
     pub fn new(seed: u64, brokers: u64, bugs: InjectedBugs) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");

@@ -24,7 +24,7 @@ pub struct SeedBatch {
     pub seeds: Vec<u64>,
     /// The time after which no more seeds are started; `None` for no limit.
     pub time_max: Option<Duration>,
-    /// The options with which each seed is run. If they turn on a deliberate bug, no more seeds are run once a seed has
+    /// The options with which each seed is run. If they turn on an injected bug, no more seeds are run once a seed has
     /// exposed that bug.
     pub variant: RunOptions,
     /// The number of processes that run at the same time.
@@ -38,7 +38,7 @@ pub struct SeedBatch {
 pub struct BatchSummary {
     /// The number of seeds that were run.
     pub seeds: u64,
-    /// The seeds that failed. If the runs include a deliberate bug, these are the seeds that found the bug.
+    /// The seeds that failed. If the runs include an injected bug, these are the seeds that found the bug.
     pub failed: Vec<u64>,
     /// The simulated time of all seeds together.
     pub simulated_us: u64,
@@ -73,7 +73,7 @@ pub fn print(report: &RunReport) {
     }
     let (counts, faults) = (&report.counts, &report.faults);
     println!(
-        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} partitions={} pauses={} disks={} corruptions={} clocks={} changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead={}",
+        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} network_partitions={} pauses={} disk_faults={} corruptions={} clock_skews={} admin_changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead_lettered={}",
         report.digest,
         report.simulated_us,
         counts.sent,
@@ -133,14 +133,14 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
 /// Returns the command-line arguments that make this program run a single seed.
 fn command(
     seed: u64,
-    RunOptions { bug, syncs_later, single_broker, queues, all_protocols }: RunOptions,
+    RunOptions { bug, fsync_interval, single_replica, queues, kafka_mqtt }: RunOptions,
 ) -> Vec<String> {
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
-    args.extend(bug.into_iter().flat_map(|bug| ["--plant".to_owned(), bug.to_string()]));
-    args.extend(syncs_later.then(|| "--syncs-later".to_owned()));
-    args.extend(single_broker.then(|| "--alone".to_owned()));
+    args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
+    args.extend(fsync_interval.then(|| "--fsync-interval".to_owned()));
+    args.extend(single_replica.then(|| "--single-replica".to_owned()));
     args.extend(queues.then(|| "--queues".to_owned()));
-    args.extend(all_protocols.then(|| "--doors".to_owned()));
+    args.extend(kafka_mqtt.then(|| "--kafka-mqtt".to_owned()));
     args
 }
 
@@ -185,10 +185,7 @@ fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool
         for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
             println!("  {line}");
         }
-        println!(
-            "  to see it: cargo run --release -p aklight-sim -- {} --trace",
-            args.join(" ")
-        );
+        println!("  to see it: cargo run --release -p aklight-sim -- {} --trace", args.join(" "));
     }
     has_failed
 }

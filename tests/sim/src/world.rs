@@ -45,26 +45,26 @@ const AFTERMATH_US: u64 = 3_000_000;
 const LEADER_POLL_US: u64 = 50_000;
 
 /// The interval between backups of the disks, in microseconds. Backups are made only if the run includes the
-/// deliberate bug that restores an old backup.
+/// injected bug that restores an old backup.
 const BACKUP_US: u64 = 3_000_000;
 
-/// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the deliberate bug
-/// `stale_timeouts`. The jump is longer than any visibility timeout of a simulated worker.
+/// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the injected bug
+/// `early_visibility_timeout`. The jump is longer than any visibility timeout of a simulated worker.
 const LEAP_US: u64 = 10_000_000;
 
 /// The options with which a seed is run.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunOptions {
-    /// The deliberate bug that the run includes, if any.
+    /// The injected bug that the run includes, if any.
     pub bug: Option<InjectedBug>,
     /// Whether brokers acknowledge records as soon as they are written, without waiting for the sync.
-    pub syncs_later: bool,
+    pub fsync_interval: bool,
     /// Whether the cluster begins with a single broker. More brokers may be added during the run.
-    pub single_broker: bool,
+    pub single_replica: bool,
     /// Whether senders and workers use queues alongside the other clients, and retention deletes records.
     pub queues: bool,
     /// Whether clients of Kafka and MQTT run alongside the others.
-    pub all_protocols: bool,
+    pub kafka_mqtt: bool,
 }
 
 /// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
@@ -103,7 +103,7 @@ struct World {
     recorder: HistoryRecorder,
     rng: SimRng,
     has_queues: bool,
-    has_all_protocols: bool,
+    has_kafka_mqtt: bool,
     observed_terms: std::collections::BTreeSet<(u32, u64)>,
 }
 
@@ -114,7 +114,8 @@ struct World {
 pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<RunReport> {
     let trace = Trace::new(verbose);
     let bugs = InjectedBugs::from(options.bug);
-    let fsync = if options.syncs_later { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
+    let fsync =
+        if options.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
     let net = SimNetwork::new(seed, trace.clone(), bugs);
     let has_queues = options.queues || options.bug.is_some_and(InjectedBug::needs_queues);
     let retention_us = if has_queues { SHORT_RETENTION_US } else { RETENTION_US };
@@ -122,7 +123,7 @@ pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<Run
     let sim = SimContext { seed, trace: trace.clone(), net, listeners, bugs, fsync, retention_us };
     let mut rng = SimRng::for_component(seed, "world");
     let several = if rng.one_in(3) { 5 } else { 3 };
-    let brokers = if options.single_broker { 1 } else { several };
+    let brokers = if options.single_replica { 1 } else { several };
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let clients = builder.enable_time().start_paused(true).build()?;
     let clients_began = clients.block_on(async { Instant::now() });
@@ -137,7 +138,7 @@ pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<Run
         clients_began,
         rng,
         has_queues,
-        has_all_protocols: options.all_protocols,
+        has_kafka_mqtt: options.kafka_mqtt,
         observed_terms: std::collections::BTreeSet::new(),
     };
     world.simulate(brokers)
@@ -166,7 +167,7 @@ impl World {
         }
         // Kafka and MQTT clients need a newer version of the cluster's data format. The upgrade is done before the
         // faults begin, because it needs every broker, and a fault may add a broker that never starts.
-        while self.has_all_protocols
+        while self.has_kafka_mqtt
             && self.request(async |store| store.enable_client_states().await)?.is_none()
         {
             if self.now_us() > FORM_US_MAX {
@@ -253,7 +254,7 @@ impl World {
                         "broker {} leads group {} in term {}",
                         host.id, group.group, group.term
                     ));
-                    if self.sim.bugs.stale_timeouts && group.group > 0 {
+                    if self.sim.bugs.early_visibility_timeout && group.group > 0 {
                         host.clock().leap(LEAP_US);
                     }
                 }
@@ -284,8 +285,8 @@ impl World {
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
         let (producers, consumers, readers) =
-            if self.has_queues || self.has_all_protocols { (1, 1, 1) } else { (4, 4, 2) };
-        if self.has_all_protocols {
+            if self.has_queues || self.has_kafka_mqtt { (1, 1, 1) } else { (4, 4, 2) };
+        if self.has_kafka_mqtt {
             progress.producing.fetch_add(3, Ordering::Relaxed);
             for partition in 0..2 {
                 self.clients

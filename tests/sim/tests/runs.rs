@@ -1,6 +1,6 @@
 //! Tests whole runs of the simulation. The tests check that a seed always has the same trace,
 //! whether it runs by itself or alongside other seeds. They also check that the simulation finds a
-//! deliberate bug, and that each hot path in `microbench` can be run by itself. The tests run only a
+//! injected bug, and that each hot path in `microbench` can be run by itself. The tests run only a
 //! few seeds, because a seed is slow in a debug build.
 
 use std::collections::BTreeMap;
@@ -31,15 +31,15 @@ fn one_seed_has_one_trace() {
     assert_eq!(runs[0], runs[1]);
     assert!(runs[0]["acked"].parse::<u64>().expect("a number") > 100, "{:?}", runs[0]);
     assert_ne!(runs[0]["digest"], run(5, &[])["digest"]);
-    assert_ne!(runs[0]["digest"], run(3, &["--syncs-later"])["digest"]);
+    assert_ne!(runs[0]["digest"], run(3, &["--fsync-interval"])["digest"]);
 }
 
 #[test]
 fn an_injected_bug_is_found() {
-    let output = sim(&["--plant", "swapped-messages", "--seeds", "1..10", "--jobs", "1"]);
+    let output = sim(&["--inject-bug", "reordered-messages", "--seeds", "1..10", "--jobs", "1"]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
-    assert!(text.contains("--plant swapped-messages --trace"), "{text}");
+    assert!(text.contains("--inject-bug reordered-messages --trace"), "{text}");
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn every_hot_path_processes_all_its_records() {
     let paths = ["parse", "route", "append", "index", "filter", "deliver", "push", "ingest"];
     for path in paths {
         let records = ["1", "2"].map(|rounds| {
-            let output = sim(&["--path", path, "--rounds", rounds]);
+            let output = sim(&["--microbench", path, "--rounds", rounds]);
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             let records = text.trim().strip_prefix("records ").and_then(|n| n.parse::<u64>().ok());
             records.unwrap_or_else(|| panic!("{path}: {text} {output:?}"))

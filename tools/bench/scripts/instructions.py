@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Counts the instructions per record on each hot path, and compares them with .ci/instructions.toml.
+"""Counts the instructions per record on each hot path, and compares them with tools/bench/scripts/instructions.toml.
 
 The check fails if a path takes over five percent more instructions. If a path takes over five percent less,
 the script asks for an update of the file. Unlike time, the count is the same on a loaded machine: the paths
@@ -7,7 +7,7 @@ of aklight-sim (tests/sim/src/microbench) depend neither on random numbers nor o
 instructions of a run with N rounds and of one with 2 N rounds. The difference is the cost of the records,
 without the cost of the program's start.
 
-usage: .ci/instructions [--write] [path ...]
+usage: tools/bench/scripts/instructions.py [--write] [path ...]
 
 --write stores the counts of this tree, after a change that costs more on purpose, or that costs less.
 """
@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent.parent
-KEPT = HERE / ".ci/instructions.toml"
+KEPT = HERE / "tools/bench/scripts/instructions.toml"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", HERE / "target"))
 PROFILES = TARGET / "ci/instructions"
 
@@ -32,7 +32,7 @@ TOLERANCE = 0.05
 
 HEAD = """\
 # Instructions per record on each hot path (tests/sim/src/microbench), built with the profile dist and counted by callgrind.
-# Written by .ci/instructions --write, and checked by .ci/run instructions.
+# Written by tools/bench/scripts/instructions.py --write, and checked by .ci/run instructions.
 """
 
 
@@ -42,7 +42,7 @@ def count(path, rounds):
     program = TARGET / "release/aklight-sim"
     # The environment is on the program's stack. A fixed one keeps the addresses there the same.
     run = subprocess.run(
-        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", program, "--path", path, "--rounds", str(rounds)],
+        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", program, "--microbench", path, "--rounds", str(rounds)],
         env={"PATH": os.environ["PATH"]},
         capture_output=True,
         text=True,
@@ -93,10 +93,10 @@ def main():
         print(f"written to {KEPT.relative_to(HERE)}")
         return 0
     for path in cheaper:
-        print(f"{path} takes fewer instructions: update the file with .ci/instructions --write {path}")
+        print(f"{path} takes fewer instructions: update the file with tools/bench/scripts/instructions.py --write {path}")
     for path in dearer:
         print(f"{path} takes more instructions than {KEPT.relative_to(HERE)} allows. To see where: callgrind_annotate "
-              f"{PROFILES}/{path}-{2 * ROUNDS[path]}.callgrind. If this is intended: .ci/instructions --write {path}")
+              f"{PROFILES}/{path}-{2 * ROUNDS[path]}.callgrind. If this is intended: tools/bench/scripts/instructions.py --write {path}")
     return 1 if dearer else 0
 
 

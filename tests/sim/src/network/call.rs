@@ -18,7 +18,7 @@ pub(crate) struct Calls {
     /// sent.
     packets: BTreeMap<(u64, u64), Packet>,
     waiting: BTreeMap<u64, PendingCall>,
-    /// The last response to each kind of message in each Raft group (a partition or the metadata). Some deliberate bugs
+    /// The last response to each kind of message in each Raft group (a partition or the metadata). Some injected bugs
     /// send this old response again instead of a new response.
     last_responses: BTreeMap<(u32, u32), Bytes>,
 }

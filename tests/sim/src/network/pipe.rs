@@ -33,7 +33,7 @@ impl<T> Pipe<T> {
         self.in_flight.push_back((self.last_due_us, item));
     }
 
-    /// Swaps the last two items that were sent. TCP never does this; it is a deliberate bug that the simulation must
+    /// Swaps the last two items that were sent. TCP never does this; it is an injected bug that the simulation must
     /// find.
     pub(super) fn swap_last(&mut self) {
         let count = self.in_flight.len();

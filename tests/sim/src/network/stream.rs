@@ -212,10 +212,10 @@ impl Inner {
         id
     }
 
-    /// Implements the deliberate bug `unnumbered_moves`: changes the producer id of messages that move between queues,
+    /// Implements the injected bug `non_idempotent_moves`: changes the producer id of messages that move between queues,
     /// so that the receiver cannot detect duplicates.
     fn change_move_producer(&mut self, message: &mut Envelope) {
-        if self.bugs.unnumbered_moves && message.kind == RpcKind::Produce as u32 {
+        if self.bugs.non_idempotent_moves && message.kind == RpcKind::Produce as u32 {
             let mark = b'a' + u8::try_from(self.rng.below(26)).unwrap_or(0);
             message.body = with_changed_producer(&message.body, mark);
         }
@@ -226,7 +226,7 @@ impl Inner {
             return false;
         };
         let due_us = now_us + self.delay_us(from, to);
-        let swaps = self.bugs.swapped_messages && self.rng.one_in(8);
+        let swaps = self.bugs.reordered_messages && self.rng.one_in(8);
         let Some(stream) = self.streams.open.get_mut(&id) else { return false };
         stream.forward.push(due_us, item);
         if swaps && stream.kind == RpcKind::Produce {
