@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
-use crate::injected_bugs::{InjectedBugs, has_take};
+use crate::injected_bugs::{InjectedBug, has_take};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -63,14 +63,14 @@ pub struct SimDisk {
     inner: MemoryDisk,
     broker: u64,
     trace: Trace,
-    bugs: InjectedBugs,
+    bug: Option<InjectedBug>,
 }
 
 impl SimDisk {
     /// Returns a disk that records its operations in the trace of the run.
     #[must_use]
-    pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bugs: InjectedBugs) -> Self {
-        Self { inner, broker, trace, bugs }
+    pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
+        Self { inner, broker, trace, bug }
     }
 
     /// Opens the log in a directory of this disk. The log's writer runs on the current runtime.
@@ -91,7 +91,7 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
-        if self.bugs.purged_unacked_messages
+        if self.bug == Some(InjectedBug::PurgedUnackedMessages)
             && dir.to_string_lossy().contains("partition")
             && let Ok(Some((covered, _))) = log.read_checkpoint()
         {
@@ -187,14 +187,15 @@ impl SimFile {
 
     /// Whether syncs of this file are reported as done but never happen.
     fn drops_syncs(&self) -> bool {
-        self.disk.bugs.lost_vote && self.has_name("vote")
+        self.disk.bug == Some(InjectedBug::LostVote) && self.has_name("vote")
     }
 
     /// Whether syncs of this file are reported as done before they happen. This is an injected bug (`ack_before_sync` or
     /// `delivery_before_sync`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
-        let InjectedBugs { ack_before_sync, delivery_before_sync, .. } = self.disk.bugs;
+        let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);
+        let delivery_before_sync = self.disk.bug == Some(InjectedBug::DeliveryBeforeSync);
         let has_take = self.has_take.load(Ordering::Relaxed);
         (is_segment && (ack_before_sync || has_take))
             || (self.has_name("committed") && (ack_before_sync || delivery_before_sync))
@@ -217,7 +218,9 @@ impl DiskFile for SimFile {
             self.inner.sync()?;
             self.has_take.store(false, Ordering::Relaxed);
         }
-        if self.disk.bugs.delivery_before_sync && parts.iter().any(|part| has_take(part)) {
+        if self.disk.bug == Some(InjectedBug::DeliveryBeforeSync)
+            && parts.iter().any(|part| has_take(part))
+        {
             self.has_take.store(true, Ordering::Relaxed);
         }
         self.inner.write_at(parts, at)

@@ -30,7 +30,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::clock::SimClock;
 use crate::disk::{DiskLatency, SimDisk};
-use crate::injected_bugs::InjectedBugs;
+use crate::injected_bugs::InjectedBug;
 use crate::listeners::{Servers, SimListeners};
 use crate::network::SimNetwork;
 use crate::rng::SimRng;
@@ -98,8 +98,8 @@ pub struct SimContext {
     pub net: SimNetwork,
     /// The ports that clients connect to.
     pub listeners: SimListeners,
-    /// The injected bugs that this run includes.
-    pub bugs: InjectedBugs,
+    /// The bug that is injected into this run, if any.
+    pub bug: Option<InjectedBug>,
     /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
     /// power or corrupts a disk, because the records are then only guaranteed to survive `kill -9`.
     pub fsync: Fsync,
@@ -230,7 +230,7 @@ impl Host {
         let runtime = builder.enable_time().start_paused(true).build()?;
         let began = runtime.block_on(async { Instant::now() });
         let clock: SharedClock = self.clock.clone();
-        let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bugs);
+        let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bug);
         let (logs, latency, log_clock) = (disk.clone(), self.latency.clone(), clock.clone());
         let environment = NodeEnvironment {
             clock: clock.clone(),
@@ -276,7 +276,11 @@ impl Host {
     }
 
     fn config(&self) -> StoreConfig {
-        let age_us = if self.sim.bugs.early_retention { 1_000_000 } else { self.sim.retention_us };
+        let age_us = if self.sim.bug == Some(InjectedBug::EarlyRetention) {
+            1_000_000
+        } else {
+            self.sim.retention_us
+        };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from("/data"),
@@ -388,7 +392,7 @@ impl Host {
             CrashKind::Kill => self.disk.kill(),
         };
         self.disk = match self.backup.take() {
-            Some(backup) if self.sim.bugs.restored_backup => backup,
+            Some(backup) if self.sim.bug == Some(InjectedBug::RestoredBackup) => backup,
             _ => after,
         };
         self.sim.listeners.close(self.id);

@@ -5,11 +5,11 @@
 //! clients, such a bug looks like a bug in the broker itself.
 
 use std::fmt;
-use std::str::FromStr;
 
 use aklight_oracle::Rule;
 use aklight_store::transport::RpcKind;
 use bytes::Bytes;
+use clap::ValueEnum;
 
 /// The prefix of the producer id that a broker uses to move messages between queues (`crates/store/src/writer.rs`). A digit
 /// follows the prefix.
@@ -40,99 +40,52 @@ pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
     bytes.into()
 }
 
-/// The injected bugs that a run includes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct InjectedBugs {
+/// A bug that can be injected to check that the simulation finds it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum InjectedBug {
     /// The disk reports a sync as done, but postpones it until just before the next write. So records are acknowledged
     /// before they are synced. The bug deliberately also affects the file `committed`, which names the last
     /// acknowledged entry. If that file were up to date after a crash, the broker would notice that records are lost,
     /// and would not continue.
-    pub ack_before_sync: bool,
+    AckBeforeSync,
     /// The disk loses the broker's Raft vote in a crash, so that the broker can vote twice in one term.
-    pub lost_vote: bool,
+    LostVote,
     /// A crashed broker comes back with an older state of its disk, as if somebody had restored a backup.
-    pub restored_backup: bool,
+    RestoredBackup,
     /// Two messages of a stream of records are swapped.
-    pub reordered_messages: bool,
+    ReorderedMessages,
     /// The network drops a request to change the metadata, and replies with the response to an earlier request. So
     /// consumers' offsets are reported as stored although they are not.
-    pub replayed_responses: bool,
+    ReplayedResponses,
     /// A broker that requests a partition's end offset from the leader gets an old response. So a reader may miss
     /// records that other readers have already seen.
-    pub stale_high_watermark: bool,
+    StaleHighWatermark,
     /// Brokers delete records that are older than a second, although they must keep them for a day.
-    pub early_retention: bool,
-    /// The disk postpones the sync of a write that holds a queue's `take` record, as with [`Self::ack_before_sync`]. So a
+    EarlyRetention,
+    /// The disk postpones the sync of a write that holds a queue's `take` record, as with `ack-before-sync`. So a
     /// worker gets a message before the record of this delivery is durable.
-    pub delivery_before_sync: bool,
+    DeliveryBeforeSync,
     /// The monotonic clock of a broker leaps ahead when the broker begins to lead a partition. So the visibility
     /// timeouts of the previous leader end at once instead of starting again.
-    pub early_visibility_timeout: bool,
+    EarlyVisibilityTimeout,
     /// The network changes the producer id of dead letters each time that one broker forwards them to another. So the
     /// receiver cannot recognize a repeated move by its sequence numbers.
-    pub non_idempotent_moves: bool,
+    NonIdempotentMoves,
     /// When a partition's log is opened, it drops all entries that its checkpoint covers. Unlike retention, it does not
     /// first copy the unfinished messages of queues to the end of the log.
-    pub purged_unacked_messages: bool,
-}
-
-impl InjectedBugs {
-    /// Whether the network repeats earlier responses to messages of this kind.
-    #[must_use]
-    pub const fn replays(&self, kind: u32) -> bool {
-        kind == RpcKind::Command as u32 && self.replayed_responses
-            || kind == RpcKind::Barrier as u32 && self.stale_high_watermark
-    }
-
-    /// Whether any bug is injected.
-    #[must_use]
-    pub fn any(&self) -> bool {
-        *self != Self::default()
-    }
-}
-
-/// An injected bug that can be switched on to check that the simulation finds it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InjectedBug {
-    /// See [`InjectedBugs::ack_before_sync`].
-    AckBeforeSync,
-    /// See [`InjectedBugs::lost_vote`].
-    LostVote,
-    /// See [`InjectedBugs::restored_backup`].
-    RestoredBackup,
-    /// See [`InjectedBugs::reordered_messages`].
-    ReorderedMessages,
-    /// See [`InjectedBugs::replayed_responses`].
-    ReplayedResponses,
-    /// See [`InjectedBugs::stale_high_watermark`].
-    StaleHighWatermark,
-    /// See [`InjectedBugs::early_retention`].
-    EarlyRetention,
-    /// See [`InjectedBugs::delivery_before_sync`].
-    DeliveryBeforeSync,
-    /// See [`InjectedBugs::early_visibility_timeout`].
-    EarlyVisibilityTimeout,
-    /// See [`InjectedBugs::non_idempotent_moves`].
-    NonIdempotentMoves,
-    /// See [`InjectedBugs::purged_unacked_messages`].
     PurgedUnackedMessages,
 }
 
 impl InjectedBug {
-    /// All injected bugs.
-    pub const ALL: [Self; 11] = [
-        Self::AckBeforeSync,
-        Self::LostVote,
-        Self::RestoredBackup,
-        Self::ReorderedMessages,
-        Self::ReplayedResponses,
-        Self::StaleHighWatermark,
-        Self::EarlyRetention,
-        Self::DeliveryBeforeSync,
-        Self::EarlyVisibilityTimeout,
-        Self::NonIdempotentMoves,
-        Self::PurgedUnackedMessages,
-    ];
+    /// Whether the network repeats earlier responses to messages of this kind.
+    #[must_use]
+    pub const fn replays(self, kind: u32) -> bool {
+        match self {
+            Self::ReplayedResponses => kind == RpcKind::Command as u32,
+            Self::StaleHighWatermark => kind == RpcKind::Barrier as u32,
+            _ => false,
+        }
+    }
 
     /// Whether the bug shows only in a run with queues.
     #[must_use]
@@ -164,56 +117,10 @@ impl InjectedBug {
             Self::PurgedUnackedMessages => &[Rule::NoLoss],
         }
     }
-
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::AckBeforeSync => "ack-before-sync",
-            Self::LostVote => "lost-vote",
-            Self::RestoredBackup => "restored-backup",
-            Self::ReorderedMessages => "reordered-messages",
-            Self::ReplayedResponses => "replayed-responses",
-            Self::StaleHighWatermark => "stale-high-watermark",
-            Self::EarlyRetention => "early-retention",
-            Self::DeliveryBeforeSync => "delivery-before-sync",
-            Self::EarlyVisibilityTimeout => "early-visibility-timeout",
-            Self::NonIdempotentMoves => "non-idempotent-moves",
-            Self::PurgedUnackedMessages => "purged-unacked-messages",
-        }
-    }
 }
 
 impl fmt::Display for InjectedBug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl FromStr for InjectedBug {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        Self::ALL.into_iter().find(|bug| bug.as_str() == name).ok_or_else(|| {
-            let names: Vec<_> = Self::ALL.iter().map(ToString::to_string).collect();
-            format!("unknown bug: write one of {}", names.join(", "))
-        })
-    }
-}
-
-impl From<Option<InjectedBug>> for InjectedBugs {
-    fn from(bug: Option<InjectedBug>) -> Self {
-        let is = |other| bug == Some(other);
-        Self {
-            ack_before_sync: is(InjectedBug::AckBeforeSync),
-            lost_vote: is(InjectedBug::LostVote),
-            restored_backup: is(InjectedBug::RestoredBackup),
-            reordered_messages: is(InjectedBug::ReorderedMessages),
-            replayed_responses: is(InjectedBug::ReplayedResponses),
-            stale_high_watermark: is(InjectedBug::StaleHighWatermark),
-            early_retention: is(InjectedBug::EarlyRetention),
-            delivery_before_sync: is(InjectedBug::DeliveryBeforeSync),
-            early_visibility_timeout: is(InjectedBug::EarlyVisibilityTimeout),
-            non_idempotent_moves: is(InjectedBug::NonIdempotentMoves),
-            purged_unacked_messages: is(InjectedBug::PurgedUnackedMessages),
-        }
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
     }
 }

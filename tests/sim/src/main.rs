@@ -9,11 +9,13 @@ use aklight_common::clock::SystemClock;
 use aklight_sim::injected_bugs::InjectedBug;
 use aklight_sim::microbench::{self, HotPath};
 use aklight_sim::runner::{self, SeedBatch};
-use aklight_sim::world::{self, RunOptions};
+use aklight_sim::world::{self, RunMode, RunSpec};
 use aklight_sim::{entropy, frozen_clock, watchdog};
-use clap::Parser;
+use anyhow::{Context as _, ensure};
+use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::{Parser, ValueEnum as _};
 
-/// The seeds that have failed in the past. They run before all other seeds.
+/// The seeds that have failed in the past.
 const REGRESSIONS: &str = include_str!("../seeds/regressions.txt");
 
 /// The maximum number of seeds when a time limit is given. It is large enough that the time limit is reached
@@ -27,49 +29,39 @@ const STACK_BYTES: usize = 64 << 20;
 #[derive(Parser)]
 #[command(version, about)]
 struct Args {
-    /// Seeds to run, for example 1..5000; the last one is included
-    #[arg(long, value_parser = parse_seeds, value_name = "FROM..TO")]
+    /// Seeds to run, for example 1..5000; the last one is included [default: from 1 on]
+    #[arg(long, value_parser = parse_seeds, value_name = "FROM..TO", group = "selection")]
     seeds: Option<RangeInclusive<u64>>,
 
     /// Run only this seed, in this process
-    #[arg(long)]
+    #[arg(long, group = "selection")]
     seed: Option<u64>,
 
     /// Run seeds that were not run before
-    #[arg(long)]
+    #[arg(long, group = "selection")]
     random_seeds: bool,
 
+    /// Run the seeds that have failed in the past, each in the mode in which it failed
+    #[arg(long, group = "selection", conflicts_with_all = ["RunMode", "inject_bug"])]
+    regressions: bool,
+
     /// Start no more seeds after this number of minutes
-    #[arg(long)]
+    #[arg(long, conflicts_with = "seed")]
     minutes: Option<f64>,
 
-    /// Add this injected bug, and stop when a seed finds it
-    #[arg(long)]
-    inject_bug: Option<InjectedBug>,
+    /// Inject this bug, or each bug in turn, and run seeds until one finds it; fails if none does
+    #[arg(long, value_name = "BUG", value_parser = bug_names())]
+    inject_bug: Option<String>,
 
-    /// Let brokers acknowledge records before they sync them (their --fsync interval); processes are then killed, but
-    /// hosts do not lose power
-    #[arg(long)]
-    fsync_interval: bool,
-
-    /// Begin with one broker; others may be added during the run
-    #[arg(long)]
-    single_replica: bool,
-
-    /// Add senders and workers of queues, and let retention delete records after a second
-    #[arg(long)]
-    queues: bool,
-
-    /// Add clients of Kafka and MQTT
-    #[arg(long, conflicts_with = "queues")]
-    kafka_mqtt: bool,
+    #[command(flatten)]
+    mode: RunMode,
 
     /// With --seed: print all events of the run
-    #[arg(long)]
+    #[arg(long, requires = "seed")]
     trace: bool,
 
     /// With --seed: print the log messages of the brokers
-    #[arg(long)]
+    #[arg(long, requires = "seed")]
     logs: bool,
 
     /// Number of seeds to run at the same time
@@ -77,7 +69,7 @@ struct Args {
     jobs: usize,
 
     /// Run one part of a broker instead of a simulation, for a tool that counts instructions (tools/bench/scripts/instructions.py)
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", group = "selection")]
     microbench: Option<HotPath>,
 
     /// With --microbench: how many times to run it
@@ -86,11 +78,24 @@ struct Args {
 }
 
 impl Args {
-    const fn variant(&self) -> RunOptions {
-        let Self { inject_bug: bug, fsync_interval, single_replica, queues, kafka_mqtt, .. } =
-            *self;
-        RunOptions { bug, fsync_interval, single_replica, queues, kafka_mqtt }
+    /// Returns the bugs that `--inject-bug` selects.
+    fn bugs(&self) -> Vec<InjectedBug> {
+        let Some(name) = &self.inject_bug else { return Vec::new() };
+        let bugs = InjectedBug::value_variants().iter().copied();
+        bugs.filter(|bug| name == "all" || *name == bug.to_string()).collect()
     }
+
+    /// Returns a run for each selected seed.
+    fn runs(&self, bug: Option<InjectedBug>) -> Vec<RunSpec> {
+        let first = if self.random_seeds { SystemClock::shared().wall_us() } else { 1 };
+        let seeds = self.seeds.clone().unwrap_or(first..=first + SEEDS_MAX - 1);
+        seeds.map(|seed| RunSpec { seed, mode: self.mode, bug }).collect()
+    }
+}
+
+fn bug_names() -> PossibleValuesParser {
+    let bugs = InjectedBug::value_variants().iter().filter_map(InjectedBug::to_possible_value);
+    bugs.chain([PossibleValue::new("all").help("Every bug, one after another")]).into()
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -116,6 +121,8 @@ fn run_hot_path(path: HotPath, rounds: u64) -> anyhow::Result<ExitCode> {
 }
 
 fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
+    let bugs = args.bugs();
+    ensure!(bugs.len() <= 1, "--seed runs one bug; use --seeds with --inject-bug all");
     if args.logs {
         tracing_subscriber::fmt()
             .with_writer(std::io::stderr)
@@ -127,12 +134,13 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     watchdog::start();
     entropy::seed(seed);
     frozen_clock::freeze();
-    let (variant, verbose) = (args.variant(), args.trace);
+    let (spec, verbose) =
+        (RunSpec { seed, mode: args.mode, bug: bugs.first().copied() }, args.trace);
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
     let simulation = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
-        .spawn(move || world::run(seed, variant, verbose))?;
+        .spawn(move || world::run(spec, verbose))?;
     let Ok(report) = simulation.join() else { return Ok(ExitCode::from(2)) };
     let report = report?;
     runner::print(&report);
@@ -140,45 +148,69 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
-    let clock = SystemClock::shared();
-    let mut seeds = Vec::new();
-    // A seed that has failed is repeated only in the kind of run in which it failed.
-    if args.inject_bug.is_none() && !args.fsync_interval && !args.single_replica && !args.kafka_mqtt
-    {
-        seeds.extend(regressions(args.queues));
-    }
-    match &args.seeds {
-        Some(range) => seeds.extend(range.clone()),
-        None if args.random_seeds => {
-            let first = clock.wall_us();
-            seeds.extend(first..first + SEEDS_MAX);
-        }
-        None => seeds.extend(1..=SEEDS_MAX),
-    }
-    let batch = SeedBatch {
-        program: std::env::current_exe()?,
-        seeds,
-        time_max: args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
-        variant: args.variant(),
-        jobs: args.jobs,
-        clock,
+    let program = std::env::current_exe()?;
+    let has_failed_seed = |runs| {
+        let summary = runner::run(&SeedBatch {
+            program: program.clone(),
+            runs,
+            time_max: args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
+            jobs: args.jobs,
+            clock: SystemClock::shared(),
+        });
+        println!("{summary}");
+        !summary.failed.is_empty()
     };
-    let summary = runner::run(&batch);
-    println!("{summary}");
-    let found = !summary.failed.is_empty();
-    Ok(if found == args.inject_bug.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if args.inject_bug.is_none() {
+        let runs = if args.regressions { regressions()? } else { args.runs(None) };
+        return Ok(if has_failed_seed(runs) { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+    }
+    let mut missed = Vec::new();
+    for bug in args.bugs() {
+        println!("injected bug {bug}:");
+        if !has_failed_seed(args.runs(Some(bug))) {
+            missed.push(bug.to_string());
+        }
+    }
+    ensure!(missed.is_empty(), "no seed found these injected bugs: {}", missed.join(", "));
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the seeds in the file `regressions.txt`. Each line has a seed, `--queues` if its run had queues, and a
-/// reason.
-fn regressions(has_queues: bool) -> impl Iterator<Item = u64> {
-    let lines = REGRESSIONS.lines().filter(move |line| line.contains("--queues") == has_queues);
-    lines.filter_map(|line| line.split_whitespace().next()?.parse().ok())
+/// Returns the runs in the file `regressions.txt`. Each line has a seed, the flags of its mode, and a comment.
+fn regressions() -> anyhow::Result<Vec<RunSpec>> {
+    let lines = REGRESSIONS.lines().filter_map(|line| line.split('#').next());
+    let parse = |line: &str| -> anyhow::Result<RunSpec> {
+        let words = ["aklight-sim", "--seed"].into_iter().chain(line.split_whitespace());
+        let args = Args::try_parse_from(words)?;
+        Ok(RunSpec { seed: args.seed.context("no seed")?, mode: args.mode, bug: None })
+    };
+    lines
+        .filter(|line| !line.trim().is_empty())
+        .map(|line| parse(line).with_context(|| format!("regressions.txt: {line}")))
+        .collect()
 }
 
 fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
     let error = || format!("write FROM..TO, as in 1..5000, not {text}");
     let (from, to) = text.split_once("..").ok_or_else(error)?;
     let number = |text: &str| text.parse::<u64>().map_err(|_| error());
-    Ok(number(from)?..=number(to)?)
+    Some(number(from)?..=number(to)?).filter(|seeds| !seeds.is_empty()).ok_or_else(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regression_seeds_run_in_their_own_mode() {
+        let runs = regressions().expect("every line is valid");
+        let modes = runs.iter().filter(|run| run.seed == 182).map(|run| run.mode.queues);
+        assert_eq!(modes.collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn all_selects_every_injected_bug() {
+        let bugs = |name| Args::parse_from(["aklight-sim", "--inject-bug", name]).bugs();
+        assert_eq!(bugs("all"), InjectedBug::value_variants());
+        assert_eq!(bugs("lost-vote"), [InjectedBug::LostVote]);
+    }
 }

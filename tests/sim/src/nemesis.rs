@@ -8,7 +8,7 @@ use aklight_log::Fsync;
 
 use crate::admin::{AdminOp, ClusterAdmin};
 use crate::host::{CrashKind, Host, SimContext};
-use crate::injected_bugs::InjectedBugs;
+use crate::injected_bugs::InjectedBug;
 use crate::network::{Link, SimNetwork};
 use crate::rng::SimRng;
 
@@ -124,12 +124,12 @@ impl Nemesis {
     /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
     /// includes an injected bug, the faults that reveal it are always included.
     #[must_use]
-    pub fn new(seed: u64, brokers: u64, bugs: InjectedBugs) -> Self {
+    pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");
         let mut enabled = KINDS.to_vec();
         rng.shuffle(&mut enabled);
         enabled.truncate(usize::try_from(rng.between(2, 7)).unwrap_or(2));
-        if bugs.any() {
+        if bug.is_some() {
             enabled.extend([
                 FaultKind::CrashAll,
                 FaultKind::CrashAll,

@@ -7,26 +7,23 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use parking_lot::Mutex;
 
-use crate::world::{RunOptions, RunReport};
+use crate::world::{RunMode, RunReport, RunSpec};
 
 /// The seeds to run, and how to run them.
 #[derive(Clone)]
 pub struct SeedBatch {
     /// The path of this program.
     pub program: PathBuf,
-    /// The seeds to run.
-    pub seeds: Vec<u64>,
+    /// The runs. If they have an injected bug, no more are started once one has found it.
+    pub runs: Vec<RunSpec>,
     /// The time after which no more seeds are started; `None` for no limit.
     pub time_max: Option<Duration>,
-    /// The options with which each seed is run. If they turn on an injected bug, no more seeds are run once a seed has
-    /// exposed that bug.
-    pub variant: RunOptions,
     /// The number of processes that run at the same time.
     pub jobs: usize,
     /// The clock for the real time.
@@ -104,7 +101,7 @@ pub fn print(report: &RunReport) {
 pub fn run(batch: &SeedBatch) -> BatchSummary {
     let began_us = batch.clock.monotonic_us();
     let next = AtomicUsize::new(0);
-    let stop = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let summary = Mutex::new(BatchSummary::default());
     std::thread::scope(|scope| {
         for _ in 0..batch.jobs.max(1) {
@@ -112,14 +109,14 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
                 loop {
                     let real = Duration::from_micros(batch.clock.monotonic_us() - began_us);
                     let is_late = batch.time_max.is_some_and(|max| real > max);
-                    if is_late || stop.load(Ordering::Relaxed) > 0 {
+                    if is_late || stop.load(Ordering::Relaxed) {
                         return;
                     }
                     let at = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(seed) = batch.seeds.get(at).copied() else { return };
-                    let has_failed = run_seed(batch, seed, &summary);
-                    if has_failed && batch.variant.bug.is_some() {
-                        stop.store(1, Ordering::Relaxed);
+                    let Some(spec) = batch.runs.get(at).copied() else { return };
+                    let has_failed = run_seed(batch, spec, &summary);
+                    if has_failed && spec.bug.is_some() {
+                        stop.store(true, Ordering::Relaxed);
                     }
                 }
             });
@@ -131,10 +128,8 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
 }
 
 /// Returns the command-line arguments that make this program run a single seed.
-fn command(
-    seed: u64,
-    RunOptions { bug, fsync_interval, single_replica, queues, kafka_mqtt }: RunOptions,
-) -> Vec<String> {
+fn command(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
+    let RunMode { fsync_interval, single_replica, queues, kafka_mqtt } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
     args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
     args.extend(fsync_interval.then(|| "--fsync-interval".to_owned()));
@@ -144,8 +139,8 @@ fn command(
     args
 }
 
-fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool {
-    let args = command(seed, batch.variant);
+fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> bool {
+    let args = command(spec);
     let output = Command::new(&batch.program).args(&args).stdin(Stdio::null()).output();
     let (stdout, mut errors) = match output {
         Ok(output) => (
@@ -160,7 +155,7 @@ fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool
     if done.is_some() {
         errors.clear();
     }
-    let has_failed = match batch.variant.bug {
+    let has_failed = match spec.bug {
         None => !violations.is_empty() || done.is_none(),
         Some(bug) => violations.iter().any(|violation| {
             bug.violates().iter().any(|rule| violation.starts_with(rule.as_str()))
@@ -180,12 +175,15 @@ fn run_seed(batch: &SeedBatch, seed: u64, summary: &Mutex<BatchSummary>) -> bool
         }
     }
     if has_failed {
-        summary.failed.push(seed);
-        println!("seed {seed}:");
+        summary.failed.push(spec.seed);
+        println!("seed {}:", spec.seed);
         for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
             println!("  {line}");
         }
-        println!("  to see it: cargo run --release -p aklight-sim -- {} --trace", args.join(" "));
+        println!(
+            "  to reproduce: cargo run --release -p aklight-sim -- {} --trace",
+            args.join(" ")
+        );
     }
     has_failed
 }

@@ -23,7 +23,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::client::{self, AuditStatus, ClientContext, Consumer, Producer, Progress, Stage};
 use crate::host::{Host, RETENTION_US, SHORT_RETENTION_US, SimContext, peer};
-use crate::injected_bugs::{InjectedBug, InjectedBugs};
+use crate::injected_bugs::InjectedBug;
 use crate::listeners::SimListeners;
 use crate::nemesis::{FaultCounts, Nemesis};
 use crate::network::{Link, SimNetwork};
@@ -52,19 +52,33 @@ const BACKUP_US: u64 = 3_000_000;
 /// `early_visibility_timeout`. The jump is longer than any visibility timeout of a simulated worker.
 const LEAP_US: u64 = 10_000_000;
 
-/// The options with which a seed is run.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct RunOptions {
-    /// The injected bug that the run includes, if any.
-    pub bug: Option<InjectedBug>,
-    /// Whether brokers acknowledge records as soon as they are written, without waiting for the sync.
+/// The kind of cluster and of clients that a run simulates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
+pub struct RunMode {
+    /// Let brokers acknowledge records before they sync them (their --fsync interval); processes are then killed, but
+    /// hosts do not lose power
+    #[arg(long)]
     pub fsync_interval: bool,
-    /// Whether the cluster begins with a single broker. More brokers may be added during the run.
+    /// Begin with one broker; others may be added during the run
+    #[arg(long)]
     pub single_replica: bool,
-    /// Whether senders and workers use queues alongside the other clients, and retention deletes records.
+    /// Add senders and workers of queues, and let retention delete records after a second
+    #[arg(long)]
     pub queues: bool,
-    /// Whether clients of Kafka and MQTT run alongside the others.
+    /// Add Kafka and MQTT clients
+    #[arg(long, conflicts_with = "queues")]
     pub kafka_mqtt: bool,
+}
+
+/// Everything that determines a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunSpec {
+    /// The seed of all random numbers.
+    pub seed: u64,
+    /// The kind of cluster and of clients.
+    pub mode: RunMode,
+    /// The bug that is injected, if any.
+    pub bug: Option<InjectedBug>,
 }
 
 /// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
@@ -111,19 +125,17 @@ struct World {
 ///
 /// # Errors
 /// When there is no memory for a runtime.
-pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<RunReport> {
+pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Result<RunReport> {
     let trace = Trace::new(verbose);
-    let bugs = InjectedBugs::from(options.bug);
-    let fsync =
-        if options.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
-    let net = SimNetwork::new(seed, trace.clone(), bugs);
-    let has_queues = options.queues || options.bug.is_some_and(InjectedBug::needs_queues);
+    let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
+    let net = SimNetwork::new(seed, trace.clone(), bug);
+    let has_queues = mode.queues || bug.is_some_and(InjectedBug::needs_queues);
     let retention_us = if has_queues { SHORT_RETENTION_US } else { RETENTION_US };
     let listeners = SimListeners::default();
-    let sim = SimContext { seed, trace: trace.clone(), net, listeners, bugs, fsync, retention_us };
+    let sim = SimContext { seed, trace: trace.clone(), net, listeners, bug, fsync, retention_us };
     let mut rng = SimRng::for_component(seed, "world");
     let several = if rng.one_in(3) { 5 } else { 3 };
-    let brokers = if options.single_replica { 1 } else { several };
+    let brokers = if mode.single_replica { 1 } else { several };
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let clients = builder.enable_time().start_paused(true).build()?;
     let clients_began = clients.block_on(async { Instant::now() });
@@ -131,14 +143,14 @@ pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<Run
     let hosts = (1..=brokers).map(|id| Host::new(sim.clone(), id, peers.clone())).collect();
     let mut world = World {
         recorder: HistoryRecorder::new(trace, retention_us),
-        nemesis: Nemesis::new(seed, brokers, bugs),
+        nemesis: Nemesis::new(seed, brokers, bug),
         sim,
         hosts,
         clients,
         clients_began,
         rng,
         has_queues,
-        has_kafka_mqtt: options.kafka_mqtt,
+        has_kafka_mqtt: mode.kafka_mqtt,
         observed_terms: std::collections::BTreeSet::new(),
     };
     world.simulate(brokers)
@@ -235,7 +247,7 @@ impl World {
         if now_us.is_multiple_of(LEADER_POLL_US) {
             self.report_leaders();
         }
-        if self.sim.bugs.restored_backup && now_us.is_multiple_of(BACKUP_US) {
+        if self.sim.bug == Some(InjectedBug::RestoredBackup) && now_us.is_multiple_of(BACKUP_US) {
             self.hosts.iter_mut().for_each(Host::back_up);
         }
         Ok(())
@@ -254,7 +266,8 @@ impl World {
                         "broker {} leads group {} in term {}",
                         host.id, group.group, group.term
                     ));
-                    if self.sim.bugs.early_visibility_timeout && group.group > 0 {
+                    if self.sim.bug == Some(InjectedBug::EarlyVisibilityTimeout) && group.group > 0
+                    {
                         host.clock().leap(LEAP_US);
                     }
                 }

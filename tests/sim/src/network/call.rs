@@ -52,7 +52,7 @@ impl Inner {
             .waiting
             .insert(id, PendingCall { from, from_incarnation, to, kind, group, response });
         let link = self.link(from, to);
-        if self.bugs.replays(kind)
+        if self.bug.is_some_and(|bug| bug.replays(kind))
             && self.rng.one_in(4)
             && let Some(response) = self.calls.last_responses.get(&(kind, group)).cloned()
         {
@@ -137,7 +137,7 @@ impl Inner {
         let Some(waiting) = self.calls.waiting.get(&id) else { return };
         let (from, to, key) = (waiting.from, waiting.to, (waiting.kind, waiting.group));
         if let Ok(bytes) = &response
-            && self.bugs.replays(key.0)
+            && self.bug.is_some_and(|bug| bug.replays(key.0))
         {
             self.calls.last_responses.insert(key, bytes.clone());
         }

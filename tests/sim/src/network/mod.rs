@@ -37,7 +37,7 @@ use stream::PeerStreams;
 use tokio::runtime::Handle;
 pub use transport::SimTransport;
 
-use crate::injected_bugs::InjectedBugs;
+use crate::injected_bugs::InjectedBug;
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -83,7 +83,7 @@ pub(crate) struct Inner {
     calls: Calls,
     streams: PeerStreams,
     stats: NetworkStats,
-    bugs: InjectedBugs,
+    bug: Option<InjectedBug>,
     next_id: u64,
 }
 
@@ -97,7 +97,7 @@ pub(crate) enum Delivery {
 impl SimNetwork {
     /// Returns a network that delivers every message.
     #[must_use]
-    pub fn new(seed: u64, trace: Trace, bugs: InjectedBugs) -> Self {
+    pub fn new(seed: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
         let inner = Inner {
             rng: SimRng::for_component(seed, "network"),
             links: BTreeMap::new(),
@@ -106,7 +106,7 @@ impl SimNetwork {
             calls: Calls::default(),
             streams: PeerStreams::default(),
             stats: NetworkStats::default(),
-            bugs,
+            bug,
             next_id: 0,
         };
         Self { inner: Arc::new(Mutex::new(inner)), trace }

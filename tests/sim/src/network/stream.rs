@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::pipe::{Pipe, PipeItem};
 use super::{Delivery, Inner, SimNetwork, trace_message};
-use crate::injected_bugs::with_changed_producer;
+use crate::injected_bugs::{InjectedBug, with_changed_producer};
 use crate::trace::Trace;
 
 /// The maximum number of unread messages in each direction of a stream, including the messages in transit.
@@ -215,7 +215,9 @@ impl Inner {
     /// Implements the injected bug `non_idempotent_moves`: changes the producer id of messages that move between queues,
     /// so that the receiver cannot detect duplicates.
     fn change_move_producer(&mut self, message: &mut Envelope) {
-        if self.bugs.non_idempotent_moves && message.kind == RpcKind::Produce as u32 {
+        if self.bug == Some(InjectedBug::NonIdempotentMoves)
+            && message.kind == RpcKind::Produce as u32
+        {
             let mark = b'a' + u8::try_from(self.rng.below(26)).unwrap_or(0);
             message.body = with_changed_producer(&message.body, mark);
         }
@@ -226,7 +228,7 @@ impl Inner {
             return false;
         };
         let due_us = now_us + self.delay_us(from, to);
-        let swaps = self.bugs.reordered_messages && self.rng.one_in(8);
+        let swaps = self.bug == Some(InjectedBug::ReorderedMessages) && self.rng.one_in(8);
         let Some(stream) = self.streams.open.get_mut(&id) else { return false };
         stream.forward.push(due_us, item);
         if swaps && stream.kind == RpcKind::Produce {

@@ -14,7 +14,6 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::runtime::Runtime;
 
 use super::{Link, SimNetwork};
-use crate::injected_bugs::InjectedBugs;
 use crate::trace::Trace;
 
 struct Echo;
@@ -43,7 +42,7 @@ fn runtime() -> Runtime {
 impl TwoBrokers {
     fn new(seed: u64) -> Self {
         let trace = Trace::new(false);
-        let net = SimNetwork::new(seed, trace.clone(), InjectedBugs::default());
+        let net = SimNetwork::new(seed, trace.clone(), None);
         let runtimes = [runtime(), runtime()];
         for (broker, runtime) in (1..).zip(&runtimes) {
             net.join(broker, runtime.handle().clone(), Arc::new(Echo));
