@@ -136,7 +136,22 @@ impl Log {
     /// # Errors
     /// Fails in the same cases as [`Self::append`].
     pub fn append_inline(&self, batches: Vec<Batch>, done: DoneCallback) -> Result<(), LogError> {
-        self.append_in_order(batches, done, |op| self.inner.writer_handle.try_run_inline(op))
+        self.append_in_order(batches, done, |op| {
+            let rest = self.inner.writer_handle.try_run_inline(op);
+            let counter = match rest {
+                Some(WriterOp::Append { .. }) => &self.inner.shared.inline_misses,
+                _ => &self.inner.shared.inline_hits,
+            };
+            counter.fetch_add(1, Ordering::Relaxed);
+            rest
+        })
+    }
+
+    /// Returns how many calls of [`Self::append_inline`] wrote in the calling thread, and how many were queued instead.
+    #[must_use]
+    pub fn inline_hits_and_misses(&self) -> (u64, u64) {
+        let Shared { inline_hits, inline_misses, .. } = &*self.inner.shared;
+        (inline_hits.load(Ordering::Relaxed), inline_misses.load(Ordering::Relaxed))
     }
 
     /// Appends batches. The append is first offered to `try_inline`, which may perform it in the calling thread. Any

@@ -83,6 +83,8 @@ pub(crate) fn open_recovered(
         committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_new: false }),
         found_corruption: AtomicBool::new(false),
         queued_bytes: AtomicU64::new(0),
+        inline_hits: AtomicU64::new(0),
+        inline_misses: AtomicU64::new(0),
         preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
         indexes: IndexCache::default(),
         compressing: Mutex::default(),

@@ -98,6 +98,9 @@ pub(crate) struct Shared {
     pub found_corruption: AtomicBool,
     /// Bytes of batches that wait for the writer thread.
     pub queued_bytes: AtomicU64,
+    /// How many calls of `Log::append_inline` wrote in the caller's thread, and how many were queued instead.
+    pub inline_hits: AtomicU64,
+    pub inline_misses: AtomicU64,
     /// The number of preallocated bytes after the batches in the file of the open segment.
     pub preallocated_bytes: AtomicU64,
     pub indexes: IndexCache,

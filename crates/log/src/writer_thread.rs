@@ -27,6 +27,7 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 use std::{fmt, io};
@@ -44,8 +45,17 @@ pub type WakeFn = Arc<dyn Fn() + Send + Sync>;
 
 /// How the log's writer is run: by its own thread, or step by step by the code that opened the log (the owner).
 pub(crate) enum WriterHandle {
-    Thread { cell: Arc<WriterCell>, running: Mutex<Option<WriterThread>>, id: ThreadId },
-    Driven { cell: Arc<WriterCell>, wake: WakeFn, queue_ops_max: usize },
+    Thread {
+        cell: Arc<WriterCell>,
+        running: Mutex<Option<WriterThread>>,
+        id: ThreadId,
+    },
+    Driven {
+        cell: Arc<WriterCell>,
+        wake: WakeFn,
+        queue_ops_max: usize,
+        allows_inline: Arc<AtomicBool>,
+    },
 }
 
 /// The handle of the running writer thread, and the log's directory for error messages.
@@ -109,16 +119,23 @@ impl WriterHandle {
         writer.defer_callbacks();
         let queue_ops_max = writer.shared.options.queue_ops_max.max(1);
         let cell = Arc::new(WriterCell::new(writer, lock));
-        let driver = WriterDriver { cell: cell.clone(), wake: wake.clone() };
-        (Self::Driven { cell, wake, queue_ops_max }, driver)
+        let allows_inline = Arc::<AtomicBool>::default();
+        let driver = WriterDriver {
+            cell: cell.clone(),
+            wake: wake.clone(),
+            allows_inline: allows_inline.clone(),
+        };
+        (Self::Driven { cell, wake, queue_ops_max, allows_inline }, driver)
     }
 
     /// Runs an operation in the caller's thread if the writer is idle and the operation is quick. Returns the operation
     /// that must still be queued, if any. The caller must ensure that no later operation is queued in the meantime.
     pub(crate) fn try_run_inline(&self, op: WriterOp) -> Option<WriterOp> {
         match self {
-            Self::Thread { cell, .. } => cell.try_run_inline(op),
-            Self::Driven { .. } => Some(op),
+            Self::Driven { allows_inline, .. } if !allows_inline.load(Ordering::Relaxed) => {
+                Some(op)
+            }
+            Self::Thread { cell, .. } | Self::Driven { cell, .. } => cell.try_run_inline(op),
         }
     }
 
@@ -136,7 +153,7 @@ impl WriterHandle {
     /// Then wakes the log's owner (the code that opened it) to run the rest. Does nothing if the log has its own
     /// thread. The caller must hold no lock.
     pub(crate) fn drain_excess(&self) {
-        let Self::Driven { cell, wake, queue_ops_max } = self else { return };
+        let Self::Driven { cell, wake, queue_ops_max, .. } = self else { return };
         cell.drain(*queue_ops_max);
         cell.run_callbacks();
         if cell.queue_len() > 0 {
@@ -223,10 +240,12 @@ impl WriterCell {
 
     fn try_run_inline(&self, op: WriterOp) -> Option<WriterOp> {
         let Some(mut active) = self.active.try_lock() else { return Some(op) };
-        match &mut *active {
-            Some(ActiveWriter { writer, .. }) => writer.try_run_inline(op),
-            None => Some(op),
+        let Some(ActiveWriter { writer, .. }) = &mut *active else { return Some(op) };
+        let rest = writer.try_run_inline(op);
+        if writer.deferred.is_some() {
+            self.completions.lock().extend(writer.take_callbacks());
         }
+        rest
     }
 
     /// Runs the writer once: it does the operations that are queued now. Returns `false` if the writer has ended.
@@ -279,9 +298,16 @@ impl Drop for StopOnPanic<'_> {
 pub struct WriterDriver {
     cell: Arc<WriterCell>,
     wake: WakeFn,
+    allows_inline: Arc<AtomicBool>,
 }
 
 impl WriterDriver {
+    /// Sets whether callers may run quick operations themselves, as they do with a writer thread. At first they may
+    /// not. The owner decides, because the log cannot measure the speed of a simulated disk.
+    pub fn set_inline_allowed(&self, is_allowed: bool) {
+        self.allows_inline.store(is_allowed, Ordering::Relaxed);
+    }
+
     /// Runs the writer once, as the writer thread would. The writer performs a limited amount of the queued operations,
     /// syncs as the log's options require, and calls the operations' callbacks. If operations remain in the queue, the
     /// `wake` callback is called to request another run. Returns `false` once the log is closed.

@@ -82,3 +82,24 @@ impl Stats {
         registry.register("connections", "Connections open now", self.connections.clone());
     }
 }
+
+/// How often partitions with a single replica took each write path. The simulation checks that it covers them all.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct WritePathCounts {
+    /// Batches that their callers stored without the partition's actor.
+    pub mailbox_inline: u64,
+    /// Entries that were committed without openraft and written by their callers.
+    pub log_inline: u64,
+    /// Entries that were committed without openraft and written by the log's writer.
+    pub log_queued: u64,
+}
+
+impl std::iter::Sum for WritePathCounts {
+    fn sum<I: Iterator<Item = Self>>(counts: I) -> Self {
+        counts.fold(Self::default(), |a, b| Self {
+            mailbox_inline: a.mailbox_inline + b.mailbox_inline,
+            log_inline: a.log_inline + b.log_inline,
+            log_queued: a.log_queued + b.log_queued,
+        })
+    }
+}

@@ -15,10 +15,10 @@ use crate::blocking::BlockingExecutor;
 use crate::cluster::{BrokerStatus, FailureDetector, Fault, FaultInjector, short_name};
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
-use crate::partition::Partitions;
+use crate::partition::{Partition, Partitions};
 use crate::read::watch::WatchRegistry;
 use crate::replication::Peers;
-use crate::stats::Stats;
+use crate::stats::{Stats, WritePathCounts};
 use crate::timestamp::TimestampGenerator;
 
 /// A replicated, partitioned log of records, with everything that this broker knows about its consumers and its
@@ -72,6 +72,12 @@ impl Store {
     #[must_use]
     pub const fn stats(&self) -> &Stats {
         &self.stats
+    }
+
+    /// Returns how often the partitions took each write path of a single replica since the broker started.
+    #[must_use]
+    pub fn write_paths(&self) -> WritePathCounts {
+        self.partitions.iter().map(Partition::write_paths).sum()
     }
 
     /// Returns the executor for expensive work, which would block the async runtime's threads for too long.

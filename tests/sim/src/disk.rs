@@ -3,7 +3,7 @@
 //!
 //! Data that was not synced may be lost in a crash: see [`MemoryDisk`]. The disk itself does not delay syncs, because
 //! everything runs in one thread. Instead, the task that writes to a log sleeps for the duration of a sync before each
-//! write ([`DiskLatency`]).
+//! write ([`DiskLatency`]). After a sync that took no time, callers may write inline until that task runs again.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -102,7 +102,9 @@ impl SimDisk {
         tokio::spawn(async move {
             loop {
                 work.notified().await;
-                sleep(latency.next()).await;
+                let sync_time = latency.next();
+                sleep(sync_time).await;
+                driver.set_inline_allowed(sync_time.is_zero());
                 if !driver.run_once() {
                     return;
                 }

@@ -19,6 +19,7 @@ use aklight_log::disk::MemoryDisk;
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_mqtt::MqttServer;
 use aklight_net::Limits;
+use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
     AdvertisedAddresses, ClusterView, FaultInjector, Node, NodeEnvironment, PeerRpcHandler,
@@ -152,6 +153,8 @@ pub struct Host {
     crashes: u64,
     /// The simulated time at which the host starts again by itself.
     restart_at_us: Option<u64>,
+    /// The counts of the write paths, for each broker process that has run on this host.
+    pub write_paths: Vec<WritePathCounts>,
 }
 
 /// Returns a broker's id together with the address at which other brokers reach it.
@@ -194,6 +197,7 @@ impl Host {
             has_stale_hint: false,
             crashes: 0,
             restart_at_us: None,
+            write_paths: Vec::new(),
         }
     }
 
@@ -263,6 +267,7 @@ impl Host {
             };
         });
         self.is_paused = false;
+        self.write_paths.push(WritePathCounts::default());
         let began_us = sim.trace.now_us();
         self.running = Some(BrokerProcess {
             runtime,
@@ -318,6 +323,9 @@ impl Host {
             tokio::time::sleep_until(until).await;
         });
         let state = running.node.lock();
+        if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
+            *counts = node.store().write_paths();
+        }
         match &*state {
             BrokerState::Serving(node) if !running.accepts_clients => {
                 running.accepts_clients = true;

@@ -70,7 +70,7 @@ pub fn print(report: &RunReport) {
     }
     let (counts, faults) = (&report.counts, &report.faults);
     println!(
-        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} network_partitions={} pauses={} disk_faults={} corruptions={} clock_skews={} admin_changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead_lettered={}",
+        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} network_partitions={} pauses={} disk_faults={} corruptions={} clock_skews={} admin_changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead_lettered={} mailbox_inline={} log_inline={} log_queued={}",
         report.digest,
         report.simulated_us,
         counts.sent,
@@ -93,6 +93,9 @@ pub fn print(report: &RunReport) {
         report.messages.received,
         report.messages.finished,
         report.messages.dead,
+        report.write_paths.mailbox_inline,
+        report.write_paths.log_inline,
+        report.write_paths.log_queued,
     );
 }
 

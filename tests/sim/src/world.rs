@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
 use aklight_oracle::{Event, QueueCounts, RecordCounts};
+use aklight_store::stats::WritePathCounts;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
@@ -106,6 +107,8 @@ pub struct RunReport {
     pub changes: u64,
     /// The number of Raft terms that had a leader, summed over all partitions and the metadata.
     pub elections: u64,
+    /// How often partitions with a single replica took each write path.
+    pub write_paths: WritePathCounts,
 }
 
 struct World {
@@ -345,6 +348,7 @@ impl World {
             faults: self.nemesis.faults,
             changes: self.nemesis.admin.succeeded,
             elections: self.observed_terms.len() as u64,
+            write_paths: self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum(),
         }
     }
 }

@@ -35,6 +35,16 @@ fn one_seed_has_one_trace() {
 }
 
 #[test]
+fn a_single_replica_takes_every_write_path() {
+    for mode in [&["--single-replica"][..], &["--single-replica", "--fsync-interval"]] {
+        let counts = run(1, mode);
+        for path in ["mailbox_inline", "log_inline", "log_queued"] {
+            assert_ne!(counts[path], "0", "{mode:?} never takes {path}: {counts:?}");
+        }
+    }
+}
+
+#[test]
 fn an_injected_bug_is_found() {
     let output = sim(&["--inject-bug", "reordered-messages", "--seeds", "1..10", "--jobs", "1"]);
     let text = String::from_utf8_lossy(&output.stdout);

@@ -21,6 +21,7 @@
 //! therefore cannot overtake them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, Notify, mpsc};
@@ -57,6 +58,8 @@ struct LeaderSlot {
     leader: Mutex<Option<LeaderState>>,
     /// Notified when there is something for the actor to do.
     wakeup: Notify,
+    /// The number of batches that callers have stored themselves.
+    inline_batches: AtomicU64,
 }
 
 impl Mailbox {
@@ -94,8 +97,9 @@ impl Mailbox {
             let mut leader = self.slot.leader.try_lock();
             let state = leader.as_mut().ok().and_then(|leader| leader.as_mut());
             if let Some(state) = state.filter(|state| state.is_idle()) {
+                self.slot.inline_batches.fetch_add(1, Ordering::Relaxed);
                 state.send(batch).await;
-                // The batch is usually stored by now. If so, one poll of `leading.next()` sends the result to the
+                // The batch is usually stored by now. If so, one poll of `state.next()` sends the result to the
                 // caller.
                 let _ = state.next().now_or_never();
                 if !state.is_idle() {
@@ -105,6 +109,11 @@ impl Mailbox {
             }
         }
         self.send(batch).await
+    }
+
+    /// Returns the number of batches that callers have stored themselves.
+    pub(super) fn inline_batches(&self) -> u64 {
+        self.slot.inline_batches.load(Ordering::Relaxed)
     }
 }
 

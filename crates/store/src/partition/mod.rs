@@ -59,6 +59,7 @@ use topics::TopicIndex;
 
 use crate::error::StoreError;
 use crate::replication::{GroupHealth, Peers, RaftGroup, ResponseStream, Role};
+use crate::stats::WritePathCounts;
 
 /// The maximum number of batches in a partition's mailbox, and also in its actor's queue. The broker's memory budget
 /// counts only the bytes of the records, so this limit is needed to bound the overhead of many tiny batches.
@@ -213,6 +214,13 @@ impl Partition {
     /// Returns the batch when the broker is shutting down.
     pub async fn submit(&self, batch: PendingBatch) -> Result<(), Box<PendingBatch>> {
         self.mailbox.send_or_append_inline(batch).await
+    }
+
+    /// Returns how often this partition took each write path of a single replica.
+    pub(crate) fn write_paths(&self) -> WritePathCounts {
+        // Only a single replica appends inline.
+        let (log_inline, log_queued) = self.log.inline_hits_and_misses();
+        WritePathCounts { mailbox_inline: self.mailbox.inline_batches(), log_inline, log_queued }
     }
 
     /// Stores records that this broker creates as the leader in `term`, such as state changes of queues. They are never
