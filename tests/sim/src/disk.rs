@@ -178,7 +178,7 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     is_sync_deferred: AtomicBool,
-    /// Whether a queue's `take` record was written since the last sync. Set only for the injected bug `delivery_before_sync`.
+    /// Whether a queue's `take` record was written since the last sync. Set only for `delivery-before-sync`.
     has_take: AtomicBool,
 }
 
@@ -192,8 +192,8 @@ impl SimFile {
         self.disk.bug == Some(InjectedBug::LostVote) && self.has_name("vote")
     }
 
-    /// Whether syncs of this file are reported as done before they happen. This is an injected bug (`ack_before_sync` or
-    /// `delivery_before_sync`).
+    /// Whether syncs of this file are reported as done before they happen. This is an injected bug
+    /// (`ack-before-sync` or `delivery-before-sync`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
         let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);

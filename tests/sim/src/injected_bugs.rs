@@ -11,8 +11,8 @@ use aklight_store::transport::RpcKind;
 use bytes::Bytes;
 use clap::ValueEnum;
 
-/// The prefix of the producer id that a broker uses to move messages between queues (`crates/store/src/writer.rs`). A digit
-/// follows the prefix.
+/// The prefix of the producer id that a broker uses to move messages between queues (`crates/store/src/writer.rs`).
+/// A digit follows the prefix.
 const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
 
 /// The beginning of the state records `take` and `take_new` (`crates/queue/src/event.rs`).

@@ -68,7 +68,7 @@ struct Args {
     #[arg(long, default_value_t = 2)]
     jobs: usize,
 
-    /// Run one part of a broker instead of a simulation, for a tool that counts instructions (tools/bench/scripts/instructions.py)
+    /// Run one part of a broker instead of a simulation, for tools/bench/scripts/instructions.py
     #[arg(long, value_name = "PATH", group = "selection")]
     microbench: Option<HotPath>,
 

@@ -1,9 +1,9 @@
 //! Measures the cost of a record in the code that runs for every record (the hot paths). The records are the
 //! same in every run, so that a tool that counts instructions gets repeatable results.
 //!
-//! `tools/bench/scripts/instructions.py` runs a path under callgrind, and then again with twice the rounds. The difference is the
-//! cost of the records, without the cost of the start. The script compares this cost with the figures that are
-//! stored in the repository.
+//! `tools/bench/scripts/instructions.py` runs a path under callgrind, and then again with twice the rounds. The
+//! difference is the cost of the records, without the cost of the start. The script compares this cost with the
+//! figures that are stored in the repository.
 //!
 //! ```text
 //! path     what it does                                        what it measures

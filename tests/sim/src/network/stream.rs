@@ -212,7 +212,7 @@ impl Inner {
         id
     }
 
-    /// Implements the injected bug `non_idempotent_moves`: changes the producer id of messages that move between queues,
+    /// Injects the bug `non-idempotent-moves`: changes the producer id of messages that move between queues,
     /// so that the receiver cannot detect duplicates.
     fn change_move_producer(&mut self, message: &mut Envelope) {
         if self.bug == Some(InjectedBug::NonIdempotentMoves)
