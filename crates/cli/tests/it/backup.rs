@@ -157,13 +157,13 @@ fn a_refused_restore_changes_nothing() {
     broker.stop();
 }
 
-/// `fixtures/` contains backups of data directories from earlier builds. The current brokers and consumers must
+/// `tests/fixtures/backups` contains backups from earlier builds. The current brokers and consumers must
 /// be able to read each directory and keep using it. Every backup has 100 records (`record 0` to
 /// `record 99`) in the topic `a/b`. It also has a mute in the state of `consumer1`, which lasts for
 /// years.
 #[test]
 fn data_directories_of_earlier_versions_stay_usable() {
-    let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/backups");
     let mut files: Vec<_> = fs::read_dir(fixtures)
         .expect("listed")
         .map(|entry| entry.expect("an entry").path())
