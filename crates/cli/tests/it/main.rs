@@ -9,6 +9,7 @@ mod commands;
 mod docs;
 mod login;
 mod repair;
+mod stored_data;
 mod support;
 mod top;
 mod up;
