@@ -1,9 +1,9 @@
 //! A broker's simulated disk: a disk in memory that records its operations in the trace, has a variable speed, and
-//! reports false results if the run includes a deliberate bug (see `injected_bugs`).
+//! reports false results if the run includes an injected bug (see `injected_bugs`).
 //!
 //! Data that was not synced may be lost in a crash: see [`MemoryDisk`]. The disk itself does not delay syncs, because
 //! everything runs in one thread. Instead, the task that writes to a log sleeps for the duration of a sync before each
-//! write ([`DiskLatency`]).
+//! write ([`DiskLatency`]). After a sync that took no time, callers may write inline until that task runs again.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
 
-use crate::injected_bugs::{InjectedBugs, has_take};
+use crate::injected_bugs::{InjectedBug, has_take};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 
@@ -63,14 +63,14 @@ pub struct SimDisk {
     inner: MemoryDisk,
     broker: u64,
     trace: Trace,
-    bugs: InjectedBugs,
+    bug: Option<InjectedBug>,
 }
 
 impl SimDisk {
     /// Returns a disk that records its operations in the trace of the run.
     #[must_use]
-    pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bugs: InjectedBugs) -> Self {
-        Self { inner, broker, trace, bugs }
+    pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
+        Self { inner, broker, trace, bug }
     }
 
     /// Opens the log in a directory of this disk. The log's writer runs on the current runtime.
@@ -91,7 +91,7 @@ impl SimDisk {
         };
         let disk = Arc::new(self.clone());
         let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
-        if self.bugs.uncarried_messages
+        if self.bug == Some(InjectedBug::PurgedUnackedMessages)
             && dir.to_string_lossy().contains("partition")
             && let Ok(Some((covered, _))) = log.read_checkpoint()
         {
@@ -102,7 +102,9 @@ impl SimDisk {
         tokio::spawn(async move {
             loop {
                 work.notified().await;
-                sleep(latency.next()).await;
+                let sync_time = latency.next();
+                sleep(sync_time).await;
+                driver.set_inline_allowed(sync_time.is_zero());
                 if !driver.run_once() {
                     return;
                 }
@@ -156,7 +158,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.record("sync names", dir, [0; 2]);
+        self.record("sync directory", dir, [0; 2]);
         self.inner.sync_dir(dir)
     }
 
@@ -176,7 +178,7 @@ struct SimFile {
     /// Whether the last sync was reported as done but was not performed. If so, the sync is performed before
     /// the next write to the file.
     is_sync_deferred: AtomicBool,
-    /// Whether a queue's `take` record was written since the last sync. Set only for the deliberate bug `early_take`.
+    /// Whether a queue's `take` record was written since the last sync. Set only for `delivery-before-sync`.
     has_take: AtomicBool,
 }
 
@@ -187,17 +189,18 @@ impl SimFile {
 
     /// Whether syncs of this file are reported as done but never happen.
     fn drops_syncs(&self) -> bool {
-        self.disk.bugs.forgotten_vote && self.has_name("vote")
+        self.disk.bug == Some(InjectedBug::LostVote) && self.has_name("vote")
     }
 
-    /// Whether syncs of this file are reported as done before they happen. This is a deliberate bug (`early_sync` or
-    /// `early_take`).
+    /// Whether syncs of this file are reported as done before they happen. This is an injected bug
+    /// (`ack-before-sync` or `delivery-before-sync`).
     fn is_early(&self) -> bool {
         let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
-        let InjectedBugs { early_sync, early_take, .. } = self.disk.bugs;
+        let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);
+        let delivery_before_sync = self.disk.bug == Some(InjectedBug::DeliveryBeforeSync);
         let has_take = self.has_take.load(Ordering::Relaxed);
-        (is_segment && (early_sync || has_take))
-            || (self.has_name("committed") && (early_sync || early_take))
+        (is_segment && (ack_before_sync || has_take))
+            || (self.has_name("committed") && (ack_before_sync || delivery_before_sync))
     }
 }
 
@@ -217,7 +220,9 @@ impl DiskFile for SimFile {
             self.inner.sync()?;
             self.has_take.store(false, Ordering::Relaxed);
         }
-        if self.disk.bugs.early_take && parts.iter().any(|part| has_take(part)) {
+        if self.disk.bug == Some(InjectedBug::DeliveryBeforeSync)
+            && parts.iter().any(|part| has_take(part))
+        {
             self.has_take.store(true, Ordering::Relaxed);
         }
         self.inner.write_at(parts, at)
@@ -237,7 +242,7 @@ impl DiskFile for SimFile {
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
-        self.disk.record("reserve", &self.path, [from, bytes]);
+        self.disk.record("preallocate", &self.path, [from, bytes]);
         self.inner.preallocate(from, bytes)
     }
 }

@@ -19,6 +19,7 @@ use aklight_log::disk::MemoryDisk;
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_mqtt::MqttServer;
 use aklight_net::Limits;
+use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
     AdvertisedAddresses, ClusterView, FaultInjector, Node, NodeEnvironment, PeerRpcHandler,
@@ -30,7 +31,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::clock::SimClock;
 use crate::disk::{DiskLatency, SimDisk};
-use crate::injected_bugs::InjectedBugs;
+use crate::injected_bugs::InjectedBug;
 use crate::listeners::{Servers, SimListeners};
 use crate::network::SimNetwork;
 use crate::rng::SimRng;
@@ -98,8 +99,8 @@ pub struct SimContext {
     pub net: SimNetwork,
     /// The ports that clients connect to.
     pub listeners: SimListeners,
-    /// The deliberate bugs that this run includes.
-    pub bugs: InjectedBugs,
+    /// The bug that is injected into this run, if any.
+    pub bug: Option<InjectedBug>,
     /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
     /// power or corrupts a disk, because the records are then only guaranteed to survive `kill -9`.
     pub fsync: Fsync,
@@ -152,6 +153,8 @@ pub struct Host {
     crashes: u64,
     /// The simulated time at which the host starts again by itself.
     restart_at_us: Option<u64>,
+    /// The counts of the write paths, for each broker process that has run on this host.
+    pub write_paths: Vec<WritePathCounts>,
 }
 
 /// Returns a broker's id together with the address at which other brokers reach it.
@@ -194,6 +197,7 @@ impl Host {
             has_stale_hint: false,
             crashes: 0,
             restart_at_us: None,
+            write_paths: Vec::new(),
         }
     }
 
@@ -230,7 +234,7 @@ impl Host {
         let runtime = builder.enable_time().start_paused(true).build()?;
         let began = runtime.block_on(async { Instant::now() });
         let clock: SharedClock = self.clock.clone();
-        let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bugs);
+        let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bug);
         let (logs, latency, log_clock) = (disk.clone(), self.latency.clone(), clock.clone());
         let environment = NodeEnvironment {
             clock: clock.clone(),
@@ -263,6 +267,7 @@ impl Host {
             };
         });
         self.is_paused = false;
+        self.write_paths.push(WritePathCounts::default());
         let began_us = sim.trace.now_us();
         self.running = Some(BrokerProcess {
             runtime,
@@ -276,7 +281,11 @@ impl Host {
     }
 
     fn config(&self) -> StoreConfig {
-        let age_us = if self.sim.bugs.hasty_retention { 1_000_000 } else { self.sim.retention_us };
+        let age_us = if self.sim.bug == Some(InjectedBug::EarlyRetention) {
+            1_000_000
+        } else {
+            self.sim.retention_us
+        };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from("/data"),
@@ -314,11 +323,14 @@ impl Host {
             tokio::time::sleep_until(until).await;
         });
         let state = running.node.lock();
+        if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
+            *counts = node.store().write_paths();
+        }
         match &*state {
             BrokerState::Serving(node) if !running.accepts_clients => {
                 running.accepts_clients = true;
                 self.has_stale_hint = false;
-                self.sim.trace.record("serves", &[self.id]);
+                self.sim.trace.record("ready", &[self.id]);
                 let runtime = running.runtime.handle().clone();
                 let servers = Servers {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
@@ -329,7 +341,7 @@ impl Host {
             }
             BrokerState::Serving(node) if node.store().shutdown_reason().borrow().is_some() => {
                 let reason = *node.store().shutdown_reason().borrow();
-                self.sim.trace.record("ends by itself", &[self.id]);
+                self.sim.trace.record("exit", &[self.id]);
                 drop(state);
                 self.shutdown();
                 // The broker has stopped by itself. Like a real broker, it restarts if it stopped to repair a log
@@ -388,7 +400,7 @@ impl Host {
             CrashKind::Kill => self.disk.kill(),
         };
         self.disk = match self.backup.take() {
-            Some(backup) if self.sim.bugs.restored_backup => backup,
+            Some(backup) if self.sim.bug == Some(InjectedBug::RestoredBackup) => backup,
             _ => after,
         };
         self.sim.listeners.close(self.id);
@@ -399,7 +411,7 @@ impl Host {
         self.is_paused = false;
     }
 
-    /// Makes a backup of the disk. If the run includes the deliberate bug `restored_backup`, the backup replaces the
+    /// Makes a backup of the disk. If the run includes the injected bug `restored_backup`, the backup replaces the
     /// disk at the next crash.
     pub fn back_up(&mut self) {
         self.backup = Some(self.disk.kill());

@@ -17,13 +17,14 @@ use std::sync::atomic::Ordering;
 use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
 use aklight_oracle::{Event, QueueCounts, RecordCounts};
+use aklight_store::stats::WritePathCounts;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
 use crate::client::{self, AuditStatus, ClientContext, Consumer, Producer, Progress, Stage};
 use crate::host::{Host, RETENTION_US, SHORT_RETENTION_US, SimContext, peer};
-use crate::injected_bugs::{InjectedBug, InjectedBugs};
+use crate::injected_bugs::InjectedBug;
 use crate::listeners::SimListeners;
 use crate::nemesis::{FaultCounts, Nemesis};
 use crate::network::{Link, SimNetwork};
@@ -45,26 +46,40 @@ const AFTERMATH_US: u64 = 3_000_000;
 const LEADER_POLL_US: u64 = 50_000;
 
 /// The interval between backups of the disks, in microseconds. Backups are made only if the run includes the
-/// deliberate bug that restores an old backup.
+/// injected bug that restores an old backup.
 const BACKUP_US: u64 = 3_000_000;
 
-/// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the deliberate bug
-/// `stale_timeouts`. The jump is longer than any visibility timeout of a simulated worker.
+/// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the injected bug
+/// `early_visibility_timeout`. The jump is longer than any visibility timeout of a simulated worker.
 const LEAP_US: u64 = 10_000_000;
 
-/// The options with which a seed is run.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct RunOptions {
-    /// The deliberate bug that the run includes, if any.
-    pub bug: Option<InjectedBug>,
-    /// Whether brokers acknowledge records as soon as they are written, without waiting for the sync.
-    pub syncs_later: bool,
-    /// Whether the cluster begins with a single broker. More brokers may be added during the run.
-    pub single_broker: bool,
-    /// Whether senders and workers use queues alongside the other clients, and retention deletes records.
+/// The kind of cluster and of clients that a run simulates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
+pub struct RunMode {
+    /// Let brokers acknowledge records before they sync them (their --fsync interval); processes are then killed, but
+    /// hosts do not lose power
+    #[arg(long)]
+    pub fsync_interval: bool,
+    /// Begin with one broker; others may be added during the run
+    #[arg(long)]
+    pub single_replica: bool,
+    /// Add senders and workers of queues, and let retention delete records after a second
+    #[arg(long)]
     pub queues: bool,
-    /// Whether clients of Kafka and MQTT run alongside the others.
-    pub all_protocols: bool,
+    /// Add Kafka and MQTT clients
+    #[arg(long, conflicts_with = "queues")]
+    pub kafka_mqtt: bool,
+}
+
+/// Everything that determines a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunSpec {
+    /// The seed of all random numbers.
+    pub seed: u64,
+    /// The kind of cluster and of clients.
+    pub mode: RunMode,
+    /// The bug that is injected, if any.
+    pub bug: Option<InjectedBug>,
 }
 
 /// How long acknowledged data may wait for a sync, if brokers do not sync before they acknowledge. The interval is long
@@ -92,6 +107,8 @@ pub struct RunReport {
     pub changes: u64,
     /// The number of Raft terms that had a leader, summed over all partitions and the metadata.
     pub elections: u64,
+    /// How often partitions with a single replica took each write path.
+    pub write_paths: WritePathCounts,
 }
 
 struct World {
@@ -103,7 +120,7 @@ struct World {
     recorder: HistoryRecorder,
     rng: SimRng,
     has_queues: bool,
-    has_all_protocols: bool,
+    has_kafka_mqtt: bool,
     observed_terms: std::collections::BTreeSet<(u32, u64)>,
 }
 
@@ -111,18 +128,17 @@ struct World {
 ///
 /// # Errors
 /// When there is no memory for a runtime.
-pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<RunReport> {
+pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Result<RunReport> {
     let trace = Trace::new(verbose);
-    let bugs = InjectedBugs::from(options.bug);
-    let fsync = if options.syncs_later { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
-    let net = SimNetwork::new(seed, trace.clone(), bugs);
-    let has_queues = options.queues || options.bug.is_some_and(InjectedBug::needs_queues);
+    let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
+    let net = SimNetwork::new(seed, trace.clone(), bug);
+    let has_queues = mode.queues || bug.is_some_and(InjectedBug::needs_queues);
     let retention_us = if has_queues { SHORT_RETENTION_US } else { RETENTION_US };
     let listeners = SimListeners::default();
-    let sim = SimContext { seed, trace: trace.clone(), net, listeners, bugs, fsync, retention_us };
+    let sim = SimContext { seed, trace: trace.clone(), net, listeners, bug, fsync, retention_us };
     let mut rng = SimRng::for_component(seed, "world");
     let several = if rng.one_in(3) { 5 } else { 3 };
-    let brokers = if options.single_broker { 1 } else { several };
+    let brokers = if mode.single_replica { 1 } else { several };
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let clients = builder.enable_time().start_paused(true).build()?;
     let clients_began = clients.block_on(async { Instant::now() });
@@ -130,14 +146,14 @@ pub fn run(seed: u64, options: RunOptions, verbose: bool) -> std::io::Result<Run
     let hosts = (1..=brokers).map(|id| Host::new(sim.clone(), id, peers.clone())).collect();
     let mut world = World {
         recorder: HistoryRecorder::new(trace, retention_us),
-        nemesis: Nemesis::new(seed, brokers, bugs),
+        nemesis: Nemesis::new(seed, brokers, bug),
         sim,
         hosts,
         clients,
         clients_began,
         rng,
         has_queues,
-        has_all_protocols: options.all_protocols,
+        has_kafka_mqtt: mode.kafka_mqtt,
         observed_terms: std::collections::BTreeSet::new(),
     };
     world.simulate(brokers)
@@ -166,7 +182,7 @@ impl World {
         }
         // Kafka and MQTT clients need a newer version of the cluster's data format. The upgrade is done before the
         // faults begin, because it needs every broker, and a fault may add a broker that never starts.
-        while self.has_all_protocols
+        while self.has_kafka_mqtt
             && self.request(async |store| store.enable_client_states().await)?.is_none()
         {
             if self.now_us() > FORM_US_MAX {
@@ -234,7 +250,7 @@ impl World {
         if now_us.is_multiple_of(LEADER_POLL_US) {
             self.report_leaders();
         }
-        if self.sim.bugs.restored_backup && now_us.is_multiple_of(BACKUP_US) {
+        if self.sim.bug == Some(InjectedBug::RestoredBackup) && now_us.is_multiple_of(BACKUP_US) {
             self.hosts.iter_mut().for_each(Host::back_up);
         }
         Ok(())
@@ -253,7 +269,8 @@ impl World {
                         "broker {} leads group {} in term {}",
                         host.id, group.group, group.term
                     ));
-                    if self.sim.bugs.stale_timeouts && group.group > 0 {
+                    if self.sim.bug == Some(InjectedBug::EarlyVisibilityTimeout) && group.group > 0
+                    {
                         host.clock().leap(LEAP_US);
                     }
                 }
@@ -284,8 +301,8 @@ impl World {
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
         let (producers, consumers, readers) =
-            if self.has_queues || self.has_all_protocols { (1, 1, 1) } else { (4, 4, 2) };
-        if self.has_all_protocols {
+            if self.has_queues || self.has_kafka_mqtt { (1, 1, 1) } else { (4, 4, 2) };
+        if self.has_kafka_mqtt {
             progress.producing.fetch_add(3, Ordering::Relaxed);
             for partition in 0..2 {
                 self.clients
@@ -331,6 +348,7 @@ impl World {
             faults: self.nemesis.faults,
             changes: self.nemesis.admin.succeeded,
             elections: self.observed_terms.len() as u64,
+            write_paths: self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum(),
         }
     }
 }

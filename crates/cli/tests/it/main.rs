@@ -10,6 +10,7 @@ mod compatibility;
 mod docs;
 mod login;
 mod repair;
+mod stored_data;
 mod support;
 mod top;
 mod up;
