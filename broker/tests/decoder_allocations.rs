@@ -1,5 +1,6 @@
 //! Fuzzes the decoders of Kafka and MQTT, and bounds the memory that they allocate. `FRAMES=10000000` sets the number
 //! of frames. This test is a binary of its own, because it replaces the global allocator.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 #[path = "it/kafka_mqtt/frames.rs"]
 mod frames;

@@ -2,6 +2,7 @@
 //!
 //! Code that needs the time is given a [`Clock`]. Programs pass the system clock. Tests and simulations can pass a
 //! clock of their own.
+#![expect(clippy::disallowed_methods, reason = "the clock that is passed to all other code")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -11,6 +11,7 @@
 //! three, and [`run`](mod@run) provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash
 //! without being lost or repeated. [`backtest`] tests rules on stored records. [`watchdog`] sends a notification when
 //! no rules are evaluated.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 pub mod alerts;
 mod args;

@@ -1,6 +1,7 @@
 //! Reads the files that users write: the rules, a webhook's template, a secret.
 //!
 //! The code for rules and notifications accesses the disk only through this module.
+#![expect(clippy::disallowed_methods, reason = "reads the rules file and token files")]
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Answers the five queries with DuckDB, from the CSV files in a folder. Writes FOLDER/q1.reference and so on.
+"""Answers the five queries with DuckDB, from the CSV files in a directory. Writes FOLDER/q1.reference and so on.
 
 usage: reference.py FOLDER
 """

@@ -15,6 +15,7 @@
 //!
 //! Forking duplicates only one thread. A lock held by another thread would stay locked in the child for ever. [`fork`]
 //! therefore refuses if the process has more than one thread.
+#![expect(clippy::disallowed_methods, reason = "counts its threads in /proc/self before it forks")]
 
 use std::convert::Infallible;
 use std::ffi::CStr;

@@ -15,6 +15,7 @@
 //! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
 //! applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
 //! measured values.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 pub mod apps;
 pub mod args;

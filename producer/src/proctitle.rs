@@ -5,6 +5,7 @@
 //! it, the arguments are overwritten in place with the name, followed by NUL bytes up to the end. `/proc/self/stat`
 //! shows where the arguments are. A name that does not fit is truncated, and no memory outside of the arguments is
 //! changed.
+#![expect(clippy::disallowed_methods, reason = "reads /proc/self")]
 
 use std::ffi::CStr;
 use std::io;

@@ -2,6 +2,7 @@
 //!
 //! Everything is read from the kernel's own files. A file that is missing or has unexpected content is ignored,
 //! because a container may hide any of them.
+#![expect(clippy::disallowed_methods, reason = "the limits of a container are files")]
 
 use std::num::NonZero;
 use std::path::Path;

@@ -7,6 +7,7 @@
 //!
 //! Invariant: when [`run`] returns, no CPU thread runs and no block is allocated, however the run ended. The command
 //! puts no load on disks and networks, because that would wear out the disks or disturb other users.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 mod control;
 mod cpu;

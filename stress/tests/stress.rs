@@ -1,5 +1,6 @@
 //! Tests of the command `stress` as users run it: real processes, which are measured through
 //! `/proc`.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};

@@ -67,7 +67,7 @@ EXPECTED_ALERTS = [
     ("container-failed", "flapping", r"stopped with exit code 1\b"),
     ("container-failed", "crashed", r"exit code 3"),
     ("container-unhealthy", "unhealthy", r"is unhealthy"),
-    ("container-restarting", "flapping", r"increased by \d+, limit > 2 in 10m"),
+    ("container-restarting", "flapping", r"restarted \d+ times in 10 minutes"),
     ("container-throttled", "throttled", r"limit > 50, for 1m"),
     ("label-memory", "limited", r"is [67]\d\.\d %, limit > 60, for 1\ds"),
 ]
@@ -171,7 +171,7 @@ def row_of_web_ui(cells):
     code = re.search(r"code \d+", detail)
     return Row(
         f"{state} {code[0]}" if state == "exited" and code else state,
-        parse_number(re.split(r"\s", cells["cpu"])[0]),
+        parse_number(cells["cpu"].partition("%")[0]),
         parse_bytes(cells["memory"]),
         parse_bytes(cells["memory"], "of"),
         parse_bytes(cells["network"], "↓"),

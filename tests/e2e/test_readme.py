@@ -126,7 +126,7 @@ class TestFromSource:
             print(log.read_text()[-5000:])
 
     def test_the_second_command_is_the_one_that_ci_runs(self, readme):
-        assert f"tests() {{ {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
+        assert f"step_test() {{ {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
 
 
 @pytest.fixture(scope="class")

@@ -1,6 +1,7 @@
 // The status of alerting: the consumers with their rules and channels, the active mutes, and a summary of recent
 // alerts.
 
+import { isNotified } from '../lib/alert_history.js';
 import { forget, sendAlertAction } from '../lib/api.js';
 import { el, setAttribute, setText, syncChildren } from '../lib/dom.js';
 import { formatTime, pluralize } from '../lib/format.js';
@@ -23,7 +24,7 @@ export function summarizeAlerts(store) {
   if (newest) {
     return `${pluralize(others.length + 1, 'alert')} in the last 24 hours, most recently at ${formatTime(newest.firing.since)}: ${headline(newest.firing)}.`;
   }
-  const last = Math.max(0, ...store.alertsInState('ok').filter(({ told: wasNotified }) => wasNotified).map(({ since }) => since ?? 0));
+  const last = Math.max(0, ...store.alertsInState('ok').filter(isNotified).map(({ since }) => since ?? 0));
   return last ? `No alerts since ${formatTime(last)}.` : 'No alerts have fired.';
 }
 

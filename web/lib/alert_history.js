@@ -5,12 +5,16 @@ const DAY_MS = 86400000;
 // The maximum number of past alerts (episodes) that are kept.
 const MAX_EPISODES = 500;
 
+/** Whether users were last notified that the alert is firing. Records of earlier releases have only the old key. */
+export const isNotified = (alert) => alert.firing_notified ?? alert["told"];
+
 export class AlertHistory {
   constructor() { this.episodes = new Map(); }
 
   /** Adds a record of an alert that fires, or that fired and is resolved. Other records are ignored. */
   add(alert) {
-    const { recordTopic, since, state, told: wasNotified } = alert;
+    const { recordTopic, since, state } = alert;
+    const wasNotified = isNotified(alert);
     const key = `${recordTopic} ${since}`;
     const known = this.episodes.get(key);
     // An alert that was only pending also returns to `ok`. It never fired, and nobody was notified.

@@ -160,7 +160,7 @@ export class Store {
     } catch (error) {
       if (!error.isForbidden) throw error;
       this.forbidden.set(parameters.match, error.message);
-      return { records: [], left_out: 0 };
+      return { records: [], omitted: 0 };
     }
   }
 
@@ -172,14 +172,14 @@ export class Store {
     // The browser's clock is used only if the account may read neither.
     const now = hosts.now ?? alerts.now ?? Date.now();
     this.setNow(now);
-    const firing = alerts.left_out ? await this.query('api/last', { match: 'alerts/#', where: 'state=firing' }) : { records: [] };
+    const firing = alerts.omitted ? await this.query('api/last', { match: 'alerts/#', where: 'state=firing' }) : { records: [] };
     hosts.records.forEach((record) => this.ingest(record));
     const consumers = await this.query('api/last', { match: 'consumers/+' });
     consumers.records.forEach((record) => this.ingest(record));
     const recent = await this.query('api/last', { match: DOCKER_TOPICS, from: now - HIDE_AFTER_MS });
     const known = new Set(alerts.records.map(({ topic }) => topic));
     const extra = firing.records.filter(({ topic }) => !known.has(topic));
-    this.omitted = { alerts: alerts.left_out - extra.length, topics: recent.left_out };
+    this.omitted = { alerts: alerts.omitted - extra.length, topics: recent.omitted };
     [...alerts.records, ...extra, ...recent.records].forEach((record) => this.ingest(record));
     this.resolveClockReady();
     const dayAgo = now - 86400000;

@@ -80,7 +80,7 @@ export class ClusterView {
     this.rates.set(group, points.slice(-60));
     const trend = sparkline('cpu');
     trend.draw(points, now, 10);
-    const lagBadges = replicas.map(({ broker, behind: lag }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
+    const lagBadges = replicas.map(({ broker, lag }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
     return el('tr', {}, el('th', { scope: 'row' }, group),
       el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
       el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, trend, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),

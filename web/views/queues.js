@@ -11,7 +11,7 @@ const POLL_INTERVAL_MS = 2000;
 const WORKER_TIMEOUT_MS = 20000;
 // The maximum number of rows of a table. A browser draws more than this too slowly.
 const MAX_ROWS = 500;
-const COUNT_TITLES = { waiting: 'Ready', delayed: 'Delayed', in_hand: 'In flight', moving: 'Moving', done: 'Done', sent: 'Sent' };
+const COUNT_TITLES = { waiting: 'Ready', delayed: 'Delayed', in_flight: 'In flight', moving: 'Moving', done: 'Done', sent: 'Sent' };
 const BREAKERS = new Map([
   ['closed', ['good', '']],
   ['half-open', ['warn', 'probing with one message at a time']],

@@ -6,6 +6,7 @@
 //! and the next retry begins with it.
 //!
 //! The file contains complete phone numbers, because a retry needs them. So only the owner of the file can read it.
+#![expect(clippy::disallowed_methods, reason = "appends to the file of undelivered alerts")]
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};

@@ -3,6 +3,7 @@
 //!
 //! If the file is corrupt, the consumer renames it and reports an error that says what to do. A corrupt file is never
 //! removed. At the next start, the consumer continues at the offsets that the broker has stored.
+#![expect(clippy::disallowed_methods, reason = "the consumer's state file")]
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;

@@ -202,7 +202,10 @@ impl AlertRecord {
         let maybe_notified = self.is_firing() && !self.late && self.muted_until.is_none();
         TopicState {
             phase,
-            firing_notified: self.firing_notified.or(self.legacy_firing_notified).unwrap_or(maybe_notified),
+            firing_notified: self
+                .firing_notified
+                .or(self.legacy_firing_notified)
+                .unwrap_or(maybe_notified),
             // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
             // them again. It does so if the previous consumer did not acknowledge them.
             sample_ms: sample_ms.saturating_add(1),

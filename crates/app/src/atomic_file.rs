@@ -2,6 +2,7 @@
 //!
 //! After [`write()`] has succeeded, the new content survives a power loss. If it fails, or the host crashes during the
 //! call, the file has either its old content or the new one. Readers never see a partly written file.
+#![expect(clippy::disallowed_methods, reason = "replaces real files")]
 
 use std::fs::{self, File};
 use std::io::{self, Write};

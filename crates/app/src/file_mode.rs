@@ -8,6 +8,7 @@
 //! programs may need the directory, as with `--offsets-dir /var/lib`. Files and directories of other users are skipped,
 //! because this process may not be allowed to change their permissions. For example, a producer in a container may run
 //! as root and be able to write into another user's directory, but not be allowed to change its permissions.
+#![expect(clippy::disallowed_methods, reason = "sets the modes of real files")]
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;

@@ -22,6 +22,10 @@
 //! This is also the only module in the library that reads the environment. A file cannot have sections,
 //! because it belongs to one command. If arguments require each other, clap checks this for flags and
 //! variables, but not for values from the file. Settings cannot be changed while a process runs.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "reads the arguments, variables and settings file of every program"
+)]
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

@@ -6,6 +6,7 @@
 //!
 //! HKDF-SHA256 (RFC 5869) derives a separate key for each purpose. The labels below are part of the format: if one
 //! changed, all keys, tokens or certificates of existing clusters would become invalid.
+#![expect(clippy::disallowed_methods, reason = "the file of the cluster's secret")]
 
 use std::fmt;
 use std::fs::{self, OpenOptions};

@@ -4,6 +4,7 @@
 //! The child is in a process group of its own, so that Ctrl-C in the terminal reaches only the parent. The kernel sends
 //! the child a signal if the parent dies unexpectedly. For the kernel, the parent is the *thread* that started the
 //! child, so start children from the main thread.
+#![expect(clippy::disallowed_methods, reason = "finds programs in PATH")]
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

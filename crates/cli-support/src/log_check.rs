@@ -10,6 +10,10 @@
 //! reported when that log was read.
 //!
 //! Nothing is written or locked, so the brokers may run during the check.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "finds the logs in the directories that the user names"
+)]
 
 use std::collections::BTreeMap;
 use std::fs;

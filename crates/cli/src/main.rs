@@ -6,6 +6,7 @@
 //!
 //! Exit codes: 0 for success, 1 for a failure, 2 for wrong usage, 130 after Ctrl-C. The code is also 0 after an orderly
 //! shutdown on SIGTERM, and after the reader has closed the output (`| head`).
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 mod accounts;
 mod alerts;

@@ -1,6 +1,7 @@
 //! Creates a queue, and prints a new key with the permissions that the other examples need.
 //!
 //! Usage: `admin BROKERS KEY_FILE CA_FILE`
+#![allow(clippy::disallowed_methods, reason = "reads its arguments")]
 
 use aklight_client::{AdminClient, ClientConfig, ClientError, Method};
 use serde_json::{Value, json};

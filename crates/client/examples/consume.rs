@@ -1,6 +1,7 @@
 //! Prints the next order. Each run continues after the order that the previous run acknowledged.
 //!
 //! Usage: `consume BROKERS KEY_FILE CA_FILE`
+#![allow(clippy::disallowed_methods, reason = "reads its arguments")]
 
 use aklight_client::{ClientConfig, ClientError, Consumer};
 

@@ -1,6 +1,7 @@
 //! Stores three orders, without waiting for one before sending the next.
 //!
 //! Usage: `produce BROKERS KEY_FILE CA_FILE`
+#![allow(clippy::disallowed_methods, reason = "reads its arguments")]
 
 use aklight_client::{ClientConfig, ClientError, Producer};
 

@@ -1,6 +1,7 @@
 //! Sends a message to a queue, fails to process it once, and then acknowledges it.
 //!
 //! Usage: `queue BROKERS KEY_FILE CA_FILE`
+#![allow(clippy::disallowed_methods, reason = "reads its arguments")]
 
 use std::time::Duration;
 

@@ -7,6 +7,7 @@
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`. Other
 //! modules can get the text of a key only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
+#![expect(clippy::disallowed_methods, reason = "reads the files of keys and certificates")]
 
 #[cfg(feature = "clap")]
 pub(crate) mod args;

@@ -8,6 +8,7 @@
 //! The file is a JSON object with container ids as keys. It is in the spool directory, next to the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the directory is not
 //! writable, there is no file, and the next process knows nothing about earlier containers.
+#![expect(clippy::disallowed_methods, reason = "saves the known containers for the next process")]
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};

@@ -34,8 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use bollard::models::{ContainerSummary, EventMessage};
 use backon::{BackoffBuilder, ExponentialBuilder};
+use bollard::models::{ContainerSummary, EventMessage};
 use nix::unistd::getuid;
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;

@@ -13,6 +13,7 @@
 //! [`file_systems`] measures how full disks are. It is used by the disk collector, which is a separate process.
 //!
 //! Values are not smoothed. Each one describes the time since the last measurement.
+#![expect(clippy::disallowed_methods, reason = "/proc and cgroups are files")]
 
 pub mod cgroup;
 pub mod counters;

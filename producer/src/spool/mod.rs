@@ -22,6 +22,7 @@
 //!
 //! The spool does not call fsync, because the producer's loop must not wait for the disk. The samples survive
 //! a crash of the producer, but not a crash of the host.
+#![expect(clippy::disallowed_methods, reason = "keeps samples on disk while no broker responds")]
 
 mod segment;
 

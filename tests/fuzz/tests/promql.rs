@@ -2,6 +2,7 @@
 //!
 //! Random bytes are rarely a query. So each input is also used as the choices with which a valid query is built.
 //! `FUZZ_SECONDS` sets the time.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Checks that the run of a seed does not depend on real time. This test is a separate program,
 //! because it stops the clocks of its process permanently.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

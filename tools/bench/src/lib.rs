@@ -6,6 +6,7 @@
 //! The module `systems` has a small driver for each system. `sender` is the load generator, and `server` runs the
 //! processes that are measured. `workloads` has the measurements, each of which is a row of the report. `report` writes
 //! the report. `counts` counts instructions and allocations under `valgrind`.
+#![expect(clippy::disallowed_methods, reason = "measures real processes in real time")]
 
 pub mod agents;
 pub mod clock;

@@ -184,7 +184,10 @@ fn main() -> anyhow::Result<()> {
         Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
         Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
         Command::Queue(args) => {
-            ensure!(!args.run.require_auth, "the bench has no key for queues: leave out --require-auth");
+            ensure!(
+                !args.run.require_auth,
+                "the bench has no key for queues: leave out --require-auth"
+            );
             run(
                 QUEUE_ROWS,
                 if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK },

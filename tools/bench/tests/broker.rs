@@ -3,6 +3,7 @@
 //!
 //! The tests use the `aklight` program that `cargo test --workspace` builds. The crate of the bench
 //! does not depend on that program, so the tests build it if it is missing.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 use std::env::var_os;
 use std::io::{BufRead, BufReader, Write};

@@ -28,6 +28,7 @@
 //!
 //! A seed gives the same faults in the same order, but their timing depends on the host. For runs that can be
 //! repeated exactly, use the simulation in `sim/`.
+#![expect(clippy::disallowed_methods, reason = "runs real processes in real directories")]
 
 mod brokers;
 mod client_workload;

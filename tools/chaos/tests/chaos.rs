@@ -1,5 +1,6 @@
 //! Tests of `aklight-chaos` with real processes: it finds no error in a correct cluster, and finds
 //! the errors of a faulty one.
+#![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 #[path = "../../../crates/cli/tests/it/support/mod.rs"]
 #[allow(dead_code, reason = "these tests use a part of it")]

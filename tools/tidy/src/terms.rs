@@ -43,7 +43,10 @@ fn names_and_texts_use_standard_terms() {
             continue;
         }
         for (line, number) in std::iter::once(&*file.path).chain(file.text.lines()).zip(0..) {
-            // Quoted text is left out, because stored and transmitted names keep their old words.
+            // Quoted text and attributes are left out, because stored and transmitted names keep their old words.
+            if line.starts_with("#[") {
+                continue;
+            }
             let unquoted = line.split(['"', '`']).step_by(2).collect::<Vec<_>>().join(" ");
             for word in unquoted.to_snake_case().split('_') {
                 if let Some(term) = replacements.get(word) {

@@ -15,6 +15,7 @@ struct Top {
 }
 
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "parsed once")]
 enum Sub {
     Broker(BrokerFlags),
     Other,

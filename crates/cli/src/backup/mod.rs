@@ -11,6 +11,7 @@
 //!
 //! The cluster's secret and the files of keys are not part of the backup either, so a stolen backup gives no access to
 //! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
+#![expect(clippy::disallowed_methods, reason = "copies and restores real directories")]
 
 mod dirs;
 mod inspection;
@@ -46,7 +47,7 @@ pub struct BackupArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    folder: DataDirArgs,
+    data: DataDirArgs,
 }
 
 /// The arguments of `aklight restore`.
@@ -59,7 +60,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    folder: DataDirArgs,
+    data: DataDirArgs,
 }
 
 #[derive(Debug, Args)]
@@ -75,7 +76,7 @@ struct DataDirArgs {
 pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     file_mode::set_private_umask();
-    let dir = &args.folder.dir;
+    let dir = &args.data.dir;
     let summary = if args.file == Path::new(STDIO) {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
@@ -141,7 +142,7 @@ fn into_file(dir: &Path, path: &Path) -> anyhow::Result<BackupSummary> {
 /// Restores a backup.
 pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
-    let dir = &args.folder.dir;
+    let dir = &args.data.dir;
     let file: Box<dyn io::Read> = if args.file == Path::new(STDIO) {
         Box::new(io::stdin().lock())
     } else {

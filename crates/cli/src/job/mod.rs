@@ -3,6 +3,10 @@
 //! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL engine.
 //! `file` reads the description of a job, `follow` waits for its result, and `program` runs the job in a child process
 //! if no jobs server is running.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "reads the files of jobs and queries, and writes results"
+)]
 
 mod file;
 mod follow;

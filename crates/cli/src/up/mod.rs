@@ -10,6 +10,7 @@
 //! all of them, and [`supervisor`] is the loop that keeps them running. [`key_provisioner`] gives clients their keys if
 //! authentication is required. Unlike docker-compose, `up` does not support features such as resource limits and
 //! networks. It cannot add brokers to a cluster either. `aklight cluster add` adds a broker that was started manually.
+#![expect(clippy::disallowed_methods, reason = "creates its data directory")]
 
 mod console;
 mod key_provisioner;

@@ -3,6 +3,7 @@
 //! A sender chooses the attributes, so their names get a prefix and cannot replace a variable such as `PATH`. The
 //! command inherits none of the worker's `AKLIGHT_…` variables except those in [`INHERITED`], because many of them hold
 //! a secret or say where to find one.
+#![expect(clippy::disallowed_methods, reason = "finds a command in PATH, and hides keys from it")]
 
 use std::collections::BTreeMap;
 use std::env;

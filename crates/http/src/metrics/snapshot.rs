@@ -34,7 +34,9 @@ impl Labels {
 
 /// The values of one scrape, by metric family.
 #[derive(Debug, Default)]
-pub(super) struct Snapshot(BTreeMap<&'static str, (&'static str, Vec<(Labels, f64)>)>);
+pub(super) struct Snapshot(BTreeMap<&'static str, (&'static str, Samples)>);
+
+type Samples = Vec<(Labels, f64)>;
 
 impl Snapshot {
     /// Adds a value, unless it is missing or not a finite number.

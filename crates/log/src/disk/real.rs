@@ -1,4 +1,5 @@
 //! The host's file system. No other file of this crate uses `std::fs`.
+#![expect(clippy::disallowed_methods, reason = "the Disk that is passed to all other code")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};

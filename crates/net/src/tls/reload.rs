@@ -4,6 +4,7 @@
 //! The files are polled, because orchestrators replace them through symbolic links, which notifications miss. A new
 //! content counts only when two polls in a row have found it, so a file that is being written is not used. If a file
 //! is broken or missing, the broker warns once and keeps using the previous content.
+#![expect(clippy::disallowed_methods, reason = "reads the user's certificate")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
