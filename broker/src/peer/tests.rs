@@ -12,6 +12,7 @@ use aklight_store::transport::{
     Envelope, Lane, MESSAGE_BYTES_MAX, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream,
     RpcKind,
 };
+use aklight_testkit::until;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -20,7 +21,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::links::LinkPool;
@@ -171,17 +172,6 @@ async fn open(
     messages: impl futures_util::Stream<Item = Envelope> + Send + 'static,
 ) -> ResponseStream {
     from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT).await.expect("opened")
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(Duration::from_millis(2)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, waiting)
-        .await
-        .unwrap_or_else(|_| panic!("did not happen in time: {what}"));
 }
 
 fn unreachable(response: Result<Bytes, PeerError>) -> String {

@@ -10,10 +10,11 @@ use aklight_auth::{SECRET_FILE, Secrets};
 use aklight_http::{Route, RoutePolicy, routes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{BrokerProcess, TIMEOUT, file_contains, wait_for, wait_until};
+use crate::support::{BrokerProcess, TIMEOUT, file_contains, wait_until};
 
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
 const PUBLIC_ROUTES: [&str; 9] = [
@@ -168,7 +169,7 @@ impl TestBroker {
     }
 
     fn wait_for_audit(&self, account: &str, action: &str, allowed: bool) {
-        wait_for(action, || {
+        wait_until(action, || {
             self.audit().iter().any(|entry| {
                 entry["who"] == account && entry["action"] == action && entry["allowed"] == allowed
             })
@@ -298,7 +299,7 @@ fn unauthenticated_clients_cannot_flood_the_audit_log() {
     fixture.request("GET /auth/users", &bearer(&viewer)).expect_status(403);
     let mut nc = fixture.broker.connect();
     assert_eq!(nc.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))), "OK");
-    wait_for("the refusal is recorded", || {
+    wait_until("the refusal is recorded", || {
         nc.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
     });
 }
@@ -379,7 +380,7 @@ fn login_routes_reject_other_kinds_of_credentials() {
         ("POST /oauth/token", invalid.len() + 1),
         ("log in with a password", 3),
     ];
-    wait_for("all refusals are recorded", || {
+    wait_until("all refusals are recorded", || {
         let audit = fixture.audit();
         expected.iter().all(|(action, count)| {
             let rejections = audit.iter().filter(|entry| entry["allowed"] == false);
@@ -632,7 +633,7 @@ fn account_limits_are_enforced() {
     read_until(&mut first, "HTTP/1.1 200");
     fixture.request("GET /auth/me", &single).expect_status(429);
     drop(first);
-    wait_for("the connection is free", || fixture.request("GET /auth/me", &single).status == 200);
+    wait_until("the connection is free", || fixture.request("GET /auth/me", &single).status == 200);
 }
 
 #[test]
@@ -684,7 +685,7 @@ fn a_starting_broker_shows_its_events_to_root() {
         ["--require-auth", "--listen-http", &listen, "--listen-peer", &own, "--peers", &peers];
     let mut fixture = TestBroker { broker: BrokerProcess::spawn(dir.path(), &flags), dir };
     fixture.broker.http = http;
-    wait_for("it listens", || TcpStream::connect(http).is_ok());
+    wait_until("it listens", || TcpStream::connect(http).is_ok());
     fixture.request("GET /readyz", "").expect_status(503);
     fixture.request("GET /debug/events", "").expect_status(401);
     fixture.request("GET /debug/events", &bearer(&secrets.key("root", 0))).expect_status(200);
@@ -751,7 +752,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         }
     }
     assert!(output.contains("log in with a password") && !output.contains("argon2"));
-    fixture.broker.signal("-TERM");
+    fixture.broker.signal(Signal::SIGTERM);
     output += &fixture.broker.wait_for_exit().1;
     let (dir, cluster) = (fixture.dir.path(), fixture.secrets().text().trim().to_owned());
     assert!(!files_with(dir, "log in with a password").is_empty(), "the files can be searched");

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::support;
 use crate::support::cluster::Cluster;
 use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{BrokerProcess, Nc, try_http, wait_for, wait_until};
+use crate::support::{BrokerProcess, Nc, try_http, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
 const COMMANDS: [(&str, &str); 22] = [
@@ -123,7 +123,7 @@ impl AuthFixture {
         let mut root = self.root(broker.address);
         let entry =
             format!(r#""who":"{account}","from":"127.0.0.1","action":"{action}","allowed":true"#);
-        wait_for(&entry, || {
+        wait_until(&entry, || {
             root.listing("FETCH|$SYS/audit|0").iter().any(|it| it.contains(&entry))
         });
     }
@@ -322,7 +322,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
 
     let less = json!({ "rights": ["read shop/#", "write shop/#"] }).to_string();
     success_json(cluster.http(1, &fixture.head("PATCH /auth/keys/shop"), &less));
-    wait_for("broker 3 has the change", || {
+    wait_until("broker 3 has the change", || {
         writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
     });
     writer.refused("PRODUCE|bank|k|after", "forbidden");

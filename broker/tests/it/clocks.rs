@@ -6,7 +6,7 @@ use aklight_common::clock::{Clock, SystemClock};
 use serde_json::json;
 
 use crate::support::in_process::InProcessBroker;
-use crate::support::{Nc, get, json, wait_for};
+use crate::support::{Nc, get, json, wait_until};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 
@@ -90,7 +90,7 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         assert_eq!(newest["records"][0]["topic"], "events/x", "{skew_days}: {newest}");
         let time = newest["records"][0]["time"].as_u64().expect("a time");
         assert!(time.abs_diff(now_ms()) < 60_000, "{skew_days}: {newest}");
-        wait_for("the container is shown", || {
+        wait_until("the container is shown", || {
             get(broker.http, "/metrics").1.contains("container_name=\"web\"")
         });
         broker.shutdown();

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::support;
 use crate::support::cluster::{Cluster, assert_same};
-use crate::support::{BrokerProcess, wait_for, wait_until};
+use crate::support::{BrokerProcess, wait_until};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
@@ -74,12 +74,14 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
         let body = json!({ "group": group, "to": 3 });
-        wait_for("broker 3 leads", || cluster.post(3, "/cluster/transfer-leader", &body).0 == 200);
+        wait_until("broker 3 leads", || {
+            cluster.post(3, "/cluster/transfer-leader", &body).0 == 200
+        });
     }
     assert_eq!(cluster.get(3, "/readyz").0, 200);
     cluster.kill(1);
     cluster.kill(2);
-    wait_for("it reports that it is not ready", || cluster.get(3, "/readyz").0 == 503);
+    wait_until("it reports that it is not ready", || cluster.get(3, "/readyz").0 == 503);
     for command in ["PRODUCE|t|k|alone", "PRODUCE|t|other|alone", "REGISTER_CONSUMER|c|1"] {
         let started = Instant::now();
         nc.refused(command, "unavailable");
@@ -114,10 +116,10 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
         cluster.post(3, "/cluster/add", &json!({ "id": 4, "peer": "127.0.0.1:9" }));
     assert_eq!(status, 503, "{text}");
     cluster.start_one(1);
-    wait_for("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_until("a majority stores records", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
     cluster.agreed_leader("metadata");
     assert!(nc.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
-    wait_for("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
+    wait_until("it reports that it is ready", || cluster.get(3, "/readyz").0 == 200);
 }
 
 #[test]
@@ -142,7 +144,7 @@ fn a_member_with_an_empty_disk_is_refused() {
     assert!(output.contains("broker 2 is a member of cluster"), "{output}");
     assert!(output.contains("aklight cluster replace 2 NEW@HOST:7090"), "{output}");
     // The other brokers still work.
-    wait_for("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_until("the two others take records", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
 #[test]
@@ -179,10 +181,10 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     refused(transfer, &json!({ "group": "metadata", "to": 9 }), 409, "its brokers: 1, 2, 3");
 
     assert!(cluster.stop(2).success());
-    wait_for("another broker leads", || {
+    wait_until("another broker leads", || {
         cluster.leader(1, "partition 0").is_some_and(|leader| leader != 2)
     });
-    wait_for("the end of broker 2 is noticed", || {
+    wait_until("the end of broker 2 is noticed", || {
         let body = json!({ "group": "partition 0", "to": 2 });
         let (status, text) = cluster.post(1, transfer, &body);
         status == 409 && text.contains("is unreachable and cannot lead")
@@ -190,7 +192,7 @@ fn a_leader_is_moved_and_leaders_spread_again_after_a_restart() {
     cluster.start_one(2);
     // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
     // restart.
-    wait_for("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
+    wait_until("broker 2 leads again", || cluster.leader(1, "partition 0") == Some(2));
     assert!(cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
 }
 
@@ -248,26 +250,28 @@ fn injected_faults_take_effect_and_can_be_cleared() {
     });
     assert_ne!(next, leader);
     let mut nc = cluster.nc(other);
-    wait_for("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
+    wait_until("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
     let mut cut_off = cluster.nc(leader);
     cut_off.refused("PRODUCE|t|k|alone", "unavailable");
     let shown = cluster.view(leader).expect("an HTTP response");
     let own = shown["brokers"].as_array().expect("a list").iter().find(|b| b["id"] == leader);
     assert_eq!(own.expect("itself")["fault"], "isolate");
     fault(leader, "alive");
-    wait_for("it takes records again", || cut_off.request("PRODUCE|t|k|again").starts_with("ACK|"));
+    wait_until("it takes records again", || {
+        cut_off.request("PRODUCE|t|k|again").starts_with("ACK|")
+    });
     assert_same(&cluster.records(leader), &cluster.records(other));
 
     fault(leader, "dead");
     assert_eq!(cut_off.line(), None, "clients are cut off");
-    wait_for("the others take records", || nc.request("PRODUCE|t|k|still").starts_with("ACK|"));
-    wait_for("the fault is noticed", || {
+    wait_until("the others take records", || nc.request("PRODUCE|t|k|still").starts_with("ACK|"));
+    wait_until("the fault is noticed", || {
         let view = cluster.view(other).expect("it shows");
         let brokers = view["brokers"].as_array().expect("a list");
         brokers.iter().any(|b| b["id"] == leader && b["state"] == "dead")
     });
     fault(leader, "alive");
-    wait_for("clients can connect again", || {
+    wait_until("clients can connect again", || {
         let nc = support::Nc::try_connect(cluster.client(leader));
         nc.is_ok_and(|mut nc| {
             nc.try_send("PING|x").is_ok() && nc.try_line().ok().flatten().is_some()
@@ -276,7 +280,7 @@ fn injected_faults_take_effect_and_can_be_cleared() {
 
     let slow = json!({ "broker": other, "fault": "slow", "ms": 50 });
     cluster.post_ok(leader, "/fault", &slow);
-    wait_for("the fault is shown", || {
+    wait_until("the fault is shown", || {
         let view = cluster.view(leader).expect("it shows");
         view["brokers"].as_array().expect("a list").iter().any(|b| b["fault"] == "slow 50")
     });
@@ -304,10 +308,10 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
     );
     let registered = Instant::now();
     let start = register(&mut cluster.nc(1), "gone");
-    wait_for("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_until("a record is stored", || cluster.nc(1).request("PRODUCE|t|k|v").starts_with("ACK|"));
     let has_deleted =
         |id| cluster.get(id, "/debug/events").1.contains("consumer 'gone' are deleted");
-    wait_for("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));
+    wait_until("the consumer has expired", || cluster.ids().into_iter().any(has_deleted));
     assert!(registered.elapsed() >= Duration::from_secs(2), "it expired too early");
     for id in cluster.ids() {
         assert_eq!(register(&mut cluster.nc(id), &format!("connected{id}")), start);

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::support::{BrokerProcess, Nc, wait_for};
+use crate::support::{BrokerProcess, Nc, wait_until};
 
 const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-size", "1048576"];
 
@@ -71,7 +71,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     }
     let before = bytes(dir.path());
     assert!(before > 80 * COUNT, "{before}: nothing is compressed while it is written");
-    wait_for("segments are compressed", || bytes(dir.path()) * 2 < before);
+    wait_until("segments are compressed", || bytes(dir.path()) * 2 < before);
     let is_web7 = |(_, topic, _): &&(u64, String, String)| topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);

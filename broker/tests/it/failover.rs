@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::support::cluster::{Cluster, assert_same};
 use crate::support::load::Load;
-use crate::support::{Nc, corrupt, file_contains, wait_for};
+use crate::support::{Nc, corrupt, file_contains, wait_until};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
@@ -89,7 +89,7 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     for id in others {
         let mut nc = cluster.nc(id);
         let position = format!("OK|0:{},1:{}", next[0], next[1]);
-        wait_for("the metadata has a leader again", || {
+        wait_until("the metadata has a leader again", || {
             let response = nc.request("REGISTER_CONSUMER|reader|1");
             assert!(response == position || response.starts_with("ERR|unavailable|"), "{response}");
             response == position
@@ -117,10 +117,10 @@ fn an_acknowledgement_ahead_of_a_broker_that_is_cut_off_may_be_tried_again() {
     // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
     // acknowledgement before it has the record. It must reply with `unavailable`, so that the consumer tries again.
     let mut producer = cluster.nc(leader);
-    wait_for("the others take records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
+    wait_until("the others take records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
     nc.refused("ACK|t|0|0", "unavailable");
     fault("alive");
-    wait_for("the ACK is accepted", || {
+    wait_until("the ACK is accepted", || {
         nc.send("ACK|t|0|0");
         let response = nc.request("PING|done");
         if response != "PONG|done" {
@@ -146,7 +146,7 @@ fn write_while_isolated(cluster: &Cluster, attempt: u32) -> Option<(u64, [String
         cluster.post_ok(leader, "/fault", &json!({ "broker": leader, "fault": fault }));
     };
     let mut isolated = cluster.nc(leader);
-    wait_for("it takes records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    wait_until("it takes records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
     let log = partition_log(cluster, leader);
     fault("isolate");
     let texts = [0, 1, 2].map(|n| format!("alone-{attempt}-{n}"));
@@ -175,7 +175,7 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
     let log = partition_log(&cluster, leader);
     let mut nc = cluster.nc(other);
-    wait_for("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
+    wait_until("the others take records", || nc.request("PRODUCE|t|k|without").starts_with("ACK|"));
     for n in 0..20 {
         assert!(nc.request(&format!("PRODUCE|t|k|without-{n}")).starts_with("ACK|"));
     }
@@ -190,7 +190,7 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     assert!(
         !stored.iter().any(|(_, _, text)| texts.iter().any(|isolated| text.contains(isolated)))
     );
-    wait_for("it has all records", || {
+    wait_until("it has all records", || {
         cluster.group(leader, "partition 0").is_some_and(|group| group["end"] == stored.len())
     });
     assert_same(&cluster.records(leader), &stored);
@@ -210,7 +210,7 @@ fn a_broker_that_was_away_catches_up_from_the_log() {
     let mut nc = cluster.nc(1);
     assert!(nc.request("PRODUCE|t|k|before").starts_with("ACK|"));
     cluster.kill(3);
-    wait_for("two brokers work", || nc.request("PRODUCE|t|k|between").starts_with("ACK|"));
+    wait_until("two brokers work", || nc.request("PRODUCE|t|k|between").starts_with("ACK|"));
     for n in 0..500 {
         nc.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
@@ -233,17 +233,17 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     let mut nc = cluster.nc(1);
     assert_eq!(nc.request("REGISTER_PRODUCER|p"), "OK");
     assert_eq!(nc.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
-    wait_for("broker 3 has it", || {
+    wait_until("broker 3 has it", || {
         cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 1)
     });
     cluster.kill(3);
     let payload = "x".repeat(64 << 10);
     for n in 2..100 {
-        wait_for("two brokers work", || {
+        wait_until("two brokers work", || {
             nc.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
         });
     }
-    wait_for("retention drops what broker 3 lacks", || {
+    wait_until("retention drops what broker 3 lacks", || {
         [1, 2].iter().all(|id| {
             let listing = cluster.nc(*id).listing("CLUSTER");
             let partition = listing.iter().find(|l| l.starts_with("PARTITION|")).expect("one");
@@ -281,7 +281,7 @@ fn corruption_that_a_reader_finds_is_repaired_and_reported() {
         let response = cluster.nc(1).request(&format!("PRODUCE|t|k|number {n} {payload}"));
         assert!(response.starts_with("ACK|"), "{response}");
     }
-    wait_for("broker 3 has all", || {
+    wait_until("broker 3 has all", || {
         cluster.group(3, "partition 0").is_some_and(|group| group["end"] == 20)
     });
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the

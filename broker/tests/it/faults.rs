@@ -13,7 +13,7 @@ use aklight_common::clock::{Clock as _, SystemClock};
 use crate::support;
 use crate::support::in_process::InProcessBroker;
 use crate::support::tmpfs::Tmpfs;
-use crate::support::{BrokerProcess, Nc, TIMEOUT, command, corrupt, get, wait_for};
+use crate::support::{BrokerProcess, Nc, TIMEOUT, command, corrupt, get, wait_until};
 
 /// Runs a broker that must fail to start. Returns its log.
 fn fails(data_dir: &Path, flags: &[&str]) -> String {
@@ -128,7 +128,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
     // The 5,000 connections deliberately exceed the default limit of 4,096. Each surplus client must get an error,
     // whether it is refused at once or evicted for a later client.
     sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
-    support::wait_for("clients beyond the limit get an error", || {
+    support::wait_until("clients beyond the limit get an error", || {
         let rejected = sockets.iter().filter(|socket| {
             let mut text = [0; 9];
             socket.peek(&mut text).is_ok() && &text == b"ERR|busy|"
@@ -355,7 +355,7 @@ fn sigterm_does_not_wait_for_half_a_request() {
 /// Waits until a checkpoint of the metadata holds consumer `c`.
 fn wait_for_checkpoint_of_consumer(dir: &Path) {
     let checkpoint = dir.join("metadata.log").join("checkpoint");
-    wait_for("the consumer is in a checkpoint", || {
+    wait_until("the consumer is in a checkpoint", || {
         fs::read(&checkpoint).is_ok_and(|bytes| bytes.windows(4).any(|text| text == b"\"c\":"))
     });
 }

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use aklight_app::ports;
 use tempfile::TempDir;
 
-use crate::support::{BrokerProcess, Nc, wait_for};
+use crate::support::{BrokerProcess, Nc, wait_until};
 
 /// A broker that serves both Kafka and MQTT.
 struct KafkaMqttBroker {
@@ -51,5 +51,5 @@ fn outlive_retention(nc: &mut Nc) {
     };
     let (end, filler) = (field(nc, 4), format!("PRODUCE|filler||{}", "x".repeat(100_000)));
     (0..40).for_each(|_| assert!(nc.request(&filler).starts_with("ACK|")));
-    wait_for("retention deletes the records", || field(nc, 3) >= end);
+    wait_until("retention deletes the records", || field(nc, 3) >= end);
 }

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, get, json, wait_for};
+use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, get, json, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -45,17 +45,17 @@ fn hours_are_kept_when_their_samples_are_deleted() {
     // avoid that wait.
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let last = || json(broker.http, "/api/last?match=rollup/30d/%23");
-    wait_for("two months", || last()["records"].as_array().expect("a list").len() == 2);
+    wait_until("two months", || last()["records"].as_array().expect("a list").len() == 2);
     let mut nc = broker.connect();
     fill(&mut nc);
     let is_deleted = || {
         let (_, topics) = get(broker.http, "/api/last?match=rollup/5m/%23|metrics/%23");
         topics.contains("\"records\":[]")
     };
-    wait_for("the samples are deleted", is_deleted);
+    wait_until("the samples are deleted", is_deleted);
     // Retention subtracts the records from the topics first, and moves the start of the log shortly afterwards.
     let past = format!("/api/history?match=metrics/%23&from={}&to={}", hour(3), hour(1));
-    wait_for("the log starts later", || json(broker.http, &past)["step"] == HOUR_MS);
+    wait_until("the log starts later", || json(broker.http, &past)["step"] == HOUR_MS);
     produce(&mut nc, "metrics/shop/orders", &json!({"ts": now, "value": 30}));
 
     let month = 30 * 24 * HOUR_MS;

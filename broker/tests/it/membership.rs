@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, assert_same};
 use crate::support::load::Load;
-use crate::support::{BrokerProcess, wait_for};
+use crate::support::{BrokerProcess, wait_until};
 
 const SMALL: &[&str] = &["--partitions", "2"];
 
 /// Waits until a broker reports exactly these voting members for each Raft group.
 fn wait_for_voters(cluster: &Cluster, at: u64, voters: &[u64]) {
-    wait_for(&format!("the voters are {voters:?}"), || {
+    wait_until(&format!("the voters are {voters:?}"), || {
         cluster.view(at).is_some_and(|view| {
             let groups = view["groups"].as_array().expect("a list");
             groups.iter().all(|group| group["voters"] == json!(voters))
@@ -109,7 +109,7 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     // broker.
     cluster.kill(3);
     let mut nc = cluster.nc(4);
-    wait_for("two brokers work", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_until("two brokers work", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     cluster.start_one(2);
     // The removal of broker 1 is requested as soon as broker 2 runs. It must not succeed before the
     // new broker has all records.
-    wait_for("it is removed", || {
+    wait_until("it is removed", || {
         let (status, text) = cluster.post(2, "/cluster/remove", &json!({ "id": 1 }));
         assert!(
             status == 200 || text.contains("has no vote") || text.contains("no leader"),
@@ -154,7 +154,7 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     assert_eq!(status.code(), Some(1), "{output}");
     assert_eq!(cluster.records(2).len(), 200);
     let mut nc = cluster.nc(2);
-    wait_for("the new one goes on", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_until("the new one goes on", || nc.request("PRODUCE|t|k|after").starts_with("ACK|"));
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_member_that_names_only_itself_is_not_treated_as_a_single_broker() {
     }
     wait_for_voters(&cluster, 1, &[1, 2, 3]);
     let identity = cluster.data_dir(1).join("broker.json");
-    wait_for("the other members are noted", || {
+    wait_until("the other members are noted", || {
         let stored = std::fs::read_to_string(&identity).expect("its identity");
         let stored: Value = serde_json::from_str(&stored).expect("JSON");
         stored["others"].as_array().is_some_and(|others| others.len() == 2)
@@ -196,7 +196,7 @@ fn a_single_broker_records_its_identity_and_that_its_partitions_exist() {
     for name in ["incarnation", "cluster"] {
         assert_eq!(at_first[name].as_str().map(str::len), Some(32), "{name} of {at_first}");
     }
-    wait_for("it is noted that all partitions are here", || stored()["is_complete"] == true);
+    wait_until("it is noted that all partitions are here", || stored()["is_complete"] == true);
 }
 
 #[test]
@@ -237,7 +237,9 @@ fn the_last_are_not_removed() {
     cluster.kill(3);
     // The request may fail at first, so it is repeated until it succeeds. Repeating is safe, because each request waits
     // for the same removal to complete.
-    wait_for("it is removed", || cluster.post(1, "/cluster/remove", &json!({ "id": 3 })).0 == 200);
+    wait_until("it is removed", || {
+        cluster.post(1, "/cluster/remove", &json!({ "id": 3 })).0 == 200
+    });
     cluster.post_ok(1, "/cluster/remove", &json!({ "id": 3 }));
     wait_for_voters(&cluster, 1, &[1, 2]);
     cluster.post_ok(1, "/cluster/remove", &json!({ "id": 2 }));
@@ -245,5 +247,5 @@ fn the_last_are_not_removed() {
     let (status, text) = cluster.post(1, "/cluster/remove", &json!({ "id": 1 }));
     assert_eq!(status, 409, "{text}");
     let mut nc = cluster.nc(1);
-    wait_for("one broker works", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_until("one broker works", || nc.request("PRODUCE|t|k|v").starts_with("ACK|"));
 }

@@ -4,7 +4,7 @@
 use std::time::UNIX_EPOCH;
 
 use crate::support;
-use crate::support::{BrokerProcess, get, wait_for};
+use crate::support::{BrokerProcess, get, wait_until};
 
 fn broker() -> (tempfile::TempDir, BrokerProcess) {
     let dir = tempfile::tempdir().expect("a directory");
@@ -133,7 +133,7 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
-    wait_for("it is forgotten", || nc.request("FORGET_CONSUMER|c") == "OK");
+    wait_until("it is forgotten", || nc.request("FORGET_CONSUMER|c") == "OK");
     assert!(has_new_format());
     let refused = nc.request("FORGET_CONSUMER|c");
     assert!(

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::tmpfs::Tmpfs;
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, wait_for, wait_until};
+use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, wait_until};
 
 /// With one partition, the ids of a test are known in advance.
 const ONE: [&str; 2] = ["--partitions", "1"];
@@ -185,7 +185,7 @@ fn a_receive_shares_the_write_of_the_done_before_it_unless_it_needs_its_result()
     let mut nc = broker.connect();
     let mut names = (0..).map(|number| format!("jobs{number}"));
     // The leader may begin to write a DONE before it has seen the RECEIVE, so one attempt is not enough.
-    wait_for("a RECEIVE that is served before its DONE is applied", || {
+    wait_until("a RECEIVE that is served before its DONE is applied", || {
         let queue = names.next().expect("there is no end");
         for line in ["g|first", "g|second", "|other", "g|third"] {
             produce(&mut nc, &format!("PRODUCE|$queue/{queue}|{line}"));
@@ -289,7 +289,7 @@ fn a_waiting_worker_is_named_in_the_batch_of_its_message() {
     let (mut nc, mut worker) = (broker.connect(), broker.connect());
     // The test cannot see whether the worker's RECEIVE is already waiting. So it retries until the RECEIVE arrives
     // before the message.
-    wait_for("a message and its take share a batch", || {
+    wait_until("a message and its take share a batch", || {
         worker.send(&format!("RECEIVE|jobs|1|{LONG}"));
         assert_eq!(nc.request("PING|1"), "PONG|1");
         let id = send(&mut nc, "jobs", "x");
@@ -465,7 +465,7 @@ fn retention_carries_unfinished_messages_forward() {
     for _ in 0..2 {
         let mark = produce(&mut nc, &filler);
         (0..35).for_each(|_| _ = produce(&mut nc, &filler));
-        wait_for("the log starts later", || {
+        wait_until("the log starts later", || {
             produce(&mut nc, &filler);
             start_of_log(&mut nc) > mark
         });
@@ -518,7 +518,7 @@ fn work_on_full_disks(brokers: u64) {
     disks.iter().for_each(|disk| disk.leave_free(1800 << 10));
     for bytes in [100_000, 10_000, 1000, 100, 0] {
         let line = format!("PRODUCE|other||{}", "x".repeat(bytes));
-        wait_for("the disk is full", || nc.request(&line).starts_with("ERR|busy|"));
+        wait_until("the disk is full", || nc.request(&line).starts_with("ERR|busy|"));
     }
     let is_refused = |nc: &mut Nc| {
         let response = retry(nc, "PRODUCE|$queue/jobs||more");

@@ -2,7 +2,7 @@
 //! return that record.
 
 use crate::support::cluster::Cluster;
-use crate::support::{Nc, wait_for};
+use crate::support::{Nc, wait_until};
 
 /// How many times the test stores a record and reads it back at another broker. A broker that wrongly replies before
 /// its replica has caught up misses only about one record in seven, so many rounds are needed.
@@ -81,7 +81,7 @@ fn a_record_that_was_acknowledged_is_shown_while_a_new_leader_is_elected() {
     }
     // After this kill only one broker is left. It still serves the records in its own replica.
     cluster.kill(followers[0]);
-    wait_for("it is not ready", || cluster.get(followers[1], "/readyz").0 == 503);
+    wait_until("it is not ready", || cluster.get(followers[1], "/readyz").0 == 503);
     assert_eq!(count(&readers[1].listing("FETCH|t|0")), 20);
     assert_eq!(count(&readers[1].listing("LAST|#")), 1);
 }

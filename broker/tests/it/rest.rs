@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::{
-    BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS, file_contains, try_http, wait_for, wait_until,
+    BrokerProcess, Nc, TIMEOUT, TWO_SEGMENTS, file_contains, try_http, wait_until,
 };
 
 const JOBS: &str = "/messages/messages/queue/jobs";
@@ -156,7 +156,7 @@ fn the_ten_lines_of_the_documentation_work() {
     shell.env("no_proxy", "*").stdout(std::fs::File::create(&output).expect("a file"));
     assert!(shell.status().expect("a shell").success());
     // The subscription goes on in the background, until the broker ends.
-    wait_for("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
+    wait_until("the event arrives", || file_contains(&output, br#""data":"order 17"}"#));
     let output = std::fs::read_to_string(output).expect("text");
     assert!(!output.contains("\"error\""), "{output}");
     assert!(output.contains(r#""in_flight":0,"in_hand":0,"moving":0,"done":1"#), "{output}");
@@ -205,7 +205,7 @@ fn a_message_is_nacked_dead_lettered_redriven_and_acked() {
     assert_eq!((&second["id"], &second["attempt"]), (&ids[0], &json!(2)));
     client.request(&format!("POST {}", path(&first, "hold")), json!({"hold": 5}), 409);
     client.post(&path(&second, "return"), json!({"reason": "no luck"}));
-    wait_for("the dead letter is moved back", || {
+    wait_until("the dead letter is moved back", || {
         client.raw("POST /messages/queues/jobs.dead/redrive", "").1 == r#"{"moved":1}"#
     });
     client.post(&path(&receive(), "done"), Value::Null);
@@ -329,7 +329,7 @@ fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
     // Retention runs at once when a broker starts.
     broker.terminate();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
-    wait_for("a purge", || broker.connect().request("FETCH|t|0|0|1|0").starts_with("ERR|"));
+    wait_until("a purge", || broker.connect().request("FETCH|t|0|0|1|0").starts_with("ERR|"));
     let mut stream = Client { address: broker.http, ..client }.subscribe("t?offset=0:0");
     assert_eq!(stream.next().expect("an event").0, "gap");
 }
@@ -414,11 +414,11 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     let lag = || client.get("/messages/consumers")["consumers"][0]["lag"].clone();
     assert_eq!(lag(), offset + 1);
     consumer.send(&format!("ACK|t|{offset}|0"));
-    wait_for("the acknowledgement is stored", || lag() == 0);
+    wait_until("the acknowledgement is stored", || lag() == 0);
     let (rewind, to) = ("POST /messages/consumers/c/rewind", json!({"to": later["time"]}));
     client.request(rewind, to.clone(), 409);
     drop(consumer);
-    wait_for("the consumer is rewound", || client.raw(rewind, &to.to_string()).0 == 200);
+    wait_until("the consumer is rewound", || client.raw(rewind, &to.to_string()).0 == 200);
     let unmoved = client.request(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
     assert_eq!(unmoved, json!({"id": "c", "offsets": [offset], "lag": 1}));
     assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), format!("OK|0:{offset}"));

@@ -13,6 +13,7 @@ use aklight_common::tls::BROKER_NAME;
 use aklight_store::transport::{Peer, PeerError, RpcKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nix::sys::signal::Signal;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
@@ -26,7 +27,7 @@ use crate::support::load::Load;
 use crate::support::peer_client::{
     TestPeerClient, assert_unharmed, cluster_id, kinds, peers, vote_request,
 };
-use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_for, wait_until};
+use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_until};
 
 const SERVES: &str = "serves clients on ";
 
@@ -191,7 +192,7 @@ fn no_link_is_printed_once_there_is_a_user() {
     let head = format!(
         "POST /auth/register HTTP/1.1\r\nAuthorization: Bearer {key}\r\nContent-Type: application/json\r\n"
     );
-    wait_for("a user is created", || {
+    wait_until("a user is created", || {
         support::try_http(broker.http, &head, r#"{"username":"ada"}"#).expect("served").0 == 201
     });
     broker.kill();
@@ -201,7 +202,7 @@ fn no_link_is_printed_once_there_is_a_user() {
             .wait_for_log("aklight users login-link")
             .contains("the web UI is at http://127.0.0.1:")
     );
-    broker.signal("-TERM");
+    broker.signal(Signal::SIGTERM);
     assert!(!broker.wait_for_exit().1.contains("#login="));
 }
 
@@ -298,7 +299,7 @@ fn plain_text_is_refused_if_tls_is_required() {
         assert!(status == 403 && output.contains("https://"), "{path}: {status} {output}");
     }
     assert_eq!(get(broker.http, "/livez").0, 200);
-    wait_for("it is ready", || get(broker.http, "/readyz").0 == 200);
+    wait_until("it is ready", || get(broker.http, "/readyz").0 == 200);
     let mut tls = Tls::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
     assert!(tls.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
     let mut https = Tls::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
@@ -531,7 +532,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
         })
         .collect();
     let after = tunnels.to(at, member);
-    wait_for("a member connects during the flood", || status(&peer_client, &after).is_ok());
+    wait_until("a member connects during the flood", || status(&peer_client, &after).is_ok());
     before.0.get_ref().sock.set_nonblocking(true).expect("set");
     let end = before.0.read_to_end(&mut Vec::new()).expect_err("the connection is open");
     assert_eq!(end.kind(), io::ErrorKind::WouldBlock, "a member lost its connection");
@@ -540,7 +541,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
 
     assert_unharmed(&cluster);
     assert_nothing_is_lost(&cluster, load);
-    wait_for("all three ways are in the audit log", || {
+    wait_until("all three ways are in the audit log", || {
         let entries = format!("{:?}", records(cluster.nc(1), AUDIT_TOPIC));
         let reasons = ["it sent plain text", "it has no certificate", "it has another secret"];
         reasons.iter().all(|reason| entries.contains(reason))
@@ -559,7 +560,7 @@ fn brokers_whose_secrets_differ_report_it() {
         cluster.spawn(id);
     }
     let wait_for_event = |id, text: &str| {
-        wait_for(text, || {
+        wait_until(text, || {
             let events =
                 support::try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
             events.is_ok_and(|(_, events)| events.contains(text))

@@ -13,7 +13,7 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
 use crate::support::in_process::InProcessBroker;
-use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_for};
+use crate::support::{BrokerProcess, Nc, TWO_SEGMENTS, json, post, try_http, wait_until};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -293,7 +293,7 @@ fn hourly_rollups_replace_samples_that_retention_has_deleted() {
     let hours = json!({"value": [1, 2], "min": [0, 0], "max": [3600, 10800], "count": [9, 9]});
     let month = json!({"ts": ms - 9 * HOUR_MS, "until": ms, "unit": "", "hours": hours});
     produce(&mut nc, &format!("rollup/30d/{}", topic.as_str().expect("a topic")), &month);
-    wait_for("the hours are used", || {
+    wait_until("the hours are used", || {
         at(broker.http, "rate(orders_total[5m])", ms - 7 * HOUR_MS) == [2.0]
     });
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::support::cluster::{Cluster, assert_same};
 use crate::support::load::Load;
-use crate::support::{corrupt, wait_for};
+use crate::support::{corrupt, wait_until};
 
 #[test]
 fn a_shutdown_under_load_loses_and_repeats_no_record() {
@@ -35,7 +35,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
     let mut nc = cluster.nc(1);
     let old = format!("PRODUCE|old|k|{}", "x".repeat(500_000));
     (0..72).for_each(|_| assert!(nc.request(&old).starts_with("ACK|")));
-    wait_for("old records are deleted", || {
+    wait_until("old records are deleted", || {
         nc.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
     });
     let load = Load::start(&cluster.clients());
@@ -44,7 +44,7 @@ fn a_broker_that_has_deleted_old_records_becomes_three_under_load() {
         let peer = cluster.plan([id]).to_string();
         cluster.post_ok(1, "/cluster/add", &json!({ "id": id, "peer": peer }));
         cluster.start_one(id);
-        wait_for("the new broker votes", || {
+        wait_until("the new broker votes", || {
             let is_voter = |group| {
                 cluster.group(1, group).is_some_and(|group| {
                     group["voters"].as_array().expect("a list").contains(&json!(id))

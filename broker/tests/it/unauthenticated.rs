@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
-use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_for};
+use crate::support::{BrokerProcess, Nc, TIMEOUT, get, wait_until};
 
 fn started_with(flags: &[&str]) -> (tempfile::TempDir, BrokerProcess) {
     let dir = tempfile::tempdir().expect("a directory");
@@ -36,7 +36,7 @@ fn connect_from(last: u8, to: SocketAddr) -> Nc {
 /// Connects again and again until the broker accepts the client.
 fn connect_until_accepted(connect: impl Fn() -> Nc) -> Nc {
     let mut accepted = None;
-    wait_for("a permit becomes free", || {
+    wait_until("a permit becomes free", || {
         let mut nc = connect();
         let is_in = nc.try_send("PING|in").is_ok() && {
             nc.try_line().is_ok_and(|line| line.as_deref() == Some("PONG|in"))
@@ -149,7 +149,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
     let mut halves: Vec<_> = (0..3).map(|_| begin(broker.address, &half)).collect();
     // Each client in `halves` has sent an unfinished line. The clients continue to send single bytes, so that none of
     // them is idle. The broker must still disconnect one, in favour of other long lines.
-    wait_for("one of them is cut off", || {
+    wait_until("one of them is cut off", || {
         halves.iter_mut().any(|half| half.write_all(b"x").is_err())
     });
     assert!(broker.connect().request(&half).starts_with("ACK|t|"));

@@ -9,7 +9,7 @@ use aklight_consumer::alerts::AlertEvent;
 use aklight_consumer::notify::alert_events::publish_alert_events;
 use tokio::sync::mpsc;
 
-use crate::support::{FakeBroker, LONG};
+use crate::support::{FakeBroker, TIMEOUT};
 
 /// Stores records at a broker, with sequence numbers that begin at `first`. Returns the sequence
 /// numbers in the order in which `publish_alert_events` reported their records as done.
@@ -26,13 +26,13 @@ async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> V
         publish_alert_events(config, first, SystemClock::shared(), queue, done_in).await;
         std::iter::from_fn(|| done.try_recv().ok()).collect()
     };
-    tokio::time::timeout(LONG, all).await.expect("the publisher ends after all responses")
+    tokio::time::timeout(TIMEOUT, all).await.expect("the publisher ends after all responses")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
-    let broker = FakeBroker::start();
-    broker.log().busy = 1;
+    let broker = FakeBroker::start_ordered();
+    broker.lock().busy = 1;
     let records = [
         ("alerts/hot/a", "firing"),
         ("alerts/hot/b", "firing"),
@@ -40,10 +40,10 @@ async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
         ("alerts/hot/a", "firing"),
     ];
     assert_eq!(publish(&broker, 1, &records).await, [1, 2, 3, 4]);
-    let log = broker.log();
+    let log = broker.lock();
     let payloads_of = |topic: &str| {
-        let payloads_of = log.records.iter().filter(|(payloads_of, _)| payloads_of == topic);
-        payloads_of.map(|(_, payload)| payload.clone()).collect::<Vec<_>>()
+        let payloads_of = log.partitions[0].iter().filter(|record| record.topic == topic);
+        payloads_of.map(|record| record.text()).collect::<Vec<_>>()
     };
     assert_eq!(payloads_of("alerts/hot/a"), ["firing", "ok", "firing"]);
     assert_eq!(payloads_of("alerts/hot/b"), ["firing"]);
@@ -54,9 +54,9 @@ async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
 /// number as too old. The consumer then treats the record as stored and stops retrying.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_with_an_expired_sequence_number_counts_as_stored() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     assert_eq!(publish(&broker, 9_000, &[("alerts/hot/b", "firing")]).await, [9_000]);
     let again = publish(&broker, 1, &[("alerts/hot/a", "firing")]);
     assert_eq!(tokio::time::timeout(Duration::from_secs(10), again).await, Ok(vec![1]));
-    assert_eq!(broker.log().records.len(), 1);
+    assert_eq!(broker.lock().partitions[0].len(), 1);
 }

@@ -89,7 +89,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         ("AKLIGHT_WEBHOOK_URL", &hook),
         ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800"),
     ];
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, RULES).expect("written");
@@ -105,7 +105,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     for round in 0..ROUNDS {
         let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
         let registered = usize::try_from(round).expect("small");
-        until("registered", || broker.log().registrations > registered).await;
+        until("registered", || broker.lock().registrations > registered).await;
         broker.sample(&name(round), now_ms(), 90.0);
         if round > 0 {
             until("the previous alert is sent", || is_sent(round - 1)).await;
@@ -116,7 +116,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         lines.extend(consumer.kill());
     }
     let last = ConsumerProcess::start(&broker, dir.path(), &args, &env);
-    until("registered", || broker.log().registrations as u64 > ROUNDS).await;
+    until("registered", || broker.lock().registrations as u64 > ROUNDS).await;
     until("the last alert is sent", || is_sent(ROUNDS - 1)).await;
     broker.sample(&name(ROUNDS - 1), now_ms(), 50.0);
     let hosts: Vec<_> = (0..ROUNDS).map(name).collect();
@@ -164,7 +164,7 @@ struct Fixture {
 impl Fixture {
     fn new(rules: &str, args: &[&str], env: &[(&'static str, &str)]) -> Self {
         let new_dir = || tempfile::tempdir().expect("a directory");
-        let (broker, first_dir, second_dir) = (FakeBroker::start(), new_dir(), new_dir());
+        let (broker, first_dir, second_dir) = (FakeBroker::start_ordered(), new_dir(), new_dir());
         // Both consumers read this file. It is in the second host's directory (`second_dir`), so that it remains if the
         // first host's directory (`first_dir`) is lost.
         let file = second_dir.path().join("rules.toml");
@@ -185,7 +185,7 @@ impl Fixture {
     /// over.
     async fn start_pair(&self) -> (&FakeBroker, ConsumerProcess, ConsumerProcess) {
         let first = self.start(&self.first_dir);
-        until("registered", || self.broker.log().registrations == 1).await;
+        until("registered", || self.broker.lock().registrations == 1).await;
         let second = self.start(&self.second_dir);
         until("the second waits", || second.log().contains("waiting as standby")).await;
         (&self.broker, first, second)
@@ -204,7 +204,7 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
 
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().0.code(), Some(0));
-    until("the second takes over", || broker.log().registrations == 2).await;
+    until("the second takes over", || broker.lock().registrations == 2).await;
     broker.sample("web", now_ms(), 91.0);
     broker.sample("web", now_ms(), 50.0);
     second.until_line(RESOLVED).await;
@@ -218,7 +218,7 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
     let first = fixture.start(&fixture.first_dir);
     until("the first waits", || first.log().contains("waiting as standby")).await;
     second.kill();
-    until("the first takes over", || broker.log().registrations == 3).await;
+    until("the first takes over", || broker.lock().registrations == 3).await;
     broker.sample("web", now_ms(), 50.0);
     broker.sample("db", now_ms(), 90.0);
     broker.sample("db", now_ms(), 50.0);
@@ -235,10 +235,10 @@ async fn absence_that_begins_before_a_takeover_fires() {
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("host2", now_ms(), 5.0);
     broker.sample("host3", now_ms(), 5.0);
-    until("a sample is acknowledged", || broker.log().acknowledged["c1"] > 0).await;
+    until("a sample is acknowledged", || broker.lock().positions["c1"][&0] > 0).await;
     first.signal(Signal::SIGTERM);
     assert!(first.wait().1.is_empty(), "the silence is not long enough yet");
-    until("the second takes over", || broker.log().registrations == 2).await;
+    until("the second takes over", || broker.lock().registrations == 2).await;
     second.until_line("host2 has sent nothing").await;
     until("recorded", || !broker.alert_states("silent").is_empty()).await;
     assert_eq!(broker.alert_states("silent"), ["firing"], "no alert about host3");
@@ -250,7 +250,7 @@ async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
     let fixture = Fixture::new(RULES, &[], &[]);
     let (broker, first, second) = fixture.start_pair().await;
     first.signal(Signal::SIGSTOP);
-    until("the second takes over", || broker.log().registrations == 2).await;
+    until("the second takes over", || broker.lock().registrations == 2).await;
     broker.sample("web", now_ms(), 90.0);
     second.until_line(FIRED).await;
     first.signal(Signal::SIGCONT);
@@ -285,17 +285,17 @@ async fn lose_host(group_wait: &str) {
     if group_wait == "0s" {
         until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
     }
-    until("acknowledged", || broker.log().acknowledged["c1"] == 1).await;
+    until("acknowledged", || broker.lock().positions["c1"][&0] == 1).await;
     first.kill();
     let is_lost = group_wait == "0s";
     if is_lost {
         std::fs::remove_file(fixture.first_dir.path().join("c1.offsets")).expect("removed");
     }
-    until("the second takes over", || broker.log().registrations == 2).await;
+    until("the second takes over", || broker.lock().registrations == 2).await;
     let status = |status: &str| {
-        let log = broker.log();
+        let log = broker.lock();
         let pattern = format!("\"status\":\"{status}\"");
-        log.records.iter().filter(|(_, payload)| payload.contains(&pattern)).count()
+        log.partitions[0].iter().filter(|record| record.text().contains(&pattern)).count()
     };
     until("the message is sent", || status("delivered") == 1).await;
     assert_eq!(bodies.all().len(), 1, "--group-wait {group_wait}: {:#?}", bodies.all());
@@ -312,7 +312,7 @@ async fn lose_host(group_wait: &str) {
     let first = fixture.start(&fixture.first_dir);
     until("the first waits", || first.log().contains("waiting as standby")).await;
     second.kill();
-    until("the first takes over", || broker.log().registrations == 3).await;
+    until("the first takes over", || broker.lock().registrations == 3).await;
     broker.sample("db", now_ms(), 90.0);
     until("a new alert is sent", || bodies.all().len() > 2).await;
     assert!(bodies.all().last().expect("one").contains("db: CPU use"), "{:#?}", bodies.all());
@@ -329,7 +329,7 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     let hook = webhook.uri();
     let fixture = Fixture::new(RULES, &[], &[("AKLIGHT_WEBHOOK_URL", &hook)]);
     let first = fixture.start(&fixture.first_dir);
-    until("registered", || fixture.broker.log().registrations == 1).await;
+    until("registered", || fixture.broker.lock().registrations == 1).await;
     fixture.broker.sample("web", now_ms(), 90.0);
     until("recorded", || fixture.broker.alert_states("hot") == ["firing"]).await;
     first.kill();

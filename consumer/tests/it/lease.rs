@@ -22,8 +22,8 @@ fn lease(broker: &FakeBroker, instance: &str) -> Lease {
 /// effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lease_ignores_the_start_offset_of_other_partitions() {
-    let broker = FakeBroker::start();
-    broker.log().start = 52_500;
+    let broker = FakeBroker::start_ordered();
+    broker.lock().start = 52_500;
     let mut first = lease(&broker, "first");
     for _ in 0..3 {
         assert_eq!(
@@ -46,7 +46,7 @@ async fn the_lease_ignores_the_start_offset_of_other_partitions() {
 /// line to the broker's log.
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_share_a_connection() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let mut lease = lease(&broker, "first");
     for _ in 0..3 {
         assert_eq!(
@@ -55,26 +55,26 @@ async fn renewals_share_a_connection() {
         );
     }
     lease.release().await.expect("ended");
-    assert_eq!(broker.log().leases.len(), 4);
-    assert_eq!(broker.log().lease_producers, 1);
+    assert_eq!(broker.lock().leases().len(), 4);
+    assert_eq!(broker.lock().producers.iter().filter(|id| id.contains(".turns.")).count(), 1);
 }
 
 /// The record that renews a consumer's lease also says what the consumer watches and what is muted. The web UI shows
 /// this information.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().registrations == 1).await;
+    until("registered", || broker.lock().registrations == 1).await;
     broker.sample("nas", now_ms(), 5.0);
-    broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#);
+    broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#, 0);
     let until_ms = now_ms() + 3_600_000;
     let mute =
         format!(r#"{{"action":"mute","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#);
-    broker.append("actions/alerts", &mute);
+    broker.append("actions/alerts", &mute, 0);
     let newest = || {
-        let record = broker.log().leases.last().map(|(_, payload)| payload.clone());
+        let record = broker.lock().leases().last().map(|record| record.text());
         record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
     };
     until("it is muted", || newest().is_some_and(|record| record["mutes"][0]["by"] == "anna"))
@@ -92,11 +92,11 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
 /// in its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().registrations == 1).await;
-    broker.log().refuses_leases = true;
+    until("registered", || broker.lock().registrations == 1).await;
+    broker.lock().refuses_leases = true;
     until("the error is logged", || consumer.log().contains("ERROR")).await;
     assert!(
         consumer.log().contains("alerting paused: cannot renew the lease"),
@@ -104,7 +104,7 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
         consumer.log()
     );
     broker.sample("web", now_ms(), 5.0);
-    broker.log().refuses_leases = false;
+    broker.lock().refuses_leases = false;
     until("it resumes", || consumer.log().contains("alerting resumed")).await;
     consumer.until_line("metrics/docker/web/cpu 5.0 %").await;
 }
@@ -114,7 +114,7 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
     for taken in [2, 1_000_000_000_000_000] {
-        let broker = FakeBroker::start();
+        let broker = FakeBroker::start_ordered();
         let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
         first.acquire_or_renew().await.expect("a lease");
         let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));

@@ -43,13 +43,13 @@ fn processed(dir: &Path, next: u64) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let mut lines = Vec::new();
     let mut next = 0;
     for round in 0..4 {
         let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-        until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+        until("registered", || broker.lock().positions.contains_key("c1")).await;
         for _ in 0..25 {
             next = broker.sample("producer1", now_ms(), 5.0) + 1;
         }
@@ -62,7 +62,7 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         let (status, printed, log) = consumer.wait();
         assert_eq!(status.code(), Some(0), "round {round}: {log}");
         lines.extend(printed);
-        assert_eq!(broker.log().acknowledged["c1"], next, "acknowledged at the end: {log}");
+        assert_eq!(broker.lock().positions["c1"][&0], next, "acknowledged at the end: {log}");
         // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
         next = broker.sample("producer2", now_ms(), 6.0) + 1;
     }
@@ -77,10 +77,10 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redelivered_records_are_skipped() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     for _ in 0..10 {
         broker.sample("producer1", now_ms(), 5.0);
     }
@@ -88,9 +88,9 @@ async fn redelivered_records_are_skipped() {
     let mut lines = first.kill();
     // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
     // samples again, and the consumer must skip them.
-    broker.log().acknowledged.insert("c1".to_owned(), 0);
+    broker.lock().positions.insert("c1".to_owned(), [(0, 0), (1, 0)].into());
     let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("acknowledged again", || broker.log().acknowledged["c1"] == 10).await;
+    until("acknowledged again", || broker.lock().positions["c1"][&0] == 10).await;
     broker.sample("producer1", now_ms(), 5.0);
     second.until_line("(p0@10)").await;
     lines.extend(second.kill());
@@ -127,7 +127,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
             ("TWILIO_TO_NUMBER", "+34600000089"),
             ("TWILIO_BASE_URL", &uri),
         ];
-        let broker = FakeBroker::start();
+        let broker = FakeBroker::start_ordered();
         let dir = tempfile::tempdir().expect("a directory");
         let rules = dir.path().join("rules.toml");
         std::fs::write(&rules, RULES).expect("written");
@@ -135,7 +135,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         let start = || ConsumerProcess::start(&broker, dir.path(), &args, &env);
 
         let first = start();
-        until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+        until("registered", || broker.lock().positions.contains_key("c1")).await;
         let t0 = now_ms() - 5000;
         broker.sample("web", t0, 90.0);
         until("the pending state is written", || processed(dir.path(), 1)).await;
@@ -183,7 +183,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, RULES).expect("written");
@@ -193,7 +193,7 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
         &["--rules", rules.to_str().expect("text")],
         &[],
     );
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     std::fs::write(&rules, RULES.replace("fire", "fier")).expect("written");
     consumer.signal(Signal::SIGHUP);
     until("the error is logged", || consumer.log().contains("did you mean 'fire'?")).await;
@@ -215,7 +215,7 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
 /// with `--patterns`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let rules = dir.path().join("rules.toml");
     let rules_for =
@@ -223,26 +223,26 @@ async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
     std::fs::write(&rules, rules_for("metrics/shop/orders")).expect("written");
     let args = ["--rules", rules.to_str().expect("text")];
     let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &[]);
-    until("registered", || broker.log().registrations == 1).await;
-    broker.append("metrics/shop/orders", r#"{"value":90}"#);
+    until("registered", || broker.lock().registrations == 1).await;
+    broker.append("metrics/shop/orders", r#"{"value":90}"#, 0);
     consumer.until_line("metrics/shop/orders is 90").await;
     std::fs::write(&rules, rules_for("rooms/+/heat")).expect("written");
     consumer.signal(Signal::SIGHUP);
-    until("registered again", || broker.log().registrations == 2).await;
-    broker.append("rooms/kitchen/heat", r#"{"value":90}"#);
+    until("registered again", || broker.lock().registrations == 2).await;
+    broker.append("rooms/kitchen/heat", r#"{"value":90}"#, 0);
     consumer.until_line("rooms/kitchen/heat is 90").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secret_that_everybody_can_read_is_warned_of_once() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let args = ["--webhook-url", "http://127.0.0.1:9/geheim"];
     let from_file = dir.path().join("smtp");
     std::fs::write(&from_file, "").expect("written");
     let file = ["--smtp-url-file", from_file.to_str().expect("text")];
     let consumer = ConsumerProcess::start(&broker, dir.path(), &[args, file].concat(), &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     let log = consumer.log();
     assert_eq!(log.matches("can read --webhook-url in the list of processes").count(), 1, "{log}");
     assert!(!log.contains("--smtp-url in") && !log.contains("geheim"), "{log}");
@@ -250,13 +250,13 @@ async fn a_secret_that_everybody_can_read_is_warned_of_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let consumer = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     for payload in ["", "no JSON", "{\"ts\":1}", "{\"value\":\"high\"}", "[]"] {
-        broker.append("metrics/docker/web/cpu", payload);
-        broker.append("metrics/docker/web/memory", payload);
+        broker.append("metrics/docker/web/cpu", payload, 0);
+        broker.append("metrics/docker/web/memory", payload, 0);
     }
     broker.sample("web", now_ms(), 7.0);
     consumer.until_line("metrics/docker/web/cpu 7.0 % (p0@10)").await;
@@ -270,14 +270,14 @@ async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_file_is_quarantined_and_the_next_start_succeeds() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("c1.offsets"), "\0\0\0").expect("written");
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]).wait();
     assert_eq!(status.code(), Some(1));
     assert!(log.contains("was moved to") && log.contains("Start again"), "{log}");
     let next = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     broker.sample("web", now_ms(), 7.0);
     next.until_line("(p0@0)").await;
 }
@@ -285,9 +285,9 @@ async fn a_corrupt_file_is_quarantined_and_the_next_start_succeeds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_log_is_detected() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     for _ in 0..5 {
         broker.sample("web", now_ms(), 7.0);
     }
@@ -295,9 +295,9 @@ async fn a_replaced_log_is_detected() {
     first.kill();
     // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
     // must notice this.
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     until("the new log is detected", || second.log().contains("was its data removed")).await;
     broker.sample("web", now_ms(), 8.0);
     second.until_line("web/cpu 8.0 % (p0@0)").await;
@@ -307,9 +307,9 @@ async fn a_replaced_log_is_detected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let first = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("registered", || broker.log().acknowledged.contains_key("c1")).await;
+    until("registered", || broker.lock().positions.contains_key("c1")).await;
     for n in 0..5 {
         broker.sample("web", now_ms(), f64::from(n));
     }
@@ -317,13 +317,16 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     first.kill();
     // The next consumer connects to another broker. That broker's replica lags, and there is no leader that knows the
     // real end of the log. The consumer must not conclude from the short log that the data was deleted.
-    let lagging = FakeBroker::start();
-    lagging.log().leaderless = true;
+    let lagging = FakeBroker::start_ordered();
+    lagging.lock().leaderless = true;
     let second = ConsumerProcess::start(&lagging, dir.path(), &["--samples"], &[]);
     // The consumer requests the end offsets of the partitions twice: once to acquire its lease, and
     // once to find out which records were stored before its start.
-    until("registered", || lagging.log().registrations > 0).await;
-    until("the end offsets are requested", || lagging.log().cluster_requests > 1).await;
+    until("registered", || lagging.lock().registrations > 0).await;
+    until("the end offsets are requested", || {
+        lagging.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 1
+    })
+    .await;
     for n in 0..6 {
         lagging.sample("web", now_ms(), f64::from(n));
     }
@@ -334,7 +337,7 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_configuration_errors_are_reported_at_once() {
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let dir = tempfile::tempdir().expect("a directory");
     let args = ["--rules", "/nowhere/rules.toml"];
     let env = [("TWILIO_ACCOUNT_SID", "AC1"), ("TWILIO_FROM_NUMBER", "")];
@@ -367,13 +370,13 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
             ("NO_PROXY", no_proxy),
             ("AKLIGHT_WEBHOOK_URL", &hook_url),
         ];
-        let broker = FakeBroker::start();
+        let broker = FakeBroker::start_ordered();
         let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
         let _consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
-        until("registered", || broker.log().registrations > 0).await;
+        until("registered", || broker.lock().registrations > 0).await;
         broker.sample("web", now_ms(), 90.0);
         until("sent", || {
-            broker.log().records.iter().any(|(_, payload)| payload.contains("delivered"))
+            broker.lock().partitions[0].iter().any(|record| record.text().contains("delivered"))
         })
         .await;
         let (by_proxy, direct) = (proxy.received_requests().await, hook.received_requests().await);

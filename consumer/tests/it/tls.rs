@@ -33,12 +33,12 @@ async fn start_with_alert(dir: &Path, pem: &str, channel: &[(&str, &str)]) -> Co
     let (rules, roots) = (dir.join("rules.toml"), dir.join("roots.pem"));
     std::fs::write(&rules, RULES).expect("written");
     std::fs::write(&roots, pem).expect("written");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let mut env = vec![("SSL_CERT_FILE", roots.to_str().expect("text"))];
     env.extend(channel);
     let args = ["--group-wait", "0s", "--rules", rules.to_str().expect("text")];
     let consumer = ConsumerProcess::start(&broker, &dir.join("offsets"), &args, &env);
-    until("registered", || broker.log().registrations > 0).await;
+    until("registered", || broker.lock().registrations > 0).await;
     broker.sample("web", now_ms(), 90.0);
     consumer
 }
@@ -171,7 +171,7 @@ async fn unreadable_root_certificates_are_reported_at_startup() {
     let dir = tempfile::tempdir().expect("a directory");
     let env = [("SSL_CERT_FILE", "/nowhere/roots.pem"), ("AKLIGHT_WEBHOOK_URL", "https://h/")];
     let env = [&env[..], &smtp_env("smtps://h")].concat();
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &[], &env).wait();
     assert!(!status.success());
     for part in ["cannot set up TLS for the mail server", "cannot set up HTTPS", "SSL_CERT_FILE"] {

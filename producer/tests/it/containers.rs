@@ -63,7 +63,7 @@ impl Drop for Container {
 /// Starts a producer that watches only the containers of these tests, once a second.
 fn start_producer(broker: &FakeBroker, spool: &Path) -> ProducerProcess {
     let include = format!("--include=akt-docker-*-{}-*", std::process::id());
-    ProducerProcess::start_with(&broker.address(), spool, &[&include, "--interval=1s"])
+    ProducerProcess::start_with(&broker.name(), spool, &[&include, "--interval=1s"])
 }
 
 fn samples(broker: &FakeBroker, topic: &str) -> Vec<Value> {
@@ -87,7 +87,7 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let flags = ["--cpus=0.1", "--memory=64m", "--pids-limit=50", "--label=aklight.alert.cpu=> 9"];
     let busy = Container::run("busy", &flags, "while :; do :; done");
     let _producer = start_producer(&broker, dir.path());
@@ -124,7 +124,7 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let _producer = start_producer(&broker, dir.path());
     let flags = ["--memory=32m", "--memory-swap=32m"];
     let killed = Container::run("oom", &flags, "sleep 3.5; exec tail /dev/zero");
@@ -157,7 +157,7 @@ fn a_removed_container_has_no_more_samples() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let before = Container::run("before", &[], "sleep 600");
     let out = Container::run("out", &["--label=aklight.enable=false"], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
@@ -187,7 +187,7 @@ fn a_crash_looping_container_is_restarting_and_counted() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let _producer = start_producer(&broker, dir.path());
     let failing = Container::run("failing", &["--restart=always"], "sleep 0.3; exit 3");
     let events = failing.topic("events", "");
@@ -207,7 +207,7 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let _producer = start_producer(&broker, dir.path());
     // The first process of a container ignores SIGTERM unless it handles the signal. So all these
     // containers are ended by SIGKILL, which gives exit code 137.
@@ -241,7 +241,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     // Each container fails once, when the file /fail appears.
     let run = |name, flags: &[&str], fail: &str| {
         let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
@@ -281,7 +281,7 @@ fn an_unhealthy_container_has_the_output_of_its_health_check() {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let check = "--health-cmd=echo connection refused; false";
     let flags = [check, "--health-interval=1s", "--health-retries=1"];
     let unhealthy = Container::run("unhealthy", &flags, "sleep 600");

@@ -75,9 +75,9 @@ fn check_no_gap(broker: &FakeBroker, until: u64) {
 #[test]
 fn samples_of_all_metrics_arrive_with_their_fields() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let started = now_ms();
-    let _producer = ProducerProcess::start(&broker.address(), dir.path());
+    let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 5);
     let fields: [(&str, &str, &[&str]); 4] = [
         ("cpu", "percent", &["cpus", "limit_cpus", "limit_percent", "usage_us"]),
@@ -96,7 +96,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
     for (metric, unit, names) in fields {
         for record in broker.records_of(metric) {
             assert_eq!(record.topic, format!("metrics/docker/p1/{metric}"));
-            assert_eq!(record.key, "p1");
+            assert_eq!(record.key, b"p1");
             assert_eq!(record.sample["unit"], unit);
             assert!((started..=now_ms()).contains(&record.ts()), "{record:?}");
             let value = record.sample["value"].as_f64().expect("a number");
@@ -122,8 +122,8 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
 #[test]
 fn rollups_and_self_usage_are_sent_too() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
-    let mut producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_until("a cost", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
     producer.wait();
@@ -138,7 +138,7 @@ fn rollups_and_self_usage_are_sent_too() {
         let counted: u64 = rollups.iter().filter_map(|r| r.sample["count"].as_u64()).sum();
         assert_eq!(counted, samples.len() as u64, "{metric}: every sample is in one minute");
         for rollup in rollups {
-            assert_eq!((rollup.key.as_str(), rollup.ts() % 60_000), ("p1", 0));
+            assert_eq!((&rollup.key[..], rollup.ts() % 60_000), (&b"p1"[..], 0));
             let value = |name: &str| rollup.sample[name].as_f64().expect("a number");
             assert!(value("min") <= value("value") && value("value") <= value("max"));
         }
@@ -148,8 +148,8 @@ fn rollups_and_self_usage_are_sent_too() {
 #[test]
 fn a_busy_cpu_is_measured() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
-    let _producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 1);
     let from = now_ms();
     let busy = Instant::now();
@@ -171,8 +171,8 @@ fn a_busy_cpu_is_measured() {
 #[test]
 fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = FakeBroker::start();
-    let producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 3);
     assert!(broker.records().iter().all(|record| !record.is_late()));
     broker.stop();
@@ -205,20 +205,20 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
 #[test]
 fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     broker.stop();
-    let mut first = ProducerProcess::start(&broker.address(), dir.path());
+    let mut first = ProducerProcess::start(&broker.name(), dir.path());
     first.collectors();
     let started = now_ms();
     wait_until("some samples", || (now_ms() > started + 2000).then_some(()));
     let killed = now_ms();
     first.kill();
-    let mut second = ProducerProcess::start(&broker.address(), dir.path());
+    let mut second = ProducerProcess::start(&broker.name(), dir.path());
     let restarted = now_ms();
     wait_until("some samples", || (now_ms() > restarted + 2000).then_some(()));
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
-    let _third = ProducerProcess::start(&broker.address(), dir.path());
+    let _third = ProducerProcess::start(&broker.name(), dir.path());
     let third_from = now_ms();
     broker.restart();
     wait_for_after(&broker, third_from + 2000);
@@ -232,16 +232,16 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
         assert!(records.iter().filter(|r| r.ts() < third_from).all(StoredRecord::is_late));
         assert!(records.is_sorted_by_key(StoredRecord::ts), "{metric}");
     }
-    assert_eq!(broker.below_window(), 0);
+    assert_eq!(broker.lock().below_window, 0);
 }
 
 #[test]
 fn lost_acks_cause_no_duplicates_across_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = FakeBroker::start();
-    let mut first = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
-    broker.mute();
+    broker.lock().mute_after = Some(0);
     let muted_from = now_ms();
     wait_for_after(&broker, muted_from + 1000);
     broker.stop();
@@ -251,34 +251,32 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     let killed = now_ms();
     first.kill();
     broker.restart();
-    let _second = ProducerProcess::start(&broker.address(), dir.path());
+    let _second = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, killed + 2000);
-    assert!(
-        broker.duplicates() >= 16,
-        "unacknowledged records are sent again: {}",
-        broker.duplicates()
-    );
+    let duplicates = broker.lock().duplicates;
+    assert!(duplicates >= 16, "unacknowledged records are sent again: {duplicates}");
     check_all_once(&broker.records(), 2);
     check_no_gap(&broker, killed);
-    assert_eq!(broker.below_window(), 0);
+    assert_eq!(broker.lock().below_window, 0);
 }
 
 #[test]
 fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut broker = FakeBroker::start();
-    let mut first = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
-    broker.mute();
+    broker.lock().mute_after = Some(0);
     wait_for_after(&broker, now_ms() + 500);
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
     let ended = broker.records().iter().map(StoredRecord::ts).max().expect("samples");
     broker.stop();
     broker.restart();
-    let _second = ProducerProcess::start(&broker.address(), dir.path());
+    let _second = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, ended + 1000);
-    assert!(broker.duplicates() >= 8, "{}", broker.duplicates());
+    let duplicates = broker.lock().duplicates;
+    assert!(duplicates >= 8, "{duplicates}");
     check_all_once(&broker.records(), 2);
 }
 
@@ -287,8 +285,8 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     std::fs::write(&file, "").expect("written");
-    let mut broker = FakeBroker::start();
-    let producer = ProducerProcess::start(&broker.address(), &file.join("spool"));
+    let broker = FakeBroker::start_ordered();
+    let producer = ProducerProcess::start(&broker.name(), &file.join("spool"));
     wait_for_each(&broker, 2);
     assert_eq!(producer.log().matches("specify a writable directory").count(), 1);
     broker.stop();
@@ -306,20 +304,20 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     const SPOOLED: usize = 20_000;
     let dir = tempfile::tempdir().expect("a directory");
     spool(dir.path(), SPOOLED);
-    let mut broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     for limit in [5_000, 12_000] {
-        let mut producer = ProducerProcess::start(&broker.address(), dir.path());
-        broker.mute_after(limit);
-        wait_until("a part of it", || (broker.count() >= limit).then_some(()));
+        let mut producer = ProducerProcess::start(&broker.name(), dir.path());
+        broker.lock().mute_after = Some(limit);
+        wait_until("a part of it", || (broker.lock().partitions[0].len() >= limit).then_some(()));
         producer.kill();
         broker.stop();
         broker.restart();
     }
-    let _producer = ProducerProcess::start(&broker.address(), dir.path());
+    let _producer = ProducerProcess::start(&broker.name(), dir.path());
     let started = now_ms();
     wait_for_after(&broker, started);
-    assert!(broker.duplicates() > 0, "unacknowledged records are sent again");
-    assert_eq!(broker.below_window(), 0);
+    assert!(broker.lock().duplicates > 0, "unacknowledged records are sent again");
+    assert_eq!(broker.lock().below_window, 0);
     check_spooled(&broker, SPOOLED);
 }
 
@@ -356,17 +354,18 @@ fn check_spooled(broker: &FakeBroker, records: usize) {
 #[test]
 fn producers_of_one_name_lose_nothing_to_each_other() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
-    let first = ProducerProcess::start(&broker.address(), &dir.path().join("1"));
+    let broker = FakeBroker::start_ordered();
+    let first = ProducerProcess::start(&broker.name(), &dir.path().join("1"));
     wait_for_each(&broker, 2);
-    let second = ProducerProcess::start(&broker.address(), &dir.path().join("2"));
+    let second = ProducerProcess::start(&broker.name(), &dir.path().join("2"));
     let started = now_ms();
     wait_until("both", || {
         let after = broker.records_of("cpu").into_iter().filter(|record| record.ts() > started);
         (after.map(|record| record.producer).collect::<HashSet<_>>().len() == 2).then_some(())
     });
     wait_for_after(&broker, started + 1000);
-    assert_eq!((broker.below_window(), broker.duplicates()), (0, 0));
+    assert_eq!(broker.lock().below_window, 0);
+    assert_eq!(broker.lock().duplicates, 0);
     drop((first, second));
     check_all_once(&broker.records(), 2);
 }
@@ -375,22 +374,22 @@ fn producers_of_one_name_lose_nothing_to_each_other() {
 fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
     const SPOOLED: usize = 5_000;
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
+    let broker = FakeBroker::start_ordered();
     let producers: Vec<_> = ["1", "2"]
         .into_iter()
         .map(|name| {
             let dir = dir.path().join(name);
             std::fs::create_dir(&dir).expect("made");
             spool(&dir, SPOOLED);
-            ProducerProcess::start(&broker.address(), &dir)
+            ProducerProcess::start(&broker.name(), &dir)
         })
         .collect();
     wait_until("both", || {
         let names: HashSet<_> = broker.records().into_iter().map(|r| r.producer).collect();
         (names.len() == 3).then_some(())
     });
-    assert_eq!(broker.duplicates(), SPOOLED);
-    assert_eq!(broker.below_window(), 0);
+    assert_eq!(broker.lock().duplicates, SPOOLED);
+    assert_eq!(broker.lock().below_window, 0);
     check_spooled(&broker, SPOOLED);
     drop(producers);
 }
@@ -400,11 +399,11 @@ fn records_refused_for_a_duplicate_id_are_resent_under_a_new_one() {
     const SPOOLED: usize = 5_000;
     let dir = tempfile::tempdir().expect("a directory");
     spool(dir.path(), SPOOLED);
-    let broker = FakeBroker::start();
-    broker.claim("p1", u64::MAX);
-    let producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    broker.lock().highest.insert("p1".to_owned(), u64::MAX);
+    let producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, now_ms());
-    assert!(broker.below_window() > 0, "the broker refused some");
+    assert!(broker.lock().below_window > 0, "the broker refused some");
     assert_eq!(producer.log().matches("producer id 'p1' is used by another producer").count(), 1);
     check_spooled(&broker, SPOOLED);
     check_all_once(&broker.records(), 2);

@@ -33,7 +33,7 @@ impl Fixture {
     fn new(version: Value) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = FakeEngine::start(dir.path(), version);
-        Self { engine, broker: FakeBroker::start(), dir }
+        Self { engine, broker: FakeBroker::start_ordered(), dir }
     }
 
     /// Starts Docker 29 with a container `web`, and waits for the first sample of the container.
@@ -48,7 +48,7 @@ impl Fixture {
     fn watch(&self, flags: &[&str]) -> ProducerProcess {
         let host = format!("--docker-host={}", self.engine.host());
         let flags: Vec<&str> = [host.as_str()].into_iter().chain(flags.iter().copied()).collect();
-        ProducerProcess::start_with(&self.broker.address(), &self.dir.path().join("spool"), &flags)
+        ProducerProcess::start_with(&self.broker.name(), &self.dir.path().join("spool"), &flags)
     }
 
     fn wait_for(&self, topic: &str, matches: impl Fn(&Value) -> bool) -> Value {
@@ -417,7 +417,7 @@ fn a_collector_that_is_killed_is_back_and_watches_again() {
     let before = wait_until("the collector", || producer.docker_collector());
     crate::support::send(before, nix::sys::signal::Signal::SIGKILL);
     let after = wait_until("another", || producer.docker_collector().filter(|pid| *pid != before));
-    assert!(crate::support::alive(after));
+    assert!(crate::support::is_alive(after));
     let threads = std::fs::read_to_string(format!("/proc/{after}/status")).expect("status");
     assert!(threads.contains("Threads:\t1\n"), "{threads}");
     fixture.wait_for_more("metrics/docker/p1/web/state", 2);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::support::{FakeBroker, ProducerProcess, alive, send, wait_until};
+use crate::support::{FakeBroker, ProducerProcess, is_alive, send, wait_until};
 
 #[test]
 fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
@@ -29,8 +29,8 @@ fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
 #[test]
 fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
-    let producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let producer = ProducerProcess::start(&broker.name(), dir.path());
     for (name, metric) in [("cpu_collector", "cpu"), ("mem_collector", "memory")] {
         let before = wait_until(name, || producer.collector(name));
         wait_until("a first sample", || broker.records_of(metric).pop());
@@ -39,7 +39,7 @@ fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
         let after =
             wait_until("another one", || producer.collector(name).filter(|pid| *pid != before));
         assert!(killed.elapsed() < Duration::from_secs(1), "{:?}", killed.elapsed());
-        assert!(alive(after));
+        assert!(is_alive(after));
         let seen = broker.records_of(metric).len();
         wait_until("further samples", || {
             (broker.records_of(metric).len() > seen + 1).then_some(())
@@ -75,7 +75,7 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
     send(collectors[0], Signal::SIGSTOP);
     producer.kill();
     for pid in collectors {
-        wait_until("a collector's end", || (!alive(pid)).then_some(()));
+        wait_until("a collector's end", || (!is_alive(pid)).then_some(()));
     }
 }
 
@@ -89,15 +89,15 @@ fn a_signal_stops_all_processes_and_sets_the_exit_code() {
         producer.signal(signal);
         assert_eq!(producer.wait().code(), Some(code));
         assert!(signalled.elapsed() < Duration::from_secs(5), "{:?}", signalled.elapsed());
-        assert!(collectors.into_iter().all(|pid| !alive(pid)), "the parent waited for them");
+        assert!(collectors.into_iter().all(|pid| !is_alive(pid)), "the parent waited for them");
     }
 }
 
 #[test]
 fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
     let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start();
-    let mut producer = ProducerProcess::start(&broker.address(), dir.path());
+    let broker = FakeBroker::start_ordered();
+    let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     let collectors = producer.collectors();
     // A terminal sends SIGINT to the whole process group. The test signals the child processes (collectors) first, to
     // check that they ignore the signal and keep measuring until their parent stops them.

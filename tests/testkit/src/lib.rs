@@ -1,3 +1,17 @@
-//! What the tests of several crates share.
+//! What the tests of several crates share: processes, brokers, clusters, a fake broker, and waiting.
+//!
+//! Functions panic instead of returning errors, because a failure here is a failure of the test. This crate starts
+//! brokers as programs and does not depend on the broker's crates, so that the tests of a client build without them.
 
 pub mod batches;
+mod broker;
+pub mod cluster;
+pub mod fake_broker;
+pub mod http;
+mod line_client;
+pub mod process;
+mod wait;
+
+pub use broker::{BrokerProcess, broker_command, free_port, free_ports};
+pub use line_client::Nc;
+pub use wait::{LONG_TIMEOUT, PollResult, TIMEOUT, until, wait_until, wait_within};

@@ -2,16 +2,13 @@
 //! the errors of a faulty one.
 #![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
-#[path = "../../../crates/cli/tests/it/support/mod.rs"]
-#[allow(dead_code, reason = "these tests use a part of it")]
-mod support;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use aklight_testkit::process::{RunningProcess, children, is_alive, program};
+use aklight_testkit::{BrokerProcess, LONG_TIMEOUT, free_port, wait_within};
 use nix::sys::signal::Signal;
-use support::{RunningProcess, aklight, children, free_port, is_alive, run, wait_until};
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aklight-chaos"));
@@ -81,7 +78,7 @@ fn no_broker_outlives_a_killed_chaos() {
     chaos.wait_for(&["starting the load"]);
     let broker = children(chaos.child.id())[0].0;
     chaos.signal(Signal::SIGKILL);
-    wait_until("the broker is gone", || !is_alive(broker));
+    wait_within(LONG_TIMEOUT, "the broker is gone", || !is_alive(broker));
 }
 
 #[test]
@@ -91,17 +88,18 @@ fn data_loss_is_detected() {
     let broker = |dir_name: &str| {
         let data = parent.path().join(dir_name);
         fs::create_dir(&data).expect("a directory");
-        let data = format!("--data-dir={}", data.display());
-        RunningProcess::start(aklight(&["broker", &data, &format!("--listen=127.0.0.1:{port}")]))
+        BrokerProcess::start_on(port, &data, &[])
     };
     let first = broker("first");
     let address = format!("127.0.0.1:{port}");
     let brokers = format!("--brokers={address}");
-    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
     let mut chaos = RunningProcess::start(command(&["--against", &address, "--duration=6s"]));
     chaos.wait_for(&["starting the load"]);
-    wait_until("records are stored", || {
-        let stored = run(&["fetch", "chaos/#", "--max=200", "--output=json", &brokers]);
+    wait_within(LONG_TIMEOUT, "records are stored", || {
+        let stored = program("aklight")
+            .args(["fetch", "chaos/#", "--max=200", "--output=json", &brokers])
+            .output()
+            .expect("ran");
         stored.stdout.split(|byte| *byte == b'\n').count() > 200
     });
     // Lose all stored records on purpose: replace the broker by one with an empty data directory at the same address.

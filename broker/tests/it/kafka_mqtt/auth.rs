@@ -13,7 +13,7 @@ use crate::kafka_mqtt::frames::{ConnectOptions, request};
 use crate::kafka_mqtt::kafka::KafkaTestClient;
 use crate::kafka_mqtt::mqtt::{MqttTestClient, PERSISTENT};
 use crate::support::tokens::{invalid_tokens, token_of};
-use crate::support::{TIMEOUT, try_http, wait_for, wait_until};
+use crate::support::{TIMEOUT, try_http, wait_until};
 
 /// The requests that Kafka clients send before they log in.
 const BEFORE_LOGIN: [ApiKey; 3] =
@@ -95,7 +95,7 @@ fn no_kafka_request_is_served_without_a_login() {
         assert!(response.is_empty(), "request {key:?}");
     }
     let count = requests.count();
-    wait_for("each is recorded", || {
+    wait_until("each is recorded", || {
         server.audited("send a Kafka request without SASL", false) == count
     });
 }
@@ -118,7 +118,7 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
         .iter()
         .for_each(|credential| assert_eq!(login_codes(credential), REFUSED, "{credential}"));
     for action in ["log in with SASL/PLAIN", "connect with MQTT"] {
-        wait_for(action, || server.audited(action, false) == invalid.len());
+        wait_until(action, || server.audited(action, false) == invalid.len());
     }
     let logs = [AUDIT, "/debug/events"].map(|path| server.http("GET", path, "")).concat();
     for credential in invalid.iter().chain(&valid) {
@@ -160,7 +160,7 @@ fn the_deletion_of_a_kafka_group_is_recorded() {
     });
     kafka.call(&commit, |r| r.i32());
     kafka.call(&request(ApiKey::DeleteGroups, 0, |out| out.count(1).string("g")), |r| r.i32());
-    wait_for("it is recorded", || server.audited("delete the Kafka group g", true) == 1);
+    wait_until("it is recorded", || server.audited("delete the Kafka group g", true) == 1);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_delayed_will_needs_its_permission_when_it_is_due() {
     let is_done = |id| {
         server.http("GET", "/debug/events", "").contains(&format!("{id} no longer has permission"))
     };
-    wait_for("two wills are dropped", || ids[..2].iter().all(is_done));
+    wait_until("two wills are dropped", || ids[..2].iter().all(is_done));
     assert_eq!(admin.receive(), "wills/valid=gone");
     admin.publish(0, "wills/end", "");
     assert_eq!(admin.receive(), "wills/end=");
@@ -235,7 +235,7 @@ fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     MqttTestClient::connect(server.mqtt, hello()).publish(0, "actions/alerts", action);
     let stored = server.http("GET", "/api/last?match=actions/alerts", "");
     assert!(stored.contains(r#""by":"oncall""#), "{stored}");
-    wait_for("it is recorded", || server.audited("act on alerts: test + for #", true) == 1);
+    wait_until("it is recorded", || server.audited("act on alerts: test + for #", true) == 1);
     let with_will = ConnectOptions { will: Some("actions/alerts"), ..hello() };
     assert_eq!(MqttTestClient::try_connect(server.mqtt, with_will).1[1], NOT_AUTHORIZED);
 }

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpStream};
 
 use aklight_kafka::codec::request::{self, Request};
 use aklight_mqtt::codec::packet;
+use nix::sys::signal::Signal;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -49,7 +50,7 @@ fn no_frame_makes_the_broker_panic() {
         }
     }
     assert_eq!(KafkaTestClient::connect(server.kafka).produce("t", None, 1).0, 0);
-    server.broker.signal("-TERM");
+    server.broker.signal(Signal::SIGTERM);
     let (status, log) = server.broker.wait_for_exit();
     assert!(status.success() && !log.contains("panicked"), "{log}");
 }

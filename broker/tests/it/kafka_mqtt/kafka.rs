@@ -12,7 +12,7 @@ use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
 use crate::kafka_mqtt::frames::{batch, produce, request};
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
-use crate::support::{BrokerProcess, TIMEOUT, TWO_SEGMENTS, command, wait_for};
+use crate::support::{BrokerProcess, TIMEOUT, TWO_SEGMENTS, command, wait_until};
 
 pub struct KafkaTestClient(TcpStream);
 
@@ -179,7 +179,7 @@ fn decompression_does_not_delay_other_clients() {
         std::thread::spawn(move || socket.write_all(&requests));
     }
     let before = server.broker.cpu_ticks();
-    wait_for("the broker decompresses", || server.broker.cpu_ticks() > before + 20);
+    wait_until("the broker decompresses", || server.broker.cpu_ticks() > before + 20);
     let mut other = KafkaTestClient::connect(server.kafka);
     (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
     assert_eq!(flooding[0].produced(), [(10, -1)]);
@@ -203,7 +203,7 @@ fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
     let requests = request(ApiKey::OffsetFetch, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
     let before = server.broker.cpu_ticks();
     flooding.iter_mut().for_each(|kafka| kafka.0.write_all(&requests).expect("sent"));
-    wait_for("the broker parses the offsets", || server.broker.cpu_ticks() > before + 20);
+    wait_until("the broker parses the offsets", || server.broker.cpu_ticks() > before + 20);
     let mut other = KafkaTestClient::connect(server.kafka);
     (0..20).for_each(|offset| assert_eq!(other.produce("b", None, 1), (0, offset)));
     // A response has 12 bytes.
@@ -291,7 +291,7 @@ fn a_commit_is_stored_although_the_client_leaves_at_once() {
         KafkaTestClient::connect(server.kafka)
             .call(&fetch, |r| (r.i32()?, r.string()?, r.take(8)?, r.i64()).3)
     };
-    wait_for("the offset is stored", || offset(&server) == 42);
+    wait_until("the offset is stored", || offset(&server) == 42);
     assert_eq!(offset(&server.kill_and_start(&[])), 42);
 }
 

@@ -8,6 +8,7 @@ use aklight_mqtt::codec::packet::{
     CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL,
     Packet, SUBACK, SUBSCRIBE,
 };
+use nix::sys::signal::Signal;
 
 use crate::kafka_mqtt::frames::{
     ConnectOptions, QOS_1, QOS_2, connect, frame, publish, subscribe, text,
@@ -225,14 +226,14 @@ fn a_broker_that_was_suspended_publishes_no_will_of_a_client_that_is_back() {
         })
     };
     let first: Vec<_> = hellos.clone().map(|hello| admitted(addresses[0], hello)).collect();
-    cluster.process(1).signal("-STOP");
+    cluster.process(1).signal(Signal::SIGSTOP);
     drop(first);
     let _back: Vec<_> = hellos.map(|hello| admitted(addresses[1], hello)).collect();
     let wills = |cluster: &Cluster| cluster.nc(2).listing("TOPICS|status/#");
     let before = wills(&cluster);
     assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
-    cluster.process(1).signal("-CONT");
-    crate::support::wait_for("the old connections have ended", || {
+    cluster.process(1).signal(Signal::SIGCONT);
+    crate::support::wait_until("the old connections have ended", || {
         cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
     });
     assert_eq!(wills(&cluster), before);

@@ -8,7 +8,7 @@ use aklight_auth::{SECRET_FILE, Secrets};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{BrokerProcess, TIMEOUT, try_http, wait_for};
+use crate::support::{BrokerProcess, TIMEOUT, try_http, wait_until};
 
 /// A broker that requires a login, with the keys of `root` and of an account that may read no existing topic.
 struct Fixture {
@@ -56,7 +56,7 @@ impl Fixture {
         );
         let before = self.broker.cpu_ticks();
         let sockets = (0..count).map(|_| self.send(&self.viewer, &query)).collect();
-        wait_for("the queries run", || self.broker.cpu_ticks() > before + 50);
+        wait_until("the queries run", || self.broker.cpu_ticks() > before + 50);
         sockets
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::{Nc, wait_for};
+use super::{Nc, wait_until};
 
 /// The number of records that a client sends before it waits for acknowledgements.
 const WINDOW: u64 = 8;
@@ -59,7 +59,7 @@ impl Load {
     pub fn wait_for_more(&self, more: usize) {
         let goals: Vec<_> =
             self.clients.iter().map(|(ack_log, _)| ack_log.count() + more).collect();
-        wait_for("the clients get acknowledgements", || {
+        wait_until("the clients get acknowledgements", || {
             self.clients.iter().zip(&goals).all(|((ack_log, _), goal)| ack_log.count() >= *goal)
         });
     }

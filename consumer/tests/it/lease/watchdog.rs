@@ -57,7 +57,7 @@ impl Fixture {
         Mock::given(wiremock::matchers::any()).respond_with(respond).mount(&server).await;
         // On a busy disk, one fsync of the state file can take as long as the watchdog's timeout.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let fixture = Self { broker: FakeBroker::start(), server, received, directory };
+        let fixture = Self { broker: FakeBroker::start_ordered(), server, received, directory };
         std::fs::write(fixture.path("rules.toml"), RULES).unwrap();
         fixture
     }
@@ -131,16 +131,19 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
 async fn fault_while_muted(fault: Fault, cause: &str) {
     let fixture = Fixture::new().await;
     let _consumer = fixture.start();
-    until("registered", || fixture.broker.log().registrations > 0).await;
+    until("registered", || fixture.broker.lock().registrations > 0).await;
     let mute = serde_json::json!({
         "action": "mute", "rule": "+", "match": "#", "by": "anna", "until": now_ms() + 3_600_000,
     });
-    fixture.broker.append("actions/alerts", &mute.to_string());
+    fixture.broker.append("actions/alerts", &mute.to_string(), 0);
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
     fixture.broker.set_fault(Some(fault));
-    let renewals = fixture.broker.log().leases.len();
+    let renewals = fixture.broker.lock().leases().len();
     fixture.until_firing(cause).await;
-    assert!(fixture.broker.log().leases.len() <= renewals + 1, "{fault:?}: the lease is renewed");
+    assert!(
+        fixture.broker.lock().leases().len() <= renewals + 1,
+        "{fault:?}: the lease is renewed"
+    );
     fixture.broker.set_fault(None);
     fixture.until_resolved(cause).await;
 }
@@ -208,12 +211,12 @@ async fn unreachable_channel() {
 async fn quiet_system() {
     let fixture = Fixture::new().await;
     let active = fixture.start_with("offsets", &[LONGER]);
-    until("registered", || fixture.broker.log().registrations > 0).await;
+    until("registered", || fixture.broker.lock().registrations > 0).await;
     let standby = fixture.start_with("standby", &[LONGER, ("AKLIGHT_HEARTBEAT_URL", "")]);
     let stateless = fixture.start_with("none", &[LONGER, ("AKLIGHT_PERSISTENT", "false")]);
     // Five renewals take longer than the timeout.
-    let renewals = fixture.broker.log().leases.len();
-    until("five renewals", || fixture.broker.log().leases.len() >= renewals + 5).await;
+    let renewals = fixture.broker.lock().leases().len();
+    until("five renewals", || fixture.broker.lock().leases().len() >= renewals + 5).await;
     assert!(fixture.notifications().is_empty(), "{:?}", fixture.notifications());
     assert!(standby.log().contains("waiting as standby"), "{}", standby.log());
     assert!([active, standby, stateless].iter().all(|consumer| consumer.lines().is_empty()));
@@ -222,10 +225,10 @@ async fn quiet_system() {
 /// A broker dies, and is later removed from the cluster.
 async fn dead_broker() {
     let fixture = Fixture::new().await;
-    fixture.broker.log().peers = vec!["alive", "dead"];
+    fixture.broker.lock().peers = vec!["alive", "dead"];
     let _consumer = fixture.start_with("offsets", &[LONGER]);
     fixture.until_firing("broker 3 is dead").await;
-    fixture.broker.log().peers.pop();
+    fixture.broker.lock().peers.pop();
     fixture.until_resolved("a removed broker").await;
     until("recorded", || fixture.broker.alert_states("broker-down") == ["firing", "ok"]).await;
 }
@@ -234,7 +237,7 @@ async fn lost_majority() {
     let fixture = Fixture::new().await;
     let _consumer = fixture.start_evaluating().await;
     let set = |is_lost: bool| {
-        let mut log = fixture.broker.log();
+        let mut log = fixture.broker.lock();
         log.peers = vec![if is_lost { "dead" } else { "alive" }; 2];
         (log.leaderless, log.refuses_leases) = (is_lost, is_lost);
     };

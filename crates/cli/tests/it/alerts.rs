@@ -18,7 +18,9 @@ use aklight_common::Pattern;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::support::{DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+use crate::support::{
+    BrokerProcess, DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until,
+};
 
 const RULES: &str = r#"
 [[rule]]
@@ -50,7 +52,7 @@ fn start_webhook() -> String {
 struct Fixture {
     port: u16,
     brokers: String,
-    broker: RunningProcess,
+    broker: BrokerProcess,
     dir: tempfile::TempDir,
 }
 
@@ -60,15 +62,12 @@ impl Fixture {
         let port = free_port();
         let broker = Self::broker(&dir, port);
         let brokers = format!("--brokers=127.0.0.1:{port}");
-        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
         std::fs::write(dir.path().join("rules.toml"), RULES).expect("written");
         Self { port, brokers, broker, dir }
     }
 
-    fn broker(dir: &tempfile::TempDir, port: u16) -> RunningProcess {
-        let data = format!("--data-dir={}", dir.path().join("data").display());
-        let listen = format!("--listen=127.0.0.1:{port}");
-        RunningProcess::start(aklight(&["broker", &data, &listen]))
+    fn broker(dir: &tempfile::TempDir, port: u16) -> BrokerProcess {
+        BrokerProcess::start_on(port, &dir.path().join("data"), &[])
     }
 
     /// Kills the broker with SIGKILL, and starts another one on the same disk.

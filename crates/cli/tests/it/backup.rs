@@ -7,30 +7,24 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sys::signal::Signal;
-
-use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+use crate::support::{
+    BrokerProcess, RunningProcess, aklight, free_port, run, stdout_of, wait_until,
+};
 
 /// A broker whose data directory has the layout that `aklight serve` uses.
 struct TestBroker {
-    process: RunningProcess,
+    process: BrokerProcess,
     brokers: String,
 }
 
 impl TestBroker {
     fn start(dir: &Path) -> Self {
-        let listen = format!("127.0.0.1:{}", free_port());
-        let data = format!("--data-dir={}", dir.join("data").display());
-        let process =
-            RunningProcess::start(aklight(&["broker", &data, &format!("--listen={listen}")]));
-        let brokers = format!("--brokers={listen}");
-        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
-        Self { process, brokers }
+        let process = BrokerProcess::start_on(free_port(), &dir.join("data"), &[]);
+        Self { brokers: format!("--brokers={}", process.address), process }
     }
 
-    fn stop(mut self) {
-        self.process.signal(Signal::SIGTERM);
-        assert_eq!(self.process.wait().code(), Some(0));
+    fn stop(self) {
+        assert_eq!(self.process.terminate().code(), Some(0));
     }
 
     fn produce(&self, lines: &str) {

@@ -6,11 +6,11 @@ use std::process::Stdio;
 use nix::sys::signal::Signal;
 
 use crate::support::{
-    RunningProcess, aklight, free_port, run, stdout_of, wait_for_end, wait_until,
+    BrokerProcess, RunningProcess, aklight, free_port, run, stdout_of, wait_for_end, wait_until,
 };
 
 struct TestBroker {
-    process: RunningProcess,
+    process: BrokerProcess,
     port: u16,
     brokers: String,
     _dir: tempfile::TempDir,
@@ -20,11 +20,8 @@ struct TestBroker {
 fn broker() -> TestBroker {
     let dir = tempfile::tempdir().expect("a directory");
     let port = free_port();
-    let data = format!("--data-dir={}", dir.path().display());
-    let listen = format!("--listen=127.0.0.1:{port}");
-    let process = RunningProcess::start(aklight(&["broker", &data, &listen]));
+    let process = BrokerProcess::start_on(port, dir.path(), &[]);
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
     TestBroker { process, port, brokers, _dir: dir }
 }
 

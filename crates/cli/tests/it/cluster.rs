@@ -14,12 +14,12 @@ use crate::support::{RunningProcess, aklight, run, stdout_of};
 type CannedResponse = Option<(u16, Value)>;
 
 /// A fake HTTP server that returns the given responses in order, and then repeats the last one.
-struct FakeBroker {
+struct FakeHttpServer {
     address: String,
     requests: Arc<Mutex<Vec<(String, Value)>>>,
 }
 
-impl FakeBroker {
+impl FakeHttpServer {
     fn start(responses: Vec<CannedResponse>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("an address").to_string();
@@ -112,7 +112,7 @@ fn failed(args: &[&str]) -> String {
 
 #[test]
 fn the_status_is_shown_as_tables_and_as_json() {
-    let http = FakeBroker::start(vec![ok(view(Some(3), 7))]);
+    let http = FakeHttpServer::start(vec![ok(view(Some(3), 7))]);
     let flag = format!("--http={}", http.address);
     for words in [&["cluster"][..], &["cluster", "status"]] {
         let shown = stdout_of(&[words, &[&flag]].concat());
@@ -129,8 +129,8 @@ fn the_status_is_shown_as_tables_and_as_json() {
 #[test]
 fn a_query_fails_over_to_a_broker_that_responds() {
     let unformed = Some((503, json!({ "error": "not formed yet: broker 3 is missing" })));
-    let first = FakeBroker::start(vec![unformed]);
-    let second = FakeBroker::start(vec![ok(view(Some(1), 1))]);
+    let first = FakeHttpServer::start(vec![unformed]);
+    let second = FakeHttpServer::start(vec![ok(view(Some(1), 1))]);
     let unreachable = unused_address();
     let all = format!("--http={unreachable},{},{}", first.address, second.address);
     assert!(stdout_of(&["cluster", &all]).contains("broker2:7000"));
@@ -143,7 +143,7 @@ fn a_query_fails_over_to_a_broker_that_responds() {
 
 #[test]
 fn mutations_are_posted_with_the_right_body() {
-    let http = FakeBroker::start(vec![ok(json!({ "done": "accepted" }))]);
+    let http = FakeHttpServer::start(vec![ok(json!({ "done": "accepted" }))]);
     let flag = format!("--http={}", http.address);
     let check = |words: &[&str], path: &str, body: Value| {
         assert_eq!(stdout_of(&[words, &[&flag]].concat()), "accepted\n");
@@ -175,7 +175,7 @@ fn mutations_are_posted_with_the_right_body() {
 #[test]
 fn the_brokers_error_message_is_shown() {
     let refusal = json!({ "error": "start broker 2 with --allow-faults" });
-    let http = FakeBroker::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
+    let http = FakeHttpServer::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
     let flag = format!("--http={}", http.address);
     let text = failed(&["debug", "fault", "2", "dead", &flag]);
     assert!(text.contains("refuses: start broker 2 with --allow-faults"), "{text}");
@@ -185,8 +185,8 @@ fn the_brokers_error_message_is_shown() {
 
 #[test]
 fn a_mutation_that_may_have_arrived_is_not_retried() {
-    let first = FakeBroker::start(vec![None]);
-    let second = FakeBroker::start(vec![ok(json!({ "done": "twice" }))]);
+    let first = FakeHttpServer::start(vec![None]);
+    let second = FakeHttpServer::start(vec![ok(json!({ "done": "twice" }))]);
     let flag = format!("--http={},{}", first.address, second.address);
     let text = failed(&["cluster", "remove", "2", &flag]);
     assert!(text.contains("received the request but did not respond"), "{text}");
@@ -202,7 +202,7 @@ fn a_mutation_that_may_have_arrived_is_not_retried() {
 #[test]
 fn watch_reports_an_election() {
     let unavailable = Some((503, json!({ "error": "not now" })));
-    let http = FakeBroker::start(vec![
+    let http = FakeHttpServer::start(vec![
         ok(view(Some(1), 7)),
         unavailable,
         ok(view(None, 8)),

@@ -19,7 +19,9 @@ use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+use crate::support::{
+    BrokerProcess, DEADLINE, RunningProcess, aklight, free_port, run, stdout_of, wait_until,
+};
 
 /// A rule that fires on every sample of a host's memory.
 const RULES: &str =
@@ -27,7 +29,7 @@ const RULES: &str =
 
 /// A broker that requires a login. Its directory also holds the files of its clients.
 struct Fixture {
-    broker: RunningProcess,
+    broker: BrokerProcess,
     port: u16,
     brokers: String,
     secrets: Secrets,
@@ -39,16 +41,11 @@ impl Fixture {
         let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
         let data = dir.path().join("data");
         let secrets = Secrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
-        let (data, listen) =
-            (format!("--data-dir={}", data.display()), format!("--listen=127.0.0.1:{port}"));
-        let broker = RunningProcess::start(aklight(&["broker", "--require-auth", &data, &listen]));
+        let broker = BrokerProcess::start_on(port, &data, &["--require-auth"]);
         let fixture =
             Self { broker, port, brokers: format!("--brokers=127.0.0.1:{port}"), secrets, dir };
         fixture.write("ca.pem", &fixture.secrets.ca_certificates_pem());
         fixture.write("rules.toml", RULES);
-        wait_until("the broker responds", || {
-            run(&["topics", "#", &fixture.brokers, &fixture.root()]).status.success()
-        });
         fixture
     }
 

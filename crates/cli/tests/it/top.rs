@@ -8,25 +8,17 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::terminal::Terminal;
-use crate::support::{
-    RunningProcess, aklight, free_port, is_alive, run, send, stdout_of, wait_until,
-};
+use crate::support::{BrokerProcess, free_port, is_alive, run, send, stdout_of, wait_until};
 
 struct TestBroker {
-    process: RunningProcess,
+    process: BrokerProcess,
     port: u16,
     dir: tempfile::TempDir,
 }
 
-fn start(port: u16, dir: &tempfile::TempDir) -> RunningProcess {
-    let data = format!("--data-dir={}", dir.path().join("data").display());
-    let listen = format!("--listen=127.0.0.1:{port}");
-    let http = format!("--listen-http=127.0.0.1:{}", port + 70);
+fn start(port: u16, dir: &tempfile::TempDir) -> BrokerProcess {
     let peer = format!("--listen-peer=127.0.0.1:{}", port + 90);
-    let process = RunningProcess::start(aklight(&["broker", &data, &listen, &http, &peer]));
-    let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
-    process
+    BrokerProcess::start_on(port, &dir.path().join("data"), &[&peer])
 }
 
 impl TestBroker {

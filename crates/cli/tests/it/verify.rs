@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::signal::Signal;
 
-use crate::support::{RunningProcess, aklight, free_port, run, stdout_of, wait_until};
+use crate::support::{BrokerProcess, free_port, run, stdout_of};
 
 struct TestBroker {
-    process: RunningProcess,
+    process: BrokerProcess,
     address: String,
     dir: tempfile::TempDir,
 }
@@ -17,19 +17,14 @@ impl TestBroker {
     /// Starts a broker that is the only member of its cluster, and waits until it responds.
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let address = format!("127.0.0.1:{}", free_port());
-        let data = format!("--data-dir={}", dir.path().display());
-        let process =
-            RunningProcess::start(aklight(&["broker", &data, &format!("--listen={address}")]));
-        let brokers = format!("--brokers={address}");
-        wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
+        let process = BrokerProcess::start_on(free_port(), dir.path(), &[]);
+        let address = process.address.to_string();
         Self { process, address, dir }
     }
 
     /// Ends the broker with SIGTERM, and returns its directory.
-    fn stop(mut self) -> tempfile::TempDir {
-        self.process.signal(Signal::SIGTERM);
-        assert_eq!(self.process.wait().code(), Some(0));
+    fn stop(self) -> tempfile::TempDir {
+        assert_eq!(self.process.terminate().code(), Some(0));
         self.dir
     }
 

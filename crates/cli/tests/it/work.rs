@@ -8,7 +8,9 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::support::{RunningProcess, aklight, free_port, is_alive, run, stdout_of, wait_until};
+use crate::support::{
+    BrokerProcess, RunningProcess, aklight, free_port, is_alive, stdout_of, wait_until,
+};
 
 /// A script that starts a child process, prints the child's id, and waits for the child. It ends when the file `go`
 /// exists, or when the test's directory is removed.
@@ -17,19 +19,13 @@ const WAITS: &str = r#"cat >/dev/null; (while [ -e log ] && [ ! -e go ]; do slee
 
 /// A broker with the queue `jobs`. The worker's commands run in the broker's directory.
 struct Fixture {
-    broker: RunningProcess,
+    broker: BrokerProcess,
     port: u16,
     dir: tempfile::TempDir,
 }
 
-fn start_broker(port: u16, dir: &tempfile::TempDir) -> RunningProcess {
-    let data = format!("--data-dir={}", dir.path().join("data").display());
-    let listen = format!("--listen=127.0.0.1:{port}");
-    let http = format!("--listen-http=127.0.0.1:{}", port + 70);
-    let broker = RunningProcess::start(aklight(&["broker", &data, &listen, &http]));
-    let brokers = format!("--brokers=127.0.0.1:{port}");
-    wait_until("the broker responds", || run(&["topics", "#", &brokers]).status.success());
-    broker
+fn start_broker(port: u16, dir: &tempfile::TempDir) -> BrokerProcess {
+    BrokerProcess::start_on(port, &dir.path().join("data"), &[])
 }
 
 impl Fixture {

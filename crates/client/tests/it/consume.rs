@@ -9,9 +9,8 @@ use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use aklight_protocol::wire::ErrorCode;
+use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 use tokio::time::timeout;
-
-use crate::fake::{FakeBroker, FaultPlan};
 
 fn config(brokers: &[String]) -> ClientConfig {
     let mut config = ClientConfig::new(brokers.to_vec(), "consumer1");

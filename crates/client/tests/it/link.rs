@@ -10,6 +10,7 @@ use aklight_client::blocking::{ProducerEvent, ProducerLink, WindowFull};
 use aklight_common::clock::{Clock, ManualClock, SystemClock};
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_protocol::wire::ErrorCode;
+use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 
 use crate::fake;
 use crate::fake::{FakeBroker, FaultPlan};
@@ -413,7 +414,7 @@ fn attempts_wait_longer_and_longer_by_the_clock_that_was_passed_in() {
         clock.advance_us(due_ms.saturating_sub(clock.monotonic_ms()) * 1000);
         // The test waits in real time, because the manual clock does not control when the kernel
         // reports the rejected connection.
-        fake::eventually("refused", || {
+        aklight_testkit::wait_within(Duration::from_secs(10), "refused", || {
             let rejected = link.drive().into_iter().find_map(|event| match event {
                 ProducerEvent::Disconnected { retry_in_ms, .. } => Some(retry_in_ms),
                 _ => None,

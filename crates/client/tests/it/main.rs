@@ -2,5 +2,4 @@
 #![allow(clippy::disallowed_methods, reason = "tests use real files and time")]
 
 mod consume;
-mod fake;
 mod link;

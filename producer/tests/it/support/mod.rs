@@ -1,10 +1,10 @@
-//! Helpers for tests of the real program: the producer as a process, a fake broker and a fake
-//! container engine.
+//! Helpers for tests of the real program: the producer as a process, and a fake container engine.
 
-mod broker;
 mod engine;
 mod process;
 
-pub use broker::{FakeBroker, StoredRecord};
+pub use aklight_testkit::fake_broker::{FakeBroker, StoredRecord};
+pub use aklight_testkit::process::{is_alive, send};
+pub use aklight_testkit::wait_until;
 pub use engine::{FakeEngine, event, frames};
-pub use process::{ProducerProcess, alive, send, wait_until};
+pub use process::ProducerProcess;

@@ -9,14 +9,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-use aklight_app::ports;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{BrokerProcess, Nc, get, post, try_http, wait_for, wait_until};
-
-/// The text that a broker logs when it serves clients.
-const SERVES: &str = "serves clients on ";
+use crate::broker::SERVES;
+use crate::http::{get, post, try_http};
+use crate::{BrokerProcess, Nc, free_port, wait_until};
 
 /// Brokers that know each other. They are killed when this value is dropped.
 pub struct Cluster {
@@ -58,9 +57,11 @@ impl Cluster {
     /// Chooses ports for more brokers. Returns the address at which other brokers will reach the
     /// last one.
     pub fn plan(&mut self, ids: impl IntoIterator<Item = u64>) -> SocketAddr {
-        let free = || ports::reserve(0).expect("a port");
         for id in ids {
-            let node = ClusterNode { client: free(), http: free(), peer: free(), process: None };
+            let port = free_port();
+            let [client, http, peer] =
+                [0, 70, 90].map(|above| ([127, 0, 0, 1], port + above).into());
+            let node = ClusterNode { client, http, peer, process: None };
             self.nodes.insert(id, node);
         }
         self.nodes.last_key_value().expect("a broker").1.peer
@@ -71,6 +72,7 @@ impl Cluster {
         self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
     }
 
+    /// Returns all brokers, including those that do not run.
     pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
@@ -81,6 +83,7 @@ impl Cluster {
         running.map(|(id, _)| *id).collect()
     }
 
+    /// Returns the data directory of a broker.
     pub fn data_dir(&self, id: u64) -> PathBuf {
         self.dir.path().join(format!("broker{id}"))
     }
@@ -108,6 +111,7 @@ impl Cluster {
         self.process(id).wait_for_log(SERVES);
     }
 
+    /// Returns the process of a running broker.
     pub fn process(&mut self, id: u64) -> &mut BrokerProcess {
         self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it runs")
     }
@@ -124,7 +128,7 @@ impl Cluster {
     /// Kills all brokers with `kill -9`, without waiting for one to end before the next is killed.
     pub fn kill_all(&mut self) {
         let running = self.running();
-        running.iter().for_each(|id| self.process(*id).signal("-KILL"));
+        running.iter().for_each(|id| self.process(*id).signal(Signal::SIGKILL));
         running.iter().for_each(|id| self.kill(*id));
     }
 
@@ -133,6 +137,7 @@ impl Cluster {
         self.take(id).terminate()
     }
 
+    /// Returns a broker's address for the line protocol.
     pub fn client(&self, id: u64) -> SocketAddr {
         self.nodes[&id].client
     }
@@ -142,18 +147,22 @@ impl Cluster {
         self.nodes[&id].peer
     }
 
+    /// Returns a broker's address for HTTP.
     pub fn http_address(&self, id: u64) -> SocketAddr {
         self.nodes[&id].http
     }
 
+    /// Returns the addresses of all brokers for the line protocol.
     pub fn clients(&self) -> Vec<SocketAddr> {
         self.nodes.values().map(|node| node.client).collect()
     }
 
+    /// Connects to a broker with the line protocol.
     pub fn nc(&self, id: u64) -> Nc {
         Nc::connect(self.client(id))
     }
 
+    /// Sends a broker a GET request. Returns the status and the body.
     pub fn get(&self, id: u64, path: &str) -> (u16, String) {
         get(self.nodes[&id].http, path)
     }
@@ -213,7 +222,7 @@ impl Cluster {
     /// Waits until every running broker is ready and every group has a leader.
     pub fn wait_until_ready(&self) {
         let running = self.running();
-        wait_for("all are ready", || running.iter().all(|id| self.get(*id, "/readyz").0 == 200));
+        wait_until("all are ready", || running.iter().all(|id| self.get(*id, "/readyz").0 == 200));
         let view = self.view(running[0]).expect("it shows the cluster");
         for group in view["groups"].as_array().expect("a list") {
             self.agreed_leader(group["group"].as_str().expect("its name"));

@@ -1,0 +1,68 @@
+//! Waits for a condition by polling it, and fails the test if it does not hold in time.
+
+use std::time::{Duration, Instant};
+
+/// The maximum time that a test waits for an event. It is far longer than a busy host needs.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum time that a test waits for an event that needs several programs.
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(90);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The result of checking a condition: a `bool`, or an `Option` with the value that was waited for.
+pub trait PollResult {
+    /// What the wait returns.
+    type Value;
+
+    /// Returns `None` if the wait must continue.
+    fn into_value(self) -> Option<Self::Value>;
+}
+
+impl PollResult for bool {
+    type Value = ();
+
+    fn into_value(self) -> Option<()> {
+        self.then_some(())
+    }
+}
+
+impl<T> PollResult for Option<T> {
+    type Value = T;
+
+    fn into_value(self) -> Self {
+        self
+    }
+}
+
+/// Calls `poll` until it returns `true` or a value, for at most `timeout`. `what` describes the event.
+#[track_caller]
+pub fn wait_within<P: PollResult>(
+    timeout: Duration,
+    what: &str,
+    mut poll: impl FnMut() -> P,
+) -> P::Value {
+    let started = Instant::now();
+    loop {
+        if let Some(value) = poll().into_value() {
+            return value;
+        }
+        assert!(started.elapsed() < timeout, "not within {timeout:?}: {what}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Calls [`wait_within`] with [`TIMEOUT`].
+#[track_caller]
+pub fn wait_until<P: PollResult>(what: &str, poll: impl FnMut() -> P) -> P::Value {
+    wait_within(TIMEOUT, what, poll)
+}
+
+/// Like [`wait_until`], but lets the other tasks of an async test run meanwhile.
+pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
