@@ -67,7 +67,7 @@ export class SeriesList {
     if (!this.isDisposed) this.timer = setTimeout(() => this.load(), delay);
   }
 
-  render({ now, records, omitted }) {
+  render({ now, records, left_out: legacyOmitted, omitted = legacyOmitted }) {
     const all = records.map(parseSeries).filter(Boolean);
     this.rows = new Map(all.map((series) => [series.topic, this.rows.get(series.topic) ?? this.row(series)]));
     for (const series of all) {

@@ -156,7 +156,7 @@ export class Store {
     try {
       const response = await get(path, parameters);
       this.forbidden.delete(parameters.match);
-      return response;
+      return { omitted: response.left_out, ...response };
     } catch (error) {
       if (!error.isForbidden) throw error;
       this.forbidden.set(parameters.match, error.message);

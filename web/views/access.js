@@ -14,7 +14,7 @@ const MAX_ROWS = 500;
 const ROOT = 'root';
 const ROLES = ['viewer', 'admin', 'producer', 'consumer', 'custom'];
 
-const isAdministrator = () => currentUser.unlimited || currentUser.rights.some((permission) => /^admin( |$)/.test(permission));
+const isAdministrator = () => currentUser.unlimited || currentUser.permissions.some((permission) => /^admin( |$)/.test(permission));
 const card = (title, ...children) => el('section', { class: 'card padded access' }, el('h2', {}, title), ...children);
 const permissionList = (permissions) => el('span', { class: 'permissions' }, permissions.length ? permissions.map((permission) => el('code', {}, permission)) : 'no permissions');
 const newPasswordField = (label, name, required) => field(label, { name, type: 'password', autocomplete: 'new-password', minlength: 8, required });
@@ -134,7 +134,7 @@ export class AccessView {
 
   accountCard() {
     const errorLine = el('p', { class: 'error', role: 'alert' });
-    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'all permissions') : permissionList(currentUser.rights);
+    const permissions = currentUser.unlimited ? el('span', { class: 'muted' }, 'all permissions') : permissionList(currentUser.permissions);
     return card('Your account', el('div', { class: 'current-user' }, el('b', {}, currentUser.name), permissions, this.button('Log out', { errorLine }, logOut)), errorLine, currentUser.name === ROOT ? null : this.passwordForm());
   }
 
@@ -172,7 +172,7 @@ export class AccessView {
       const created = await send('POST', 'auth/links', { username });
       list.reveal(`Login link for ${username}. It can be used once, and expires in one hour.`, created.link);
     };
-    const cells = ({ name, rights: permissions, has_password: hasPassword }) => [
+    const cells = ({ name, rights, permissions = rights, has_password: hasPassword }) => [
       [name, hasPassword ? null : el('small', {}, 'no password')],
       permissionList(permissions),
       [this.button('Login link', list, () => createLink(name)), this.deleteButton(list, name)],
@@ -192,7 +192,7 @@ export class AccessView {
 
   keyList() {
     const reveal = ({ name, key }) => list.reveal(`Key ${name}. Treat it like a password.`, key);
-    const cells = ({ name, rights: permissions, built_in: isBuiltIn }) => [
+    const cells = ({ name, rights, permissions = rights, built_in: isBuiltIn }) => [
       [name, isBuiltIn ? el('small', {}, `built-in: used by AKLight’s ${name}`) : null],
       permissionList(permissions),
       [this.button('Show', list, async () => reveal(await get(`auth/keys/${encodeURIComponent(name)}`))), isBuiltIn ? null : this.deleteButton(list, name)],

@@ -58,16 +58,17 @@ export class ClusterView {
   }
 
   render(cluster, now) {
+    const reportedBy = cluster.reported_by ?? cluster.answered_by;
     const ledBy = (id) => cluster.groups.filter((group) => group.leader === id).map(({ group }) => group);
     this.brokers.body.replaceChildren(...cluster.brokers.map((broker) => el('tr', {},
-      el('th', { scope: 'row' }, String(broker.id), broker.id === cluster.answered_by ? el('small', {}, 'this broker') : null),
+      el('th', { scope: 'row' }, String(broker.id), broker.id === reportedBy ? el('small', {}, 'this broker') : null),
       el('td', {}, badge(broker.fault ? 'warn' : BROKER_KINDS[broker.state], broker.state), broker.fault ? el('small', {}, broker.fault) : null),
       el('td', {}, ledBy(broker.id).join(', ') || '–'),
       el('td', {}, broker.address || '–'), el('td', {}, broker.http || '–'),
       el('td', { class: 'num' }, formatBytes(broker.disk_bytes ?? undefined)))));
     this.partitions.body.replaceChildren(...cluster.groups.map((group) => this.partitionRow(group, now)));
     const totalRate = [...this.rates.values()].map((points) => points.at(-1)?.[1] ?? 0).reduce((sum, rate) => sum + rate, 0);
-    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `reported by broker ${cluster.answered_by}`, `${formatCompact(Math.round(totalRate))} records/s`];
+    const parts = [`Cluster ${cluster.cluster}`, `version ${cluster.version}`, `reported by broker ${reportedBy}`, `${formatCompact(Math.round(totalRate))} records/s`];
     setText(this.totals, parts.join(' · '));
   }
 
@@ -80,7 +81,7 @@ export class ClusterView {
     this.rates.set(group, points.slice(-60));
     const trend = sparkline('cpu');
     trend.draw(points, now, 10);
-    const lagBadges = replicas.map(({ broker, lag }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
+    const lagBadges = replicas.map(({ broker, behind, lag = behind }) => badge(lag > MAX_HEALTHY_LAG ? 'warn' : 'good', `${broker}: ${formatCount(lag)}`));
     return el('tr', {}, el('th', { scope: 'row' }, group),
       el('td', {}, leader === null ? badge('bad', 'no leader') : `broker ${leader}`),
       el('td', { class: 'num' }, isMetadata ? '–' : el('div', { class: 'pair' }, trend, el('b', {}, points.length ? formatCount(points.at(-1)[1]) : '–'))),

@@ -91,6 +91,7 @@ export function fillTable({ root, body }, note, items, row, emptyText) {
 export const countCell = (value) => el('td', { class: value ? 'num' : 'num muted' }, formatCount(value));
 
 function queueRow({ name, counts, bytes: size, oldest_ms: oldest }, now) {
+  counts.in_flight ??= counts.in_hand;
   const hasDeadLetters = name.endsWith('.dead') && counts.waiting > 0;
   return el('tr', {},
     el('th', { scope: 'row' }, hasDeadLetters ? [badge('warn', name), el('small', {}, 'dead-letter queue')] : name),

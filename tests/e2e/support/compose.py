@@ -99,7 +99,7 @@ class ClusterProject(Project):
                 broker.http("/readyz?exclude=alerting", timeout=5)
             for group in self.brokers[0].http("/cluster", timeout=5).json()["groups"]:
                 assert group["leader"] and len(group["replicas"]) == len(BROKERS), group
-                assert all(replica["behind"] < 50 for replica in group["replicas"]), group
+                assert all(replica["lag"] < 50 for replica in group["replicas"]), group
             return True
 
         wait_for(is_in_sync, what="all brokers are ready and in sync")
