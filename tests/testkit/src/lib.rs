@@ -2,6 +2,7 @@
 //!
 //! Functions panic instead of returning errors, because a failure here is a failure of the test. This crate starts
 //! brokers as programs and does not depend on the broker's crates, so that the tests of a client build without them.
+#![expect(clippy::disallowed_methods, reason = "runs real processes in real directories")]
 
 pub mod batches;
 mod broker;

@@ -14,13 +14,18 @@ fn root() -> PathBuf {
 
 /// Returns the path and the text of each Markdown file in the repository's root and in `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
-    let markdown = |dir: PathBuf| {
-        let entries = fs::read_dir(dir).expect("a directory");
-        let paths = entries.map(|entry| entry.expect("listed").path());
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "md"))
-    };
-    let paths = markdown(root()).chain(markdown(root().join("docs")));
-    paths.map(|path| (path.clone(), fs::read_to_string(path).expect("text"))).collect()
+    let (mut dirs, mut pages) = (vec![root()], Vec::new());
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).expect("a directory") {
+            let path = entry.expect("listed").path();
+            if path.is_dir() && path.starts_with(root().join("docs")) {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "md") {
+                pages.push((path.clone(), fs::read_to_string(path).expect("text")));
+            }
+        }
+    }
+    pages
 }
 
 /// Returns the headings of a page, in the form that links use.

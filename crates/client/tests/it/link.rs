@@ -12,8 +12,6 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 
-use crate::fake;
-use crate::fake::{FakeBroker, FaultPlan};
 
 fn config(brokers: &[String]) -> ClientConfig {
     let mut config = ClientConfig::new(brokers.to_vec(), "producer1");
