@@ -8,7 +8,7 @@
 #   docker-compose kill broker2                        no record is lost, and the cluster continues
 #   docker-compose --profile stress up -d stress1      a producer in a container of its own, and
 #   docker-compose exec stress1 ./stress cpu 30        load in that container
-#   docker-compose --profile jobs up --scale worker=5  also a jobs server and five workers (docs/jobs.md)
+#   docker-compose --profile jobs up --scale worker=5  also a jobs server and five workers (docs/guides/jobs.md)
 #
 # producer1 also measures every container of this host's engine, including these.
 #
@@ -96,7 +96,7 @@ x-programs: &programs "${AKLIGHT_PROGRAMS:-./examples/word-count}:/app/programs:
 services:
   # Runs at each `up`, and exits. It creates the cluster's secret if there is none, and derives the clients' keys from
   # it. Producers and the consumer have separate volumes, so neither can read the other's key or the secret.
-  # docs/cluster.md says how to replace a key or the secret.
+  # docs/operations/cluster.md says how to replace a key or the secret.
   keys:
     <<: *command
     entrypoint: [aklight, secret]

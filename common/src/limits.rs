@@ -5,7 +5,7 @@
 pub const ACTION_BYTES_MAX: usize = 4_400;
 
 /// The maximum length of a line of the protocol, in bytes, not counting the newline. A broker uses this
-/// limit unless `--max-line` sets another one. Source: PROTOCOL.md.
+/// limit unless `--max-line` sets another one. Source: docs/reference/protocol.md.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum length of a topic or pattern, in bytes. The limit is 255 because a stored record holds
@@ -21,7 +21,7 @@ pub const CLIENT_ID_BYTES_MAX: usize = 128;
 
 /// The maximum number of sequence numbers that a partition retains for each producer. The lowest numbers are evicted
 /// first. Records with an evicted number are rejected, because they may be duplicates. So a client must not have more
-/// unacknowledged records than this, because it may have to resend all of them. Source: PROTOCOL.md.
+/// unacknowledged records than this, because it may have to resend all of them. Source: docs/reference/protocol.md.
 pub const SEQUENCE_WINDOW: u64 = 8192;
 
 /// The maximum number of headers of a record. The limit is low because every reader has to process all

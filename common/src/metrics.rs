@@ -8,7 +8,7 @@
 //! | the web UI, `aklight top`, `/metrics` | every metric that they do not show in a special way |
 //!
 //! To add a metric of containers, add a [`Metric`] and its row here, its measurement
-//! (`producer/src/docker/reading.rs`), and its row in MONITORING.md.
+//! (`producer/src/docker/reading.rs`), and its row in docs/reference/monitoring.md.
 
 use serde::Serialize;
 

@@ -8,7 +8,7 @@
 //!
 //! The topic's levels are the labels `job` and `instance` (together the *source*), the name, and a hash of the name and
 //! all labels. So a series has the same topic whichever protocol delivered it, and a pattern finds it without reading a
-//! record. A long level is truncated, so only the payload has the exact labels. MONITORING.md is the reference.
+//! record. A long level is truncated, so only the payload has the exact labels. docs/reference/monitoring.md is the reference.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

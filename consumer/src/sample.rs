@@ -12,13 +12,13 @@ use serde_json::{Map, Value};
 /// of other sources that are in it.
 const UNIT_CHARS_MAX: usize = 64;
 
-/// The field that a rule compares if the rule names no field. Source: MONITORING.md.
+/// The field that a rule compares if the rule names no field. Source: docs/reference/monitoring.md.
 pub const VALUE: &str = "value";
 
-/// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: MONITORING.md.
+/// The sampling interval, in milliseconds, that is assumed if a sample does not state one. Source: docs/reference/monitoring.md.
 pub const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
-/// The prefixes of the topics whose payloads have the format of MONITORING.md.
+/// The prefixes of the topics whose payloads have the format of docs/reference/monitoring.md.
 const NATIVE_PREFIXES: [&str; 4] =
     ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
 

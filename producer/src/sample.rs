@@ -207,7 +207,7 @@ pub fn mark_late(payload: &mut Vec<u8>) {
     add(payload, "\"late\":true");
 }
 
-/// The measurement interval that readers assume if a sample does not state its interval. Source: MONITORING.md.
+/// The measurement interval that readers assume if a sample does not state its interval. Source: docs/reference/monitoring.md.
 const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 
 /// The name of the field that contains the measurement interval.

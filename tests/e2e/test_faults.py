@@ -17,7 +17,7 @@ from support import run, wait_for
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
-# The longest time from a fault to its notification, as docs/alerts.md promises.
+# The longest time from a fault to its notification, as docs/guides/alerts.md promises.
 NOTIFICATION_TIMEOUT = 180
 # The load and the other containers of the host that runs this test are not faults of AKLight.
 RULES = '[[rule]]\nname = "cpu-high"\nenabled = false\n'

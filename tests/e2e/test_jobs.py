@@ -1,7 +1,7 @@
 """Tests SQL and jobs as a user runs them, with three brokers, and servers and workers that are killed.
 
 The results are compared with DuckDB's, and S3 is moto's server. The tests marked `full` use the example's 1.86 million
-transactions. With optimized programs, `pytest -s` then shows the times that docs/performance.md reports.
+transactions. With optimized programs, `pytest -s` then shows the times that docs/benchmarks/features.md reports.
 """
 
 import json

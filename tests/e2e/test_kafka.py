@@ -1,6 +1,6 @@
 """Tests the Kafka protocol with other projects' clients, against real brokers, some of which are killed.
 
-The tests marked `full` use the sizes that docs/performance.md reports. `pytest -s` shows their measurements.
+The tests marked `full` use the sizes that docs/benchmarks/features.md reports. `pytest -s` shows their measurements.
 """
 
 import asyncio
@@ -385,7 +385,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
 
 @pytest.mark.needs_option("librdkafka")
 def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
-    """Runs each test that needs a broker, or those in the variable TESTS. docs/kafka.md explains the failures.
+    """Runs each test that needs a broker, or those in the variable TESTS. docs/guides/kafka.md explains the failures.
 
     The output of each test is kept in librdkafka's directory.
     """

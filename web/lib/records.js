@@ -1,5 +1,5 @@
 // Validates each record once, when it arrives, because a payload may contain anything. Views find only fields of the
-// types that MONITORING.md names. A record that lacks a field that is needed to show it is dropped.
+// types that docs/reference/monitoring.md names. A record that lacks a field that is needed to show it is dropped.
 
 const STRING_FIELDS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
   'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',

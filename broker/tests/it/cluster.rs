@@ -13,7 +13,7 @@ use crate::support::{BrokerProcess, wait_until};
 const SMALL: &[&str] = &["--partitions", "2"];
 
 /// The time within which a broker must refuse a PRODUCE if it cannot reach a majority of brokers. It is about twice the
-/// time that PROTOCOL.md states, because the host may be busy.
+/// time that docs/reference/protocol.md states, because the host may be busy.
 const UNAVAILABLE_WITHIN: Duration = Duration::from_secs(12);
 
 #[test]

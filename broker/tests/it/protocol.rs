@@ -1,5 +1,5 @@
 //! Tests the line protocol as a user of `nc` sees it. There is one test for each rule of
-//! PROTOCOL.md.
+//! docs/reference/protocol.md.
 
 use std::time::UNIX_EPOCH;
 

@@ -1,4 +1,4 @@
-//! Queues over the line protocol, with real brokers: each rule of PROTOCOL.md, and what survives a kill, a change of
+//! Queues over the line protocol, with real brokers: each rule of docs/reference/protocol.md, and what survives a kill, a change of
 //! leader and retention.
 
 use std::net::Shutdown;

@@ -147,7 +147,8 @@ fn the_ten_lines_of_the_documentation_work() {
     let (dir, broker, root) = start(&["--require-auth"]);
     let ada = json!({"username": "ada", "password": "correct horse", "rights": ["admin"]});
     root.with_header("Content-Type: application/json").request("POST /auth/register", ada, 201);
-    let (_, lines) = include_str!("../../../docs/http.md").split_once("```sh\n").expect("lines");
+    let (_, lines) =
+        include_str!("../../../docs/reference/http.md").split_once("```sh\n").expect("lines");
     let (lines, _) = lines.split_once("```").expect("their end");
     assert_eq!(lines.lines().filter(|line| line.contains("curl ")).count(), 10);
     let output = dir.path().join("output");

@@ -2,7 +2,7 @@
 //! is 95`.
 //!
 //! The unit in a payload belongs to `value`. The unit of any other field follows from its name. The fields that
-//! AKLight's producers write have descriptions of their own (MONITORING.md lists them). Any other field is described by
+//! AKLight's producers write have descriptions of their own (docs/reference/monitoring.md lists them). Any other field is described by
 //! its name: `queue_length` is the queue length, and a field whose name ends in `_percent` is in percent.
 
 /// The known fields, each with its description and its unit. The units are written in the form that

@@ -35,7 +35,7 @@ pub(super) fn untrusted_certificate(service: &str, cause: &str) -> Option<String
     // exposes the error types of rustls.
     let (_, reason) = cause.split_once("invalid peer certificate: ")?;
     Some(format!(
-        "{service} shows a certificate that is not trusted ({reason}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as MONITORING.md describes"
+        "{service} shows a certificate that is not trusted ({reason}): if your own authority signed it, name the authority's PEM file in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
     ))
 }
 

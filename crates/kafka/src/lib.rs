@@ -14,7 +14,7 @@
 //! keep the order of the requests. [`codec::api::SUPPORTED_APIS`] lists the requests and their versions.
 //!
 //! A Kafka topic is an AKLight topic or pattern (`names`). Every valid name exists, and has all partitions of the
-//! cluster. Every broker accepts writes and reads for every partition. `docs/kafka.md` lists what differs from Kafka.
+//! cluster. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what differs from Kafka.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 

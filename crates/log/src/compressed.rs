@@ -35,7 +35,7 @@ use crate::format::MAGIC as BATCH_MAGIC;
 
 /// How many bytes of a segment a block holds. Larger blocks compress a little better: a producer's records shrink to a
 /// quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read, because
-/// reading even a single record means decoding the one or two whole blocks that hold it (docs/scaling.md).
+/// reading even a single record means decoding the one or two whole blocks that hold it (docs/operations/scaling.md).
 pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a

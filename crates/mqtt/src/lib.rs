@@ -11,7 +11,7 @@
 //! [`serve`] accepts clients on TCP ports, and [`serve_connection`] serves one client over any byte stream.
 //!
 //! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
-//! can continue at any broker. One task serves a connection. `docs/mqtt.md` describes the server for users.
+//! can continue at any broker. One task serves a connection. `docs/guides/mqtt.md` describes the server for users.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 

@@ -1,7 +1,7 @@
 //! Returns unused memory to the system after connections have ended.
 //!
 //! The allocator of glibc keeps freed memory, unless it lies at the end of a heap. In one measurement, a
-//! broker held six times the memory that it needed after 15,500 connections (`docs/scaling.md`). The broker
+//! broker held six times the memory that it needed after 15,500 connections (`docs/operations/scaling.md`). The broker
 //! therefore asks the allocator to return whole pages a few seconds after connections have ended. This takes
 //! less than a millisecond when there is little to return. It takes longer while thousands of connections
 //! are opened and closed, so the broker postpones it during such periods.

@@ -17,7 +17,7 @@ use super::series::Series;
 const EVENTS_MAX: usize = 50;
 
 /// The maximum number of samples in an event record. These samples cover the minute before the event.
-/// Source: MONITORING.md.
+/// Source: docs/reference/monitoring.md.
 const LAST_SAMPLES_MAX: usize = 60;
 
 /// The time without a new sample after which a row turns grey. Most producers measure every second, but

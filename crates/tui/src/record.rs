@@ -1,6 +1,6 @@
 //! Parses records: takes the host or container from the topic, and the measured values from the payload.
 //!
-//! MONITORING.md describes the format. Unknown fields are ignored, because a producer of a later version
+//! docs/reference/monitoring.md describes the format. Unknown fields are ignored, because a producer of a later version
 //! may send more fields. Malformed fields are ignored too, because a faulty producer must not crash this
 //! program. Does no I/O.
 

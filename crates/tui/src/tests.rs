@@ -1,4 +1,4 @@
-//! Tests of `aklight top`. The input is records as MONITORING.md describes them. The output is the
+//! Tests of `aklight top`. The input is records as docs/reference/monitoring.md describes them. The output is the
 //! text on a terminal of 80 columns.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-"""Generates the records of a host with containers in various states, as MONITORING.md describes them."""
+"""Generates the records of a host with containers in various states, as docs/reference/monitoring.md describes them."""
 
 import json
 import math

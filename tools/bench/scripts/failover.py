@@ -4,7 +4,7 @@
 In each round, a client sends records one at a time through a broker that survives, and the leader of the partition is
 killed. The result is the time from the kill to the next ACK. Then the killed broker is started again, and the round
 ends when all three brokers agree on the leader. The brokers have default settings, so every acknowledged record is on
-the disks of two brokers. docs/cluster.md quotes the last line, which is the distribution of the results.
+the disks of two brokers. docs/operations/cluster.md quotes the last line, which is the distribution of the results.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-//! `aklight chaos`: injects faults into a cluster under load, and checks that it loses no data.
+//! `aklight-chaos`: injects faults into a cluster under load, and checks that it loses no data.
 //!
 //! The command creates a cluster on this host, sends records to it, and causes faults in an order
 //! that a random seed determines. Then the command repairs the cluster, and checks that each broker's

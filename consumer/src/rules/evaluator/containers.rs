@@ -8,7 +8,7 @@ use super::{
 };
 use crate::rules::{Container, labels};
 
-/// The maximum size of the labels of one container. The producer sends no more. Source: MONITORING.md.
+/// The maximum size of the labels of one container. The producer sends no more. Source: docs/reference/monitoring.md.
 const LABEL_BYTES_MAX: usize = 2_400;
 
 /// When a container is renamed, the alerts under its old name end with this reason.

@@ -12,7 +12,6 @@ use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_protocol::wire::ErrorCode;
 use aklight_testkit::fake_broker::{FakeBroker, FaultPlan};
 
-
 fn config(brokers: &[String]) -> ClientConfig {
     let mut config = ClientConfig::new(brokers.to_vec(), "producer1");
     // The pauses are short enough for a test, and still grow exponentially.

@@ -1,4 +1,4 @@
-//! Topics and queues over plain HTTP and JSON. `docs/http.md` shows how to use them.
+//! Topics and queues over plain HTTP and JSON. `docs/reference/http.md` shows how to use them.
 //!
 //! - `/messages/queues`: creates, shows, changes and deletes queues (`queues`)
 //! - `/messages/messages/queue/NAME`: sends, receives and acknowledges messages (`queue_messages`)

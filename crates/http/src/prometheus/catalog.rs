@@ -37,7 +37,7 @@ const STATES: [&str; 2] = ["firing", "pending"];
 const CONTAINERS_JOB: &str = "containers";
 
 /// The measuring intervals that are assumed if a record has no field `interval_ms`. The first is for samples, and the
-/// second for `info` records. Source: MONITORING.md.
+/// second for `info` records. Source: docs/reference/monitoring.md.
 const INTERVAL_MS: f64 = 1_000.0;
 const INFO_INTERVAL_MS: f64 = 60_000.0;
 

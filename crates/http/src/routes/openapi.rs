@@ -20,7 +20,7 @@ use crate::credential::SESSION_HEADER;
 use crate::problem;
 use crate::problem::ProblemDetails;
 
-const API_DESCRIPTION: &str = "The HTTP interface of an AKLight broker. MONITORING.md describes the topics and payloads.
+const API_DESCRIPTION: &str = "The HTTP interface of an AKLight broker. docs/reference/monitoring.md describes the topics and payloads.
 
 When authentication is required, every route whose security is not empty needs a credential. Otherwise credentials are ignored.
 

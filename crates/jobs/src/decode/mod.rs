@@ -43,7 +43,7 @@ pub fn with_exact_scans(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn Executio
     Ok(plan.transform_up(replace)?.data)
 }
 
-/// Whether a scan reads users' CSV or JSON. The built-in tables keep Arrow's faster reader: MONITORING.md fixes the
+/// Whether a scan reads users' CSV or JSON. The built-in tables keep Arrow's faster reader: docs/reference/monitoring.md fixes the
 /// types of their fields, and the value of a sample is a floating-point number.
 fn needs_exact_reader(config: &FileScanConfig) -> bool {
     let mut files = config.file_groups.iter().flat_map(|group| group.files());

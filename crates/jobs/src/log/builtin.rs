@@ -1,4 +1,4 @@
-//! The tables that exist without being defined: metrics, events and alerts. MONITORING.md describes their records.
+//! The tables that exist without being defined: metrics, events and alerts. docs/reference/monitoring.md describes their records.
 
 use std::sync::Arc;
 

@@ -163,7 +163,7 @@ impl Sample {
     }
 }
 
-/// The columns that come from the topic of a record. MONITORING.md describes the topics.
+/// The columns that come from the topic of a record. docs/reference/monitoring.md describes the topics.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Labels<'a> {
     /// The record's topic. For an alert, this is the topic that the alert is about, without `alerts/{rule}/`.

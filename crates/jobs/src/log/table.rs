@@ -35,7 +35,7 @@ pub enum Encoding {
     Csv(Box<CsvOptions>),
     /// JSON objects.
     Json,
-    /// Samples, as MONITORING.md describes them. The table has the columns `time`, `topic`, `producer` and `container`.
+    /// Samples, as docs/reference/monitoring.md describes them. The table has the columns `time`, `topic`, `producer` and `container`.
     Samples,
 }
 

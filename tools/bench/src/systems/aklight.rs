@@ -1,4 +1,4 @@
-//! AKLight's protocol: lines over TCP, as described in PROTOCOL.md.
+//! AKLight's protocol: lines over TCP, as described in docs/reference/protocol.md.
 
 mod login;
 mod publisher;
