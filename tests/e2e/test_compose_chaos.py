@@ -93,7 +93,7 @@ def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestcon
     seed = random.randrange(1_000_000) if seed is None else seed
     print(f"--chaos-seed={seed}")
     addresses = ",".join(f"127.0.0.1:{broker.port}" for broker in project.brokers)
-    flags = [f"--against={addresses}", f"--minutes={minutes}", f"--seed={seed}", "--records-per-second=300"]
+    flags = [f"--against={addresses}", f"--duration={minutes * 60:.0f}s", f"--seed={seed}", "--records-per-second=300"]
     load = processes.start("chaos", programs / "aklight-chaos", *flags)
     rng, started = random.Random(seed), time.monotonic()
     while load.poll() is None and time.monotonic() - started < minutes * 60 - QUIET_SECONDS:

@@ -443,5 +443,5 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
 
 
 def test_four_clients_get_their_own_results_while_processes_are_killed(programs, jobs_program, tmp_path):
-    flags = ["--jobs", f"--jobs-program={jobs_program}", f"--minutes={20 / 60}", f"--dir={tmp_path}/chaos"]
+    flags = ["--jobs", f"--jobs-program={jobs_program}", "--duration=20s", f"--dir={tmp_path}/chaos"]
     print(*run(programs / "aklight-chaos", *flags).splitlines()[-3:], sep="\n")
