@@ -529,7 +529,7 @@ mod tests {
     fn numbers_of_any_size_are_read_or_refused() {
         for (flag, unit, is_refused) in [
             ("--node-id", "", false),
-            ("--fsync-interval", "ms", false),
+            ("--fsync-interval", "s", false),
             ("--segment-size", "", false),
             ("--retention-size", "", false),
             ("--retention", "s", false),

@@ -1,12 +1,9 @@
 //! The AKLight broker: the daemon that serves a [`Store`](aklight_store::Store) to clients and to other brokers.
 //!
 //! ```text
-//! line       the line protocol over TCP    ┐
-//! http       HTTP and the web UI           │
-//! kafka      Kafka's protocol              ├─▶ store
-//! mqtt       MQTT                          │
-//! peer       gRPC between brokers          ┘
-//! tls        encrypts all of them
+//! aklight-line, -http, -kafka, -mqtt  the servers for clients  ┐
+//! peer                                gRPC between brokers     ┴─▶ store
+//!
 //! auth_mode  decides whether authentication is required
 //! broker     starts and stops everything, in order
 //! ```

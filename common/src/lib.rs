@@ -1,8 +1,7 @@
 //! The types and functions that all parts of AKLight share.
 //!
-//! The modules [`ids`], [`topic`] and [`pattern`] define names, [`record`] defines stored data, and
-//! [`wire`] defines the protocol on a socket. This crate decides nothing about storage. It needs no
-//! async runtime unless a program uses the async clients.
+//! The modules [`ids`], [`topic`] and [`pattern`] define names, and [`record`] defines stored data. This crate does no
+//! I/O, and needs no async runtime.
 //!
 //! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
 

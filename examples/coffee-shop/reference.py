@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Answers the five queries with DuckDB, from the CSV files in a directory. Writes FOLDER/q1.reference and so on.
+"""Answers the five queries with DuckDB, from the CSV files in a directory. Writes DIR/q1.reference and so on.
 
-usage: reference.py FOLDER
+usage: reference.py DIR
 """
 import re
 import sys
@@ -9,10 +9,10 @@ from pathlib import Path
 
 import duckdb
 
-HERE, FOLDER = Path(__file__).parent, Path(sys.argv[1])
+HERE, DIR = Path(__file__).parent, Path(sys.argv[1])
 
 for table, columns in re.findall(r"TABLE (\w+) \((.*?)\)\s+STORED", (HERE / "tables.sql").read_text(), re.DOTALL):
     duckdb.execute(f"CREATE TABLE {table} ({columns})")
-    duckdb.execute(f"INSERT INTO {table} FROM read_csv(?, header = true, all_varchar = true)", [f"{FOLDER}/{table}.csv"])
+    duckdb.execute(f"INSERT INTO {table} FROM read_csv(?, header = true, all_varchar = true)", [f"{DIR}/{table}.csv"])
 for query in HERE.glob("q*.sql"):
-    duckdb.sql(query.read_text()).write_csv(f"{FOLDER}/{query.stem}.reference", header=True)
+    duckdb.sql(query.read_text()).write_csv(f"{DIR}/{query.stem}.reference", header=True)

@@ -69,7 +69,10 @@ fn a_fourth_is_added_and_one_is_removed_under_load() {
     cluster.spawn(2);
     let (status, output) = cluster.process(2).wait_for_exit();
     assert!(!status.success() && output.contains("was removed"), "{output}");
-    assert!(output.contains("broker.json says"), "it knows this by itself: {output}");
+    assert!(
+        output.contains("according to") && output.contains("broker.json"),
+        "it knows this by itself: {output}"
+    );
 }
 
 /// Clears the flag `is_removed` in a broker's `broker.json`. Fails if the flag is not set.

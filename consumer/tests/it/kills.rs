@@ -99,16 +99,28 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let at_twilio = |banner: &str, word: &str, host: &str| {
         bodies.all().iter().filter(|body| reports(body, banner, word, host)).count()
     };
-    // The test waits until the message is sent before it ends the alert. If the alert ended
-    // earlier, the consumer would drop the message.
-    let is_sent = |round: u64| at_twilio(FIRED, "FIRING", &format!("{}: CPU use", name(round))) > 0;
+    // The test waits until both channels have the message before it ends the alert. If the alert ended earlier, the
+    // consumer would drop the message.
+    let until_sent = async |round: u64| {
+        let subject = format!("{}: CPU use", name(round));
+        until("Twilio has the alert", || at_twilio(FIRED, "FIRING", &subject) > 0).await;
+        let alert = (format!("metrics/docker/{}/cpu", name(round)), "firing".to_owned());
+        let at_webhook = async {
+            while !idempotency_keys(&webhook).await.contains_key(&alert) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(aklight_testkit::TIMEOUT, at_webhook)
+            .await
+            .expect("the webhook has the alert");
+    };
     for round in 0..ROUNDS {
         let consumer = ConsumerProcess::start(&broker, dir.path(), &args, &env);
         let registered = usize::try_from(round).expect("small");
         until("registered", || broker.lock().registrations > registered).await;
         broker.sample(&name(round), now_ms(), 90.0);
         if round > 0 {
-            until("the previous alert is sent", || is_sent(round - 1)).await;
+            until_sent(round - 1).await;
             broker.sample(&name(round - 1), now_ms(), 50.0);
         }
         // The only purpose of this pause is to kill the consumer at a random time.
@@ -117,7 +129,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     }
     let last = ConsumerProcess::start(&broker, dir.path(), &args, &env);
     until("registered", || broker.lock().registrations as u64 > ROUNDS).await;
-    until("the last alert is sent", || is_sent(ROUNDS - 1)).await;
+    until_sent(ROUNDS - 1).await;
     broker.sample(&name(ROUNDS - 1), now_ms(), 50.0);
     let hosts: Vec<_> = (0..ROUNDS).map(name).collect();
     until("all alerts and ends are sent", || {

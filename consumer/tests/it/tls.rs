@@ -29,7 +29,11 @@ const TLS: UrlBuilder = |at| format!("smtps://localhost:{}", at.port());
 const STARTTLS: UrlBuilder = |at| format!("smtp://localhost:{}?tls=required", at.port());
 
 /// Starts a consumer that trusts the certificate authority in `pem`, and causes an alert.
-async fn start_with_alert(dir: &Path, pem: &str, channel: &[(&str, &str)]) -> ConsumerProcess {
+async fn start_with_alert(
+    dir: &Path,
+    pem: &str,
+    channel: &[(&str, &str)],
+) -> (FakeBroker, ConsumerProcess) {
     let (rules, roots) = (dir.join("rules.toml"), dir.join("roots.pem"));
     std::fs::write(&rules, RULES).expect("written");
     std::fs::write(&roots, pem).expect("written");
@@ -40,7 +44,7 @@ async fn start_with_alert(dir: &Path, pem: &str, channel: &[(&str, &str)]) -> Co
     let consumer = ConsumerProcess::start(&broker, &dir.join("offsets"), &args, &env);
     until("registered", || broker.lock().registrations > 0).await;
     broker.sample("web", now_ms(), 90.0);
-    consumer
+    (broker, consumer)
 }
 
 fn smtp_env(url: &str) -> [(&str, &str); 3] {
@@ -64,7 +68,8 @@ async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
         let server =
             MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
         let url = address(server.address);
-        let consumer = start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        let (_broker, consumer) =
+            start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
         until(&format!("a mail by {url}: {}", consumer.log()), || !server.mails().is_empty()).await;
         assert!(server.mails()[0].contains("FIRING"), "{:?}", server.mails());
     }
@@ -78,7 +83,7 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
         let server =
             MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
         let url = address(server.address);
-        let consumer = start_with_alert(dir.path(), &trusted.pem, &smtp_env(&url)).await;
+        let (_broker, consumer) = start_with_alert(dir.path(), &trusted.pem, &smtp_env(&url)).await;
         consumer.until_line("the mail server shows a certificate that is not trusted").await;
         assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
         // An alert that no channel can deliver is printed on the console.
@@ -93,7 +98,8 @@ async fn a_mail_that_needs_starttls_does_not_go_without_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let server = MailServer::start(MailServerConfig::default());
     let url = STARTTLS(server.address);
-    let consumer = start_with_alert(dir.path(), &certificate().pem, &smtp_env(&url)).await;
+    let (_broker, consumer) =
+        start_with_alert(dir.path(), &certificate().pem, &smtp_env(&url)).await;
     consumer.until_line("STARTTLS is not supported").await;
     assert!(server.mails().is_empty());
 }
@@ -112,7 +118,8 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
         let server =
             MailServer::start(MailServerConfig { tls_mode, ..MailServerConfig::default() });
         let url = format!("{scheme}://ann:geheim@localhost:{}{query}", server.address.port());
-        let consumer = start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
+        let (_broker, consumer) =
+            start_with_alert(dir.path(), &certificate.pem, &smtp_env(&url)).await;
         until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
         match error {
             None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
@@ -155,7 +162,7 @@ async fn a_webhook_is_trusted_only_with_the_configured_ca() {
         let (address, posts) = tls_webhook(Arc::clone(&trusted.config));
         let url = format!("https://localhost:{}/geheim", address.port());
         let channel = [("AKLIGHT_WEBHOOK_URL", url.as_str())];
-        let consumer = start_with_alert(dir.path(), pem, &channel).await;
+        let (_broker, consumer) = start_with_alert(dir.path(), pem, &channel).await;
         if is_trusted {
             until("a post", || posts.load(Ordering::SeqCst) > 0).await;
         } else {

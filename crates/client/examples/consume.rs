@@ -1,4 +1,5 @@
-//! Prints the next order. Each run continues after the order that the previous run acknowledged.
+//! Prints the next order. The first run waits for a new order, and each later run continues after the order that the
+//! previous one acknowledged.
 //!
 //! Usage: `consume BROKERS KEY_FILE CA_FILE`
 #![allow(clippy::disallowed_methods, reason = "reads its arguments")]

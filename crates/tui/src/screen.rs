@@ -155,7 +155,7 @@ mod tests {
         let output = Command::new("script")
             .args(["-q", "-c"])
             .arg(format!(
-                "stty rows 30 cols 100; stty -g; {} --exact top::screen::tests::panics --ignored --nocapture; stty -g",
+                "stty rows 30 cols 100; stty -g; {} --exact screen::tests::panics --ignored --nocapture; stty -g",
                 program.display()
             ))
             .arg("/dev/null")

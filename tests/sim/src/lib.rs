@@ -19,8 +19,7 @@
 //! Because runs are deterministic, a part of a broker executes the same number of instructions every time.
 //! [`microbench`] runs such parts for a tool that counts the instructions.
 //!
-//! Left out: the parts around [`aklight_store::Node`], which are sockets, gRPC, HTTP and signals. Tests with real
-//! processes cover them.
+//! Left out: sockets, TLS, gRPC, HTTP and signals. Tests with real processes cover them.
 
 // The futures of a broker are deeply nested inside of those of the simulation.
 #![recursion_limit = "256"]

@@ -27,7 +27,7 @@
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
 //! A seed gives the same faults in the same order, but their timing depends on the host. For runs that can be
-//! repeated exactly, use the simulation in `sim/`.
+//! repeated exactly, use the simulation in `tests/sim`.
 #![expect(clippy::disallowed_methods, reason = "runs real processes in real directories")]
 
 mod brokers;

@@ -82,7 +82,7 @@ fn every_former_spelling_of_require_auth_requires_a_login() {
             wait_until("the broker asks for a login", || {
                 let output = run(&["topics", "--brokers", &address]);
                 assert!(!output.status.success(), "{program} with {spelling} needs no login");
-                String::from_utf8_lossy(&output.stderr).contains("authentication is required")
+                String::from_utf8_lossy(&output.stderr).contains("this broker needs a key")
             });
         }
     }

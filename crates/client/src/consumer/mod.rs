@@ -101,8 +101,8 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Connects a consumer whose offsets the brokers store under the client's id. It begins with the oldest stored
-    /// record, and after a restart with the first record that it has not acknowledged.
+    /// Connects a consumer whose offsets the brokers store under the client's id. The first time, it begins with
+    /// the next record that is stored. After that, it continues with the first record that it has not acknowledged.
     ///
     /// # Errors
     /// [`ClientError::InvalidInput`] for an invalid pattern, [`ClientError::Rejected`] if the broker refuses the

@@ -37,6 +37,10 @@ fn the_examples_work() {
     let brokers = format!("127.0.0.1:{}", fixture.port);
     run_as_task(async move {
         std::fs::write(&shop, admin::run(&brokers, &root, &ca).await?).expect("written");
+        // A new consumer begins at the end of the log, so it is registered before the orders are stored.
+        let config =
+            ClientConfig::builder(&brokers, "consume-example").key_file(&shop).ca_file(&ca);
+        assert!(Consumer::persistent(config.build()?, &["orders/#"]).await?.close().await);
         assert!(produce::run(&brokers, &shop, &ca).await?.starts_with("stored at"));
         assert!(produce::run(&brokers, &shop, &ca).await?.starts_with("stored at"));
         for order in ["espresso", "latte", "tea", "espresso"] {
@@ -50,8 +54,7 @@ fn the_examples_work() {
 #[test]
 fn every_client_says_whether_to_retry_and_passes_over_a_dead_broker() {
     let fixture = Fixture::start_broker();
-    fixture
-        .add_key("shop", &["read orders/#", "write orders/#", "write $queue/q", "work $queue/q"]);
+    fixture.add_key("shop", &["read orders/#", "write orders/#", "write $queue/q", "work q"]);
     let dead = format!("127.0.0.1:{}", free_port());
     let builder = ClientConfig::builder(&format!("{dead},127.0.0.1:{}", fixture.port), "test")
         .ca_file(fixture.path("ca.pem"));
