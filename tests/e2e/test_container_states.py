@@ -22,7 +22,7 @@ from support.compose import FIRING, ClusterProject, Project
 from support.terminal import Terminal
 
 # The tests measure CPU use, and compare all containers of the engine.
-pytestmark = pytest.mark.exclusive
+pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
 # The maximum time until a value is shown. Values are measured once a second, drawn twice a second, and vary.
 DISPLAY_SECONDS = 30

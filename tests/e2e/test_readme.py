@@ -93,10 +93,12 @@ def query(shell, promql):
 
 
 class TestFromSource:
+    # Cargo compiles the program a second time, because the tests enable more features of its dependencies.
+    @pytest.mark.full
     def test_the_first_command_shows_this_host(self, readme, tmp_path, exporter_port, host_address):
         scrape = f"node=http://{host_address}:{exporter_port}"
         environment = os.environ | {"AKLIGHT_UP_DIR": str(tmp_path / "up"), "AKLIGHT_SCRAPE": scrape}
-        command, log = readme.next("cargo run"), tmp_path / "log"
+        command, log = readme.find("cargo run"), tmp_path / "log"
         with log.open("w") as output:
             up = subprocess.Popen(
                 f"exec {command}",
@@ -126,6 +128,7 @@ class TestFromSource:
             print(log.read_text()[-5000:])
 
     def test_the_second_command_is_the_one_that_ci_runs(self, readme):
+        readme.next("cargo run")
         assert f"step_test() {{ {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
 
 
