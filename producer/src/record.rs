@@ -2,7 +2,7 @@
 //!
 //! The container collector writes one record per line (`topic TAB payload`) into
 //! its pipe. Neither part contains a tab or a newline, because a topic has no control characters and JSON escapes them.
-//! A line without a topic contains the collector's statistics ([`Tally`]).
+//! A line without a topic contains the collector's statistics ([`CollectorStats`]).
 
 use aklight_common::series;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 //!
 //! No runtime and no thread is started before the subcommand is known. The producer forks, and `up` starts processes
 //! that die with it. Both need a process with only one thread. Subcommands that talk to a broker create a runtime of
-//! their own ([`connect`]).
+//! their own (`aklight_cli_support::connect`).
 //!
 //! Exit codes: 0 for success, 1 for a failure, 2 for wrong usage, 130 after Ctrl-C. The code is also 0 after an orderly
 //! shutdown on SIGTERM, and after the reader has closed the output (`| head`).

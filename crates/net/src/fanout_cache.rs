@@ -7,7 +7,7 @@
 //!
 //! Invariants: Lines are made only from committed batches, which never change. As a further precaution, the
 //! cache key is the index and term of the batch's Raft entry, and not the offset of its first record. The
-//! cached lines take at most [`CACHE_BYTES_MAX`] bytes. No lines are cached while there are fewer than two
+//! cached lines take at most `CACHE_BYTES_MAX` bytes. No lines are cached while there are fewer than two
 //! subscribers.
 //!
 //! A batch is not cached if it is very long or far from the end of the log. A subscriber that reads such a batch

@@ -367,7 +367,7 @@ impl Host {
         }
     }
 
-    /// Lets the broker continue after [`Self::stop`]. All timers that should have fired in the meantime fire at once.
+    /// Lets the broker continue after [`Self::pause`]. All timers that should have fired in the meantime fire at once.
     pub fn resume(&mut self) {
         self.is_paused = false;
         self.sim.net.set_paused(self.id, false);

@@ -1,7 +1,7 @@
 //! `aklight cluster`: shows the members and the state of the cluster, and changes its members.
 //!
 //! All requests go to a broker over HTTP. Any broker will do, because a broker that cannot handle a request itself
-//! forwards it to the right broker. [`view`] is the state that a broker reports, [`status`] prints it.
+//! forwards it to the right broker. [`status`] prints the state that a broker reports.
 
 mod status;
 

@@ -12,7 +12,7 @@
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so they share a partition and are
 //! ordered. A query is a job without a name. All queries share their topics, so that a query creates no new topic.
 //!
-//! [`Journal`] reads and writes these records. `docs/guides/jobs.md` describes them for users.
+//! `Journal` in the crate `aklight-client` reads and writes these records. `docs/guides/jobs.md` describes them for users.
 
 mod job;
 mod reports;

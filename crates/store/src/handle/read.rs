@@ -143,7 +143,7 @@ impl StoreHandle {
         Ok(latest::find_latest(&self.store.partitions, &self.readable(patterns)?))
     }
 
-    /// Like [`Self::newest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
+    /// Like [`Self::latest`], but for async tasks: it works in short steps, and other tasks can run between two steps.
     ///
     /// # Errors
     /// When the principal may read none of these topics.
