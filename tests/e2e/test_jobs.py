@@ -390,6 +390,7 @@ def test_a_queue_is_an_input_and_a_target(jobs):
     assert sorted(line.rsplit("|", 1)[1] for line in jobs.listing("RECEIVE|squares|10")) == ["16", "9"]
 
 
+@pytest.mark.full
 def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
     rate, stop = scaled(50_000) if request.node.get_closest_marker("full") else 2_000, threading.Event()
 
@@ -442,6 +443,7 @@ def test_a_continuous_count_survives_ten_kills(jobs, request, scaled):
     assert len(totals) in (runs, runs - 1), "one result for each run; the last may have been stopped"
 
 
+@pytest.mark.full
 def test_four_clients_get_their_own_results_while_processes_are_killed(programs, jobs_program, tmp_path):
     flags = ["--jobs", f"--jobs-program={jobs_program}", "--duration=20s", f"--dir={tmp_path}/chaos"]
     print(*run(programs / "aklight-chaos", *flags).splitlines()[-3:], sep="\n")

@@ -329,6 +329,7 @@ class TestDailyUse:
         wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/nas/cpu"}'))
 
 
+@pytest.mark.full
 @pytest.mark.jobs
 class TestJobs:
     def test_sql_and_jobs_work_with_the_profile(self, readme, server, jobs_image):
