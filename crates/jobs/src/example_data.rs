@@ -1,4 +1,5 @@
 //! Generates the data of `examples/coffee-shop`: five CSV files. The same seed gives the same bytes.
+#![expect(clippy::disallowed_methods, reason = "writes the files of an example")]
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};

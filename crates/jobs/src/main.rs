@@ -76,6 +76,7 @@ fn main() -> ExitCode {
     let _ = nix::sys::prctl::set_name(c"aklight-jobs");
     let Cli { mut log, command } = settings::parse();
     let is_service = matches!(command, Command::Server(_) | Command::Worker(_));
+    #[expect(clippy::disallowed_methods, reason = "the variable of the logging library")]
     if is_service && std::env::var_os("RUST_LOG").is_none() {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }

@@ -3,6 +3,7 @@
 //! The worker learns the server's address from the lease in the log. Ballista's executor serves one scheduler for the
 //! life of its process. So the worker replaces its process with a new one when another server takes over, or when the
 //! scheduler has declared the worker lost.
+#![expect(clippy::disallowed_methods, reason = "manages its work directory, and restarts itself")]
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
