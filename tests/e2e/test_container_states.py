@@ -84,7 +84,8 @@ def project(oldest_compose, new_checkout):
 
 @pytest.fixture(scope="module")
 def samples(oldest_compose, project):
-    with Project(oldest_compose, ROOT, "e2e-samples", "deploy/docker/sample-containers.yml") as samples:
+    # A longer project name would be truncated in `top`.
+    with Project(oldest_compose, ROOT, "akl-e2e", "deploy/docker/sample-containers.yml") as samples:
         samples.started = time.time()
         samples.start()
         yield samples
