@@ -45,7 +45,8 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
     directory, state_topic = processes.directory, f"metrics/docker/p/{container}/state"
     (directory / "rules.toml").write_text(RULES)
     start("producer", "--id=p", "--spool-dir=spool", f"--include={container}")
-    consumer = start("consumer", "--id=c", "--rules=rules.toml", "--samples", env=twilio.env | {"NO_COLOR": "1"})
+    flags = ["--id=c", "--offsets-dir=offsets", "--rules=rules.toml", "--samples"]
+    consumer = start("consumer", *flags, env=twilio.env | {"NO_COLOR": "1"})
     wait_for(lambda: payloads(state_topic))
     # A consumer that first connects after the outage would begin at the end of the log.
     wait_for(lambda: state_topic in consumer.output())
