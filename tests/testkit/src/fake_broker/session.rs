@@ -167,7 +167,8 @@ impl BrokerState {
             }
             Command::Ack { offset, partition, .. } => {
                 let end = self.partitions[partition.0 as usize].len() as u64;
-                assert!(offset.0 < end, "acknowledged a missing record");
+                // Without a leader, a replica may lack a record that the consumer received from another broker.
+                assert!(offset.0 < end || self.leaderless, "acknowledged a missing record");
                 if let Some(positions) =
                     session.consumer.as_ref().and_then(|id| self.positions.get_mut(id))
                 {
