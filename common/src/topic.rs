@@ -93,9 +93,7 @@ impl std::str::FromStr for Topic {
 /// The reason why the bytes are not a valid topic.
 pub fn check_topic(name: &[u8]) -> Result<&str, TopicError> {
     if is_plain(name) {
-        // SAFETY: `is_plain` accepts only ASCII, which is valid UTF-8. Checking for UTF-8 again would take as long as
-        // all the other checks.
-        return Ok(unsafe { std::str::from_utf8_unchecked(name) });
+        return std::str::from_utf8(name).map_err(|_| TopicError::NotUtf8);
     }
     check_slow(name)
 }

@@ -1,17 +1,10 @@
-//! Buffers into which segments are read. They are reused, and aligned so that copying into them is fast.
+//! Reusable buffers into which segments are read.
 //!
-//! The buffers avoid two costs. Each takes more time than the read itself. First, the system gives new memory to a
-//! process page by page and fills each page with zeros. To avoid this, a few buffers are kept and shared by all logs of
-//! the process. Second, on some processors the speed of a copy depends on the offsets of source and destination within
-//! their pages. If the destination's offset is slightly higher, a copy of a few KiB runs at a fifth of its normal
-//! speed. A large `Vec` happens to begin at such an unfavourable offset. So a buffer is aligned like the file: each
-//! byte has the same offset within its memory page as within its file page.
+//! The system gives new memory to a process page by page and fills each page with zeros, which takes more time than
+//! the read itself. To avoid this, a few buffers are kept and shared by all logs of the process.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-
-/// The size in bytes of a page of memory and of the file system's cache.
-const PAGE_BYTES: usize = 4096;
 
 /// The size in bytes of a reusable buffer. This size is enough for most reads. A larger read gets a
 /// larger buffer, which is freed after use.
@@ -26,22 +19,13 @@ static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 /// A buffer for a range of a file.
 pub(crate) struct ReadBuffer {
     memory: Vec<u8>,
-    start: usize,
     len: usize,
 }
 
 impl ReadBuffer {
-    /// Returns a buffer for reading `len` bytes from a file at `position`. For speed, the bytes begin at the same
-    /// offset within a page in memory as in the file.
-    pub(crate) fn new(position: u64, len: usize) -> Self {
+    pub(crate) fn new(len: usize) -> Self {
         let pooled = if len <= BUFFER_BYTES { POOL.lock().pop() } else { None };
-        let new = || vec![0; len.max(BUFFER_BYTES) + 2 * PAGE_BYTES];
-        let memory = pooled.unwrap_or_else(new);
-        let page = memory.as_ptr().align_offset(PAGE_BYTES);
-        // An interpreter that runs the tests, such as Miri, may be unable to compute the alignment. The offset 0
-        // is then used, because the alignment affects only speed.
-        let page = if page < PAGE_BYTES { page } else { 0 };
-        Self { memory, start: page + (position % PAGE_BYTES as u64) as usize, len }
+        Self { memory: pooled.unwrap_or_else(|| vec![0; len.max(BUFFER_BYTES)]), len }
     }
 
     /// Returns the first `len` bytes as `Bytes`, without copying. The buffer is released when the last clone is
@@ -54,20 +38,20 @@ impl ReadBuffer {
 
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
-        &self.memory[self.start..self.start + self.len]
+        &self.memory[..self.len]
     }
 }
 
 impl AsMut<[u8]> for ReadBuffer {
     fn as_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.start..self.start + self.len]
+        &mut self.memory[..self.len]
     }
 }
 
 impl Drop for ReadBuffer {
     fn drop(&mut self) {
         let mut pool = POOL.lock();
-        if self.memory.len() == BUFFER_BYTES + 2 * PAGE_BYTES && pool.len() < POOL_SIZE_MAX {
+        if self.memory.len() == BUFFER_BYTES && pool.len() < POOL_SIZE_MAX {
             pool.push(std::mem::take(&mut self.memory));
         }
     }
@@ -78,14 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffer_has_the_page_offset_of_its_file_position() {
-        for (position, len) in [(0, 1), (1, BUFFER_BYTES), (4095, 4096), (70_000, 1 << 20)] {
-            let mut buffer = ReadBuffer::new(position, len);
+    fn a_buffer_has_the_requested_length() {
+        for len in [1, BUFFER_BYTES, 4096, 1 << 20] {
+            let mut buffer = ReadBuffer::new(len);
             assert_eq!(buffer.as_ref().len(), len);
-            assert_eq!(
-                buffer.as_ref().as_ptr().addr() % PAGE_BYTES,
-                position as usize % PAGE_BYTES
-            );
             buffer.as_mut().fill(7);
             let shared = buffer.into_bytes(len / 2);
             assert_eq!((shared.len(), shared.iter().all(|byte| *byte == 7)), (len / 2, true));
@@ -95,7 +75,7 @@ mod tests {
     #[test]
     fn a_buffer_in_use_is_not_reused() {
         let fill = |byte| {
-            let mut buffer = ReadBuffer::new(0, 1000);
+            let mut buffer = ReadBuffer::new(1000);
             buffer.as_mut().fill(byte);
             buffer.into_bytes(1000)
         };
