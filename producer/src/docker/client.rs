@@ -23,7 +23,7 @@ use bollard::models::{
     ContainerSummaryHealthStatusEnum, ContainerSummaryStateEnum, EventMessage, HealthStatusEnum,
     HostConfigIsolationEnum, RestartPolicyNameEnum,
 };
-use bollard::query_parameters::{EventsOptions, ListContainersOptions, LogsOptions, StatsOptions};
+use bollard::query_parameters::{EventsOptions, ListContainersOptions, StatsOptions};
 use bollard::{ClientVersion, Docker};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
@@ -33,8 +33,8 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::events::EVENT_ACTIONS;
-use super::logs::{LOG_LINES_MAX, last_lines};
-use super::transport::Transport;
+use super::logs::{LOG_LINES_MAX, join_frames, last_lines};
+use super::transport::EngineTransport;
 
 /// The newest version of the container engine's API that was tested. Docker 29 supports it.
 const API_NEWEST: ApiVersion = ApiVersion(1, 52);
@@ -62,15 +62,10 @@ impl FromStr for DockerHostArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.is_empty() {
-            Ok(Self(None))
-        } else {
-            text.parse().map(|address| Self(Some(address)))
-        }
+        (!text.is_empty()).then(|| text.parse()).transpose().map(Self)
     }
 }
 
-/// The address of a container engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineAddress {
     /// A Unix socket on this host.
@@ -92,15 +87,12 @@ impl FromStr for EngineAddress {
         if let Some(path) = text.strip_prefix("unix://").filter(|path| path.starts_with('/')) {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
-        let host_port =
-            text.strip_prefix("tcp://").map(|host_port| host_port.trim_end_matches('/'));
-        match host_port.ok_or_else(invalid)?.rsplit_once(':') {
+        let host_port = text.strip_prefix("tcp://").ok_or_else(invalid)?.trim_end_matches('/');
+        match host_port.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
                 Ok(Self::Tcp(format!("{host}:{port}")))
             }
-            None if host_port.is_some_and(|host| !host.is_empty()) => {
-                Ok(Self::Tcp(format!("{}:{TCP_PORT}", host_port.unwrap_or_default())))
-            }
+            None if !host_port.is_empty() => Ok(Self::Tcp(format!("{host_port}:{TCP_PORT}"))),
             _ => Err(invalid()),
         }
     }
@@ -126,48 +118,26 @@ impl ApiVersion {
     }
 }
 
-/// The reason why a request to the container engine failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The container engine does not run, or this process may not connect to it.
     #[error("{address} cannot be reached: {source}{}", hint(source))]
-    Unreachable {
-        /// The address of the container engine.
-        address: EngineAddress,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The connection broke.
+    Unreachable { address: EngineAddress, source: io::Error },
     #[error("the connection broke: {0}")]
     Broken(Box<Error>),
-    /// No reply came within the time limit.
     #[error("no response to {0} within {RESPONSE_TIMEOUT:?}")]
     Timeout(String),
-    /// The container engine replied with an error status.
     #[error("{path} returned {status}: {message}")]
-    ErrorStatus {
-        /// The requested path.
-        path: String,
-        /// The HTTP status.
-        status: u16,
-        /// The container engine's error message.
-        message: String,
-    },
-    /// The reply is not valid.
+    ErrorStatus { path: String, status: u16, message: String },
     #[error("invalid response to {path}: {reason}")]
-    InvalidResponse {
-        /// The requested path.
-        path: String,
-        /// The reason why the reply is not valid.
-        reason: String,
-    },
+    InvalidResponse { path: String, reason: String },
     /// The container engine closed the stream of events, because it stops or restarts.
     #[error("the engine ended the stream of events")]
     EventStreamClosed,
 }
 
 impl EngineError {
-    fn new(error: Error, path: &str, transport: &Transport) -> Self {
+    fn new(error: Error, path: &str, transport: &EngineTransport) -> Self {
         let path = path.to_owned();
         match error {
             _ if transport.is_over_limit() => Self::invalid(&path, "it is too long"),
@@ -205,7 +175,6 @@ pub struct DockerClient {
     address: EngineAddress,
     version: ApiVersion,
     product: String,
-    /// Whether the container engine is Podman.
     pub is_podman: bool,
 }
 
@@ -222,12 +191,8 @@ impl DockerClient {
             is_podman: false,
         };
         let path = "/version";
-        let versioned = format!("/v{}.{}/", API_NEWEST.0, API_NEWEST.1);
-        let info = client
-            .call(path, |docker| async move {
-                rewrite_uri(docker, versioned, "/".to_owned()).version().await
-            })
-            .await?;
+        let info =
+            client.call(path, |docker| async move { unversioned(docker).version().await }).await?;
         let newest = info.api_version.unwrap_or_default();
         let newest = ApiVersion::parse(&newest)
             .ok_or_else(|| EngineError::invalid(path, format!("'{newest}' is not a version")))?;
@@ -241,7 +206,6 @@ impl DockerClient {
     }
 
     /// Returns the container engine's name, address and API version, for the log.
-    #[must_use]
     pub fn description(&self) -> String {
         let ApiVersion(major, minor) = self.version;
         format!("{} at {}, API {major}.{minor}", self.product, self.address)
@@ -296,17 +260,17 @@ impl DockerClient {
     /// empty if the container engine does not provide the output, as with some logging drivers.
     pub async fn last_logs(&self, id: &str, since_ms: Option<u64>, until_ms: u64) -> String {
         let timestamp = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
-        // bollard offers only whole seconds, which would include the output of the runs before and after a restart.
         let since = since_ms.map_or_else(String::new, |ms| format!("&since={}", timestamp(ms)));
         let range = format!("{since}&until={}999999", timestamp(until_ms));
-        let tail = LOG_LINES_MAX.to_string();
-        let options = LogsOptions { stdout: true, stderr: true, tail, ..Default::default() };
-        let logs = |docker| async move {
-            let docker = rewrite_uri(docker, "&since=0&until=0".to_owned(), range);
-            docker.logs(id, Some(options)).map_ok(|it| it.as_ref().to_vec()).try_concat().await
-        };
-        match self.call(&format!("/containers/{id}/logs"), logs).await {
-            Ok(output) => last_lines(&output),
+        let ApiVersion(major, minor) = self.version;
+        let path = format!("/containers/{id}/logs");
+        let uri =
+            format!("/v{major}.{minor}{path}?stdout=true&stderr=true{range}&tail={LOG_LINES_MAX}");
+        // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
+        // restart. With Podman, it also inspects the container again, and discards the output if that fails.
+        let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
+        match self.call_over(&transport, &path, |_| transport.clone().get(uri)).await {
+            Ok(body) => last_lines(&join_frames(&body)),
             Err(error) => {
                 debug!("the last output of a container cannot be read: {error}");
                 String::new()
@@ -333,7 +297,7 @@ impl DockerClient {
         ]);
         let (since, until) = (since.map(timestamp), until.map(timestamp));
         let options = EventsOptions { since, until, filters: Some(filters) };
-        let transport = Transport::new(&self.address, EVENT_BYTES_MAX);
+        let transport = EngineTransport::new(&self.address, EVENT_BYTES_MAX);
         let accepted = &transport.accepted;
         let events = self.call_over(&transport, EVENTS_PATH, |docker| async move {
             // bollard sends the request when the stream is first polled. The caller must not miss the events that occur
@@ -353,13 +317,14 @@ impl DockerClient {
         path: &str,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, EngineError> {
-        self.call_over(&Transport::new(&self.address, RESPONSE_BYTES_MAX), path, request).await
+        self.call_over(&EngineTransport::new(&self.address, RESPONSE_BYTES_MAX), path, request)
+            .await
     }
 
     /// Runs `request` within the time limit. `path` names the request in errors.
     async fn call_over<T, F: Future<Output = Result<T, Error>>>(
         &self,
-        transport: &Arc<Transport>,
+        transport: &Arc<EngineTransport>,
         path: &str,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, EngineError> {
@@ -379,10 +344,9 @@ impl DockerClient {
     }
 }
 
-/// A stream of events from the container engine.
 pub struct EventStream {
     events: BoxStream<'static, Result<EventMessage, Error>>,
-    transport: Arc<Transport>,
+    transport: Arc<EngineTransport>,
 }
 
 impl EventStream {
@@ -399,10 +363,11 @@ impl EventStream {
     }
 }
 
-/// Replaces a part of each request's URI, for what bollard's options cannot express.
-fn rewrite_uri(docker: Docker, from: String, to: String) -> Docker {
+/// Removes the API version from the URI of each request, which bollard's options cannot express.
+fn unversioned(docker: Docker) -> Docker {
+    let version = format!("/v{}.{}/", API_NEWEST.0, API_NEWEST.1);
     docker.with_request_modifier(move |mut request| {
-        if let Ok(uri) = request.uri().to_string().replacen(&from, &to, 1).parse() {
+        if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
             *request.uri_mut() = uri;
         }
         request
@@ -462,10 +427,8 @@ mod tests {
     #[test]
     fn an_empty_variable_counts_as_unset() {
         assert_eq!("".parse(), Ok(DockerHostArg(None)));
-        assert_eq!(
-            "tcp://x".parse(),
-            Ok(DockerHostArg(Some(EngineAddress::Tcp("x:2375".to_owned()))))
-        );
+        let tcp = EngineAddress::Tcp("x:2375".to_owned());
+        assert_eq!("tcp://x".parse(), Ok(DockerHostArg(Some(tcp))));
         assert!("x".parse::<DockerHostArg>().is_err());
     }
 

@@ -13,7 +13,6 @@ const CHARS_MAX: usize = 1_000;
 const LOGIN_TOKEN_PREFIX: &str = "#login=";
 
 /// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
-#[must_use]
 pub fn last_lines(output: &[u8]) -> String {
     let text = strip_control(&String::from_utf8_lossy(output));
     let lines = text.lines().map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default());
@@ -21,6 +20,21 @@ pub fn last_lines(output: &[u8]) -> String {
     let last = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n");
     let skipped = last.chars().count().saturating_sub(CHARS_MAX);
     last.chars().skip(skipped).collect()
+}
+
+/// Removes the frame headers from a container's output. Returns the output unchanged if it has none, as with a terminal.
+///
+/// A header has one byte for the stream, three zero bytes, and four bytes with the length of the frame. Source:
+/// <https://docs.docker.com/reference/api/engine/version/v1.52/#tag/Container/operation/ContainerAttach>.
+pub fn join_frames(body: &[u8]) -> Vec<u8> {
+    let (mut output, mut rest) = (Vec::new(), body);
+    while let Some((header, after)) = rest.split_first_chunk::<8>() {
+        let [0..=2, 0, 0, 0, length @ ..] = *header else { return body.to_vec() };
+        let length = after.len().min(u32::from_be_bytes(length) as usize);
+        output.extend_from_slice(&after[..length]);
+        rest = &after[length..];
+    }
+    if output.is_empty() { body.to_vec() } else { output }
 }
 
 /// Removes terminal control sequences (`ESC [`, numbers and a letter) and other control characters from a text.

@@ -12,10 +12,11 @@ use std::task::{Context, Poll, ready};
 
 use bollard::BollardRequest;
 use bollard::errors::Error;
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue};
-use hyper::{Method, Response};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -24,7 +25,7 @@ use tokio::sync::Notify;
 use super::client::{EngineAddress, EngineError};
 
 /// The transport of one call to the container engine.
-pub struct Transport {
+pub struct EngineTransport {
     address: EngineAddress,
     limit_bytes: usize,
     read_bytes: AtomicUsize,
@@ -32,7 +33,7 @@ pub struct Transport {
     pub accepted: Notify,
 }
 
-impl Transport {
+impl EngineTransport {
     /// Creates a transport that fails when it has read more than `limit_bytes`.
     pub fn new(address: &EngineAddress, limit_bytes: usize) -> Arc<Self> {
         let (read_bytes, accepted) = Default::default();
@@ -44,7 +45,6 @@ impl Transport {
         self.read_bytes.store(0, Relaxed);
     }
 
-    /// Whether more than the limit has been read.
     pub fn is_over_limit(&self) -> bool {
         self.read_bytes.load(Relaxed) > self.limit_bytes
     }
@@ -73,6 +73,19 @@ impl Transport {
         }
     }
 
+    /// Sends a GET request without bollard, and returns the whole body of a successful response.
+    pub async fn get(self: Arc<Self>, uri: String) -> Result<Bytes, Error> {
+        let request = Request::get(uri).body(bollard::body_full(Bytes::new()))?;
+        let response = self.send(request).await?;
+        let status = response.status();
+        let body = response.into_body().collect().await?.to_bytes();
+        if !status.is_success() {
+            let message = String::from_utf8_lossy(&body).into_owned();
+            return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
+        }
+        Ok(body)
+    }
+
     async fn send_on(
         self: &Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Send + 'static,
@@ -98,7 +111,7 @@ impl Transport {
 
 struct LimitedReader<R> {
     reader: R,
-    transport: Arc<Transport>,
+    transport: Arc<EngineTransport>,
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for LimitedReader<R> {
