@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use aklight_common::RaftIndex;
 
-use crate::disk::{Disk, read_exact_at, replace_file};
+use crate::disk::{Disk, read_if_exists, replace_file};
 
 const FILE_NAME: &str = "checkpoint";
 const MAGIC: [u8; 4] = *b"AKC1";
@@ -35,14 +35,7 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
 /// Reads the checkpoint. Returns `None` if it is absent or corrupt.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex, Vec<u8>)>> {
     let path = path(dir);
-    let file = match disk.open_read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other?,
-    };
-    // The buffer's size is taken from the size of the file and not from the length in the header, because
-    // the header may be corrupt.
-    let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
-    read_exact_at(&*file, &mut bytes, 0)?;
+    let Some(bytes) = read_if_exists(disk.open_read(&path))? else { return Ok(None) };
     let decoded = decode(&bytes);
     if decoded.is_none() {
         tracing::warn!(path = %path.display(), "the checkpoint is corrupt and is ignored");
@@ -90,13 +83,11 @@ mod tests {
         let disk = MemoryDisk::new();
         write(&disk, Path::new(DIR), RaftIndex(3), b"state").expect("written");
         let path = path(Path::new(DIR));
-        assert_eq!(
-            read(&disk, Path::new(DIR)).expect("readable"),
-            Some((RaftIndex(3), b"state".to_vec()))
-        );
+        let read = || read(&disk, Path::new(DIR)).expect("readable");
+        assert_eq!(read(), Some((RaftIndex(3), b"state".to_vec())));
         for bit in 0..(HEADER_BYTES + 5) * 8 {
             disk.flip_bit(&path, bit);
-            assert_eq!(read(&disk, Path::new(DIR)).expect("readable"), None, "bit {bit}");
+            assert_eq!(read(), None, "bit {bit}");
             disk.flip_bit(&path, bit);
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::buffer::ReadBuffer;
 use crate::disk::read_exact_at;
 use crate::report::Corruption;
-use crate::state::Shared;
+use crate::state::SharedLog;
 
 /// Records that were read without reading their whole batch.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ impl BatchChunk {
     }
 }
 
-impl Shared {
+impl SharedLog {
     /// Reads the chunk of a large batch that holds the offset `at`. Returns `None` if that chunk ends after `to`, if
     /// the batch has no chunks, or if the whole batch is still in memory.
     pub(crate) fn read_chunk(&self, at: Offset, to: Offset) -> Option<BatchChunk> {
@@ -56,7 +56,7 @@ impl Shared {
             return None;
         }
         let len = usize::try_from(chunk.len).ok()?;
-        let mut buffer = ReadBuffer::new(chunk.at, len);
+        let mut buffer = ReadBuffer::new(len);
         read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.at).ok()?;
         let is_valid = crc32c::crc32c(buffer.as_ref()) == chunk.crc;
         is_valid.then(|| BatchChunk { base_offset, end_offset, bytes: buffer.into_bytes(len) })

@@ -27,9 +27,9 @@ use crate::compressed::write::{StagedSegment, estimate, stage_compressed};
 use crate::disk::DiskFile;
 use crate::index::SegmentSummary;
 use crate::log::Log;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::scan::{BatchCursor, ScanStep};
 use crate::segment::Segment;
-use crate::state::Shared;
+use crate::state::SharedLog;
 use crate::writer::WriterOp;
 
 /// Compressing a segment must leave this many bytes free on the disk, so that Raft votes and checkpoints can still be
@@ -123,7 +123,7 @@ impl Log {
     }
 }
 
-impl Shared {
+impl SharedLog {
     /// Estimates the size of a segment after compression. Returns `None` if compression would save too little or the
     /// segment is corrupt.
     fn estimate_compressed_size(&self, segment: &Segment) -> io::Result<Option<u64>> {
@@ -168,20 +168,18 @@ impl Shared {
         let now_us = self.clock.monotonic_us();
         let staged = stage_compressed(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
         let Some(staged) = staged else { return Ok(None) };
-        match first_corrupt_index(staged.file(), summary) {
-            Ok(None) => Ok(Some(staged)),
+        let error = match first_corrupt_index(staged.file(), summary) {
+            Ok(None) => return Ok(Some(staged)),
             Ok(Some(corrupt_index)) => {
-                staged.discard(&*self.disk);
                 let path = segment.path.display();
                 let text =
                     format!("the compressed {path} cannot be read from entry {corrupt_index} on");
-                Err(io::Error::new(io::ErrorKind::InvalidData, text))
+                io::Error::new(io::ErrorKind::InvalidData, text)
             }
-            Err(error) => {
-                staged.discard(&*self.disk);
-                Err(error)
-            }
-        }
+            Err(error) => error,
+        };
+        staged.discard(&*self.disk);
+        Err(error)
     }
 }
 
@@ -190,15 +188,13 @@ pub(crate) fn first_corrupt_index(
     file: &dyn DiskFile,
     summary: SegmentSummary,
 ) -> io::Result<Option<RaftIndex>> {
-    let start = BatchStart { index: summary.first_index, offset: summary.base_offset };
-    let end = BatchStart { index: summary.next_index, offset: summary.end_offset };
-    let mut cursor = BatchCursor::new(file, 0, summary.size, Some(start), READ_CHUNK_BYTES);
+    let mut cursor = BatchCursor::over(file, &summary);
     loop {
         match cursor.step()? {
             ScanStep::Batch(..) => {}
-            ScanStep::End if cursor.next() == Some(end) => return Ok(None),
+            ScanStep::End if cursor.next() == Some(summary.end()) => return Ok(None),
             ScanStep::End | ScanStep::Invalid => {
-                return Ok(Some(cursor.next().unwrap_or(start).index));
+                return Ok(Some(cursor.next().unwrap_or(summary.start()).index));
             }
         }
     }

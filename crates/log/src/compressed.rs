@@ -26,11 +26,10 @@
 pub(crate) mod write;
 
 use std::io::{self, IoSlice};
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use crate::buffer::ReadBuffer;
-use crate::disk::{Disk, DiskFile, read_exact_at};
+use crate::disk::{DiskFile, read_exact_at};
 use crate::format::MAGIC as BATCH_MAGIC;
 
 /// How many bytes of a segment a block holds. Larger blocks compress a little better: a producer's records shrink to a
@@ -60,16 +59,7 @@ pub(crate) struct SegmentFile {
 }
 
 /// Opens a segment's file, compressed or not.
-pub(crate) fn open(disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-    from_file(disk.open(path)?)
-}
-
-/// Opens a segment's file for reading only, compressed or not.
-pub(crate) fn open_read(disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-    from_file(disk.open_read(path)?)
-}
-
-fn from_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
+pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let size = file.size()?;
     let raw = SegmentFile { file: file.clone(), compressed_bytes: None };
     if size < 2 * HEADER_BYTES as u64 {
@@ -84,9 +74,9 @@ fn from_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     if first.starts_with(&BATCH_MAGIC) {
         return Ok(raw);
     }
-    let last = FileHeader::decode(&header_at(size - HEADER_BYTES as u64)?);
-    let Some(header) = FileHeader::decode(&first).or(last) else { return Ok(raw) };
-    let FileHeader { bytes, blocks } = header;
+    let last = CompressedHeader::decode(&header_at(size - HEADER_BYTES as u64)?);
+    let Some(header) = CompressedHeader::decode(&first).or(last) else { return Ok(raw) };
+    let CompressedHeader { bytes, blocks } = header;
     let table_position =
         (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
     // The file ends with the block table and a copy of the header. The table's position (`table_position`) is computed
@@ -101,12 +91,12 @@ fn from_file(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
 
 /// The header of a compressed segment, which is stored at the beginning and at the end of its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct FileHeader {
+struct CompressedHeader {
     bytes: u64,
     blocks: u32,
 }
 
-impl FileHeader {
+impl CompressedHeader {
     /// Returns the header for a segment of this length, or `None` if the segment is too long to be compressed.
     fn for_len(bytes: u64) -> Option<Self> {
         let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES as u64)).ok()?;
@@ -271,7 +261,7 @@ impl DiskFile for CompressedFile {
             && end <= self.blocks_end
             && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
         let len = if is_plausible { usize::try_from(end - from).unwrap_or(0) } else { 0 };
-        let mut encoded = ReadBuffer::new(from, len);
+        let mut encoded = ReadBuffer::new(len);
         read_exact_at(&*self.file, encoded.as_mut(), from)?;
 
         let (mut filled, mut scratch) = (0, Vec::new());
@@ -332,7 +322,7 @@ fn read_only_error() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
+    use std::path::{Path, PathBuf};
 
     use proptest::prelude::*;
 
@@ -380,7 +370,7 @@ mod tests {
             ranges in prop::collection::vec((any::<prop::sample::Index>(), 1_usize..400_000), 1..20),
         ) {
             let (content, disk) = compressed_copy(&runs);
-            let Ok(opened) = open(&*disk.shared(), &staged_path()) else {
+            let Ok(opened) = disk.shared().open(&staged_path()).and_then(open) else {
                 // No compressed copy is made if it would save too little space. Such an input leaves nothing to check.
                 return Ok(());
             };
@@ -413,7 +403,7 @@ mod tests {
             if let Some(cut) = cut {
                 file.set_size(cut.index(len) as u64).expect("cut");
             }
-            let found = open(&*disk.shared(), &path).expect("opened");
+            let found = open(file).expect("opened");
             let size = found.file.size().expect("size");
             let mut whole = vec![0; usize::try_from(size).expect("fits usize")];
             read_exact_at(&*found.file, &mut whole, 0).expect("read");

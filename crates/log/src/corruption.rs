@@ -8,7 +8,7 @@
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
-use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
+use crate::disk::{Disk, DiskFile, read_exact_at, read_if_exists, write_all_at};
 use crate::report::Corruption;
 use crate::scan::{BatchStart, next_valid_batch, read_rest};
 
@@ -25,14 +25,11 @@ pub(crate) fn quarantine(
     position: u64,
     bytes: u64,
 ) -> PathBuf {
-    match copy(disk, segment, file, position, bytes) {
-        Ok(copy_path) => copy_path,
-        Err(error) => {
-            tracing::warn!(segment = %segment.display(), position, bytes, %error,
-                "cannot copy corrupt bytes to a quarantine file");
-            segment.to_owned()
-        }
-    }
+    copy(disk, segment, file, position, bytes).unwrap_or_else(|error| {
+        tracing::warn!(segment = %segment.display(), position, bytes, %error,
+            "cannot copy corrupt bytes to a quarantine file");
+        segment.to_owned()
+    })
 }
 
 fn copy(
@@ -51,7 +48,7 @@ fn copy(
             _ => format!(".damaged-{position}-{number}"),
         });
         let copy_path = PathBuf::from(copy_path);
-        match read_whole(disk, &copy_path)? {
+        match read_if_exists(disk.open(&copy_path))? {
             // The same bytes were already copied when the log was opened earlier.
             Some(existing) if existing == corrupt_bytes => return Ok(copy_path),
             Some(_) => continue,
@@ -64,16 +61,6 @@ fn copy(
         return Ok(copy_path);
     }
     Err(io::Error::other(format!("there are already {COPIES_MAX} other copies of this position")))
-}
-
-fn read_whole(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
-    let file = match disk.open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other?,
-    };
-    let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
-    read_exact_at(&*file, &mut bytes, 0)?;
-    Ok(Some(bytes))
 }
 
 /// A position in a segment at which the data is corrupt.
@@ -107,16 +94,8 @@ impl CorruptRange<'_> {
             0 => self.segment.to_owned(),
             _ => quarantine(self.disk, self.segment, self.file, self.position, bytes),
         };
-        let corruption = Corruption {
-            segment: self.segment.to_owned(),
-            position: self.position,
-            bytes,
-            from: self.from.offset,
-            resume: resume.offset,
-            from_index: self.from.index,
-            resume_index: resume.index,
-            file,
-        };
+        let missing = Corruption::missing(self.segment, self.from, resume);
+        let corruption = Corruption { position: self.position, bytes, file, ..missing };
         tracing::error!(segment = %corruption.segment.display(), position = corruption.position,
             bytes = corruption.bytes, from = corruption.from.0, resume = corruption.resume.0,
             file = %corruption.file.display(), "a range of the log is corrupt");

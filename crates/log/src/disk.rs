@@ -136,24 +136,44 @@ pub trait DiskFile: Send + Sync {
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()>;
 }
 
-/// Fills `buffer` from a position.
-pub(crate) fn read_exact_at(
-    file: &dyn DiskFile,
-    mut buffer: &mut [u8],
-    mut at: u64,
-) -> io::Result<()> {
-    while !buffer.is_empty() {
-        match file.read_at(buffer, at) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(read) => {
-                buffer = &mut buffer[read..];
-                at += read as u64;
-            }
+/// Reads until `bytes` is full or the file ends. Returns the number of bytes read.
+pub(crate) fn read_up_to(file: &dyn DiskFile, bytes: &mut [u8], at: u64) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < bytes.len() {
+        match file.read_at(&mut bytes[filled..], at + filled as u64) {
+            Ok(0) => break,
+            Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
+    Ok(filled)
+}
+
+/// Fills `buffer` from a position.
+pub(crate) fn read_exact_at(file: &dyn DiskFile, buffer: &mut [u8], at: u64) -> io::Result<()> {
+    if read_up_to(file, buffer, at)? < buffer.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
     Ok(())
+}
+
+/// Reads all of a file that was just opened. Returns `None` if the file does not exist.
+pub(crate) fn read_if_exists(opened: io::Result<Arc<dyn DiskFile>>) -> io::Result<Option<Vec<u8>>> {
+    let file = match opened {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?,
+    };
+    let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
+    read_exact_at(&*file, &mut bytes, 0)?;
+    Ok(Some(bytes))
+}
+
+pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 /// Writes all parts one after another, in as few calls as the system allows.

@@ -16,7 +16,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Disk, DiskFile, write_all_at};
+use crate::disk::{Disk, DiskFile, read_up_to, write_all_at};
 
 /// The distance between the file's two slots in bytes. It is one page, so that a torn page cannot corrupt both.
 const SLOT_STRIDE: u64 = 4096;
@@ -41,27 +41,26 @@ pub(crate) struct DoubleWriteFile {
 }
 
 /// The result of opening a file that stores a small value in two alternating slots.
-pub(crate) enum OpenOutcome {
+pub(crate) enum OpenedMetadata {
     Value(DoubleWriteFile),
     Missing,
     Corrupt,
 }
 
 impl DoubleWriteFile {
-    /// Opens an existing file.
-    pub(crate) fn open(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
+    pub(crate) fn open(disk: &dyn Disk, path: &Path) -> io::Result<OpenedMetadata> {
         Self::from_file(disk.open(path))
     }
 
     /// Opens an existing file for reading only.
-    pub(crate) fn open_read(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
+    pub(crate) fn open_read(disk: &dyn Disk, path: &Path) -> io::Result<OpenedMetadata> {
         Self::from_file(disk.open_read(path))
     }
 
-    fn from_file(opened: io::Result<Arc<dyn DiskFile>>) -> io::Result<OpenOutcome> {
+    fn from_file(opened: io::Result<Arc<dyn DiskFile>>) -> io::Result<OpenedMetadata> {
         let file = match opened {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(OpenOutcome::Missing);
+                return Ok(OpenedMetadata::Missing);
             }
             other => other?,
         };
@@ -70,9 +69,9 @@ impl DoubleWriteFile {
         let newest = first.into_iter().chain(second).max_by_key(|(sequence, _)| *sequence);
         Ok(match newest {
             Some((sequence, value)) => {
-                OpenOutcome::Value(Self { file, sequence, value, is_durable: false })
+                OpenedMetadata::Value(Self { file, sequence, value, is_durable: false })
             }
-            None => OpenOutcome::Corrupt,
+            None => OpenedMetadata::Corrupt,
         })
     }
 
@@ -145,13 +144,7 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
 
 fn read_slot(file: &dyn DiskFile, at: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut bytes = [0; HEADER_BYTES + PAYLOAD_BYTES_MAX];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match file.read_at(&mut bytes[filled..], at + filled as u64)? {
-            0 => break,
-            read => filled += read,
-        }
-    }
+    let filled = read_up_to(file, &mut bytes, at)?;
     Ok(decode(&bytes[..filled]))
 }
 
@@ -174,8 +167,8 @@ mod tests {
 
     fn value(disk: &MemoryDisk) -> Option<Vec<u8>> {
         match DoubleWriteFile::open(disk, Path::new(PATH)).expect("readable") {
-            OpenOutcome::Value(slot_file) => Some(slot_file.value().to_vec()),
-            OpenOutcome::Missing | OpenOutcome::Corrupt => None,
+            OpenedMetadata::Value(slot_file) => Some(slot_file.value().to_vec()),
+            OpenedMetadata::Missing | OpenedMetadata::Corrupt => None,
         }
     }
 
@@ -205,7 +198,7 @@ mod tests {
         assert!(value(&disk).is_some());
         disk.flip_bit(Path::new(PATH), 170 + 4096 * 8);
         let opened = DoubleWriteFile::open(&disk, Path::new(PATH)).expect("readable");
-        assert!(matches!(opened, OpenOutcome::Corrupt));
+        assert!(matches!(opened, OpenedMetadata::Corrupt));
     }
 
     #[test]
@@ -215,7 +208,7 @@ mod tests {
         for seed in 0..64 {
             let opened =
                 DoubleWriteFile::open(&disk.crash(seed), Path::new(PATH)).expect("readable");
-            assert!(!matches!(opened, OpenOutcome::Corrupt), "seed {seed}");
+            assert!(!matches!(opened, OpenedMetadata::Corrupt), "seed {seed}");
         }
     }
 }

@@ -23,21 +23,21 @@
 //! Invariant: the index covers exactly the bytes of the segment below `summary.size`, except corruption. Single records
 //! and keys are not indexed.
 
-mod chunk;
 mod sparse;
 mod topics;
 
+use std::ops::Range;
 use std::path::Path;
 
 use aklight_common::record::{PART_BYTES, put_varint};
 use aklight_common::{Offset, RaftIndex, Term};
 use bytes::Bytes;
-pub(crate) use chunk::ChunkEntry;
 pub(crate) use sparse::SparseIndex;
 use topics::{Postings, TopicIndex};
 
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::report::Corruption;
+use crate::scan::BatchStart;
 use crate::varint::VarintReader;
 
 /// The minimum length of a block in bytes. A block is the part of a segment that one index entry describes. At this
@@ -62,7 +62,7 @@ const UNKNOWN_TOPIC: &str = "";
 /// A summary of a segment: its range of entries and offsets, its size and its timestamps.
 ///
 /// Invariants: `first_index ≤ next_index`, `base_offset ≤ end_offset`, `last_position ≤ size`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SegmentSummary {
     pub first_index: RaftIndex,
     /// The index after the last entry.
@@ -84,6 +84,14 @@ pub(crate) struct SegmentSummary {
 }
 
 impl SegmentSummary {
+    pub(crate) const fn start(&self) -> BatchStart {
+        BatchStart { index: self.first_index, offset: self.base_offset }
+    }
+
+    pub(crate) const fn end(&self) -> BatchStart {
+        BatchStart { index: self.next_index, offset: self.end_offset }
+    }
+
     /// Updates the segment's time fields for new records whose timestamp is `time_us`.
     fn record_time(&mut self, time_us: u64) {
         if self.first_time_us == 0 {
@@ -124,6 +132,53 @@ impl IndexBlock {
     }
 }
 
+/// A run of records within a batch. It can be read and checked without the rest of the batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ChunkEntry {
+    /// The position of the records in the segment.
+    pub at: u64,
+    pub len: u32,
+    pub records: u32,
+    /// The crc32c checksum of the records.
+    pub crc: u32,
+}
+
+impl ChunkEntry {
+    /// Creates a `ChunkEntry` for the byte range `range` of a batch's body. `body_at` is the position of the body in
+    /// the segment.
+    fn new(batch: &Batch, body_at: u64, range: Range<usize>, records: u32) -> Self {
+        let at = body_at + range.start as u64;
+        let bytes = batch.body.get(range).unwrap_or_default();
+        // The length always fits, because a batch's header stores the length of the body in 32 bits.
+        let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        Self { at, len, records, crc: crc32c::crc32c(bytes) }
+    }
+
+    /// Appends the position, sizes and checksum of `chunk` to `bytes`. Appends a single zero if `chunk` is `None`,
+    /// which means that the index block holds whole batches.
+    fn encode(chunk: Option<&Self>, block_at: u64, bytes: &mut Vec<u8>) {
+        let Some(Self { at, len, records, crc }) = chunk else { return put_varint(bytes, 0) };
+        for number in [u64::from(*len), at - block_at, u64::from(*records), u64::from(*crc)] {
+            put_varint(bytes, number);
+        }
+    }
+
+    /// Reads what [`Self::encode`] wrote. Returns `None` if the input is invalid. Returns `Some(None)` if the index
+    /// block holds whole batches, and not a chunk of one.
+    #[expect(clippy::option_option, reason = "invalid input, or no chunk")]
+    #[inline]
+    fn decode(block_at: u64, numbers: &mut VarintReader<'_>) -> Option<Option<Self>> {
+        let mut number = || numbers.next();
+        let small = |number: u64| u32::try_from(number).ok();
+        let len = small(number()?)?;
+        if len == 0 {
+            return Some(None);
+        }
+        let at = block_at.checked_add(number()?)?;
+        Some(Some(Self { at, len, records: small(number()?)?, crc: small(number()?)? }))
+    }
+}
+
 /// The index of one segment.
 #[derive(Debug, Clone)]
 pub(crate) struct SegmentIndex {
@@ -141,12 +196,7 @@ impl SegmentIndex {
             next_index: first_index,
             base_offset,
             end_offset: base_offset,
-            last_term: Term(0),
-            last_position: 0,
-            size: 0,
-            time_us_max: 0,
-            first_time_us: 0,
-            duration_us: 0,
+            ..SegmentSummary::default()
         };
         Self { summary, blocks: Vec::new(), topics: TopicIndex::new(), corruptions: Vec::new() }
     }
@@ -444,9 +494,7 @@ impl SegmentIndex {
             last_term: Term(numbers.next()?),
             last_position: numbers.next()?,
             size: numbers.next()?,
-            time_us_max: 0,
-            first_time_us: 0,
-            duration_us: 0,
+            ..SegmentSummary::default()
         };
         let time_us_max = numbers.next()?;
         let count = usize::try_from(numbers.next()?).ok()?;
@@ -475,34 +523,19 @@ impl SegmentIndex {
     }
 }
 
-fn put_length_prefixed(bytes: &mut Vec<u8>, sized: &[u8]) {
-    put_varint(bytes, sized.len() as u64);
-    bytes.extend_from_slice(sized);
-}
-
 #[cfg(test)]
 mod tests {
     use aklight_common::record::{Record, RecordBatchBuilder};
 
     use super::*;
-    use crate::format::BatchHeader;
 
     fn batch(index: u64, base: u64, topic: &str, payload_bytes: usize) -> Batch {
         let mut builder = RecordBatchBuilder::new();
         let payload = vec![b'x'; payload_bytes];
         builder.push(&Record { time_us: index * 10, ..Record::new(topic, b"", &payload) });
-        let body = builder.finish();
-        let header = BatchHeader {
-            index: RaftIndex(index),
-            term: Term(1),
-            kind: BatchKind::Records,
-            base_offset: Offset(base),
-            records: 1,
-            first_time_us: body.first_time_us,
-            last_time_us: body.last_time_us,
-            body_len: u32::try_from(body.bytes.len()).expect("short"),
-        };
-        Batch { header, body: body.bytes }
+        let mut batch = Batch::new(RaftIndex(index), Term(1), BatchKind::Records, builder.finish());
+        batch.header.base_offset = Offset(base);
+        batch
     }
 
     /// Returns an index of 40 batches with one record each, at the offsets 100 to 139. A block has

@@ -12,12 +12,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use aklight_common::RaftIndex;
 use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::index::{SegmentIndex, SparseIndex};
 use crate::index_file;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::report::Corruption;
+use crate::scan::{BatchCursor, ScanStep};
 use crate::segment::Segment;
 
 /// The maximum number of indexes in the cache. Together they take about 10 MiB, because the index of a 64 MiB segment
@@ -78,7 +80,7 @@ impl IndexCache {
         let stored = index_file::read(disk, &segment.path)?;
         let index = match stored.filter(|index| *index.summary() == summary) {
             Some(index) => Arc::new(index),
-            None => Arc::new(rebuild(segment)?),
+            None => Arc::new(build_index(segment, Some(RaftIndex(u64::MAX)))?),
         };
         self.indexes.put(segment, index.clone());
         Ok(index)
@@ -109,7 +111,6 @@ impl IndexCache {
         self.sparse_indexes.get(segment).filter(|sparse| sparse.summary == segment.summary())
     }
 
-    /// Adds an index to the cache.
     pub(crate) fn put(&self, segment: &Segment, index: Arc<SegmentIndex>) {
         self.indexes.put(segment, index);
     }
@@ -121,27 +122,27 @@ impl IndexCache {
     }
 }
 
-/// Builds an index by reading the whole segment except its known corruption.
-fn rebuild(segment: &Segment) -> io::Result<SegmentIndex> {
+/// Builds the index of a segment's entries up to and including `last`, by reading them. Known corruption is skipped.
+pub(crate) fn build_index(segment: &Segment, last: Option<RaftIndex>) -> io::Result<SegmentIndex> {
     let summary = segment.summary();
-    let start = BatchStart { index: summary.first_index, offset: summary.base_offset };
-    let mut index = SegmentIndex::new(start.index, start.offset);
+    let mut index = SegmentIndex::new(summary.first_index, summary.base_offset);
     let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-    let mut cursor = BatchCursor::new(&**file, 0, summary.size, Some(start), READ_CHUNK_BYTES);
+    let mut cursor = BatchCursor::over(&**file, &summary);
     loop {
         match cursor.step()? {
-            ScanStep::Batch(position, batch) => index.add(position, &batch),
-            ScanStep::End => return Ok(index),
+            ScanStep::Batch(position, batch) if Some(batch.header.index) <= last => {
+                index.add(position, &batch);
+            }
+            ScanStep::Batch(..) | ScanStep::End => return Ok(index),
             ScanStep::Invalid => {
-                let known = segment.corruption_at(cursor.position());
-                let Some(corruption) = known.filter(|corruption| corruption.bytes > 0) else {
-                    return Err(io::Error::new(
-                        io::ErrorKind::InvalidData,
-                        format!("{} is corrupt at {}", segment.path.display(), cursor.position()),
-                    ));
+                let position = cursor.position();
+                let can_skip =
+                    |known: &Corruption| known.bytes > 0 && Some(known.resume_index) <= last;
+                let Some(corruption) = segment.corruption_at(position).filter(can_skip) else {
+                    let text = format!("{} is corrupt at {position}", segment.path.display());
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 };
-                let next = BatchStart { index: corruption.resume_index, offset: corruption.resume };
-                cursor.seek(corruption.position + corruption.bytes, next);
+                cursor.skip(&corruption);
                 index.add_corruption(corruption);
             }
         }

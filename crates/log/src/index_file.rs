@@ -7,7 +7,7 @@
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-use crate::disk::{Disk, read_exact_at, write_all_at};
+use crate::disk::{Disk, read_if_exists, write_all_at};
 use crate::index::SegmentIndex;
 use crate::segment::index_path;
 
@@ -29,12 +29,7 @@ pub(crate) fn write(disk: &dyn Disk, segment: &Path, index: &SegmentIndex) {
 /// The index also lists the corrupt ranges of the segment. The index file stores only the names of the files that hold
 /// the corrupt bytes. The returned index has their full paths.
 pub(crate) fn read(disk: &dyn Disk, segment: &Path) -> io::Result<Option<SegmentIndex>> {
-    let file = match disk.open(&index_path(segment)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other?,
-    };
-    let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
-    read_exact_at(&*file, &mut bytes, 0)?;
+    let Some(bytes) = read_if_exists(disk.open(&index_path(segment)))? else { return Ok(None) };
     let dir = segment.parent().unwrap_or(Path::new(""));
     Ok(SegmentIndex::decode(&bytes.into()).map(|index| index.with_dir(dir)))
 }

@@ -6,8 +6,8 @@
 //! operation waits for a background sync. Reading does not take this lock: see `read`.
 //!
 //! ```text
-//! Log ─(clones)─ Inner ── submit ── queue ──▶ writer, run by a thread or by the owner
-//!                  └───────── Shared ◀────────────┘   state, status, indexes
+//! Log ─(clones)─ LogInner ─ submit ── queue ──▶ writer, run by a thread or by the owner
+//!                  └───────── SharedLog ◀───────────┘   state, status, indexes
 //! ```
 //!
 //! Dropping the last handle closes the log: it waits until everything queued is durable. A log without a thread is not
@@ -21,7 +21,7 @@ use std::{fmt, io};
 
 use aklight_common::clock::SharedClock;
 use aklight_common::{Offset, RaftIndex, Term};
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::{Sender, bounded, unbounded};
 use parking_lot::Mutex;
 
 use crate::checkpoint;
@@ -34,25 +34,25 @@ use crate::options::{Fsync, LogOptions, Retention};
 use crate::recovery::recover;
 use crate::report::OpenReport;
 use crate::search::{TimestampRange, TopicCounts, TopicSearch};
-use crate::state::{LogBounds, LogHealth, Shared};
+use crate::state::{LogBounds, LogHealth, SharedLog};
 use crate::writer::{DoneCallback, WriterOp};
-use crate::writer_thread::{WakeFn, WriterDriver, WriterHandle, driven_queue, threaded_queue};
+use crate::writer_thread::{WakeFn, WriterDriver, WriterHandle};
 
 /// The maximum length of a vote in bytes: two numbers and a flag, plus a margin.
-pub const VOTE_BYTES_MAX: usize = 64;
+const VOTE_BYTES_MAX: usize = 64;
 
 /// The maximum length, in bytes, of the committed position that the caller saves with `save_committed`.
-pub const COMMITTED_BYTES_MAX: usize = 64;
+const COMMITTED_BYTES_MAX: usize = 64;
 
 /// An append-only log that is split into segments. All clones share one log, which is closed when the last clone is
 /// dropped.
 #[derive(Clone)]
 pub struct Log {
-    inner: Arc<Inner>,
+    inner: Arc<LogInner>,
 }
 
-struct Inner {
-    shared: Arc<Shared>,
+struct LogInner {
+    shared: Arc<SharedLog>,
     queue: Sender<WriterOp>,
     /// Locked while an append gets its offsets, and while an operation enters the queue. So operations enter the queue
     /// in the order in which they change the log's state. The value is `true` once the log is closed.
@@ -76,7 +76,7 @@ impl Log {
         clock: SharedClock,
     ) -> Result<(Self, OpenReport), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
-        let queue = threaded_queue(&options);
+        let queue = bounded(options.queue_ops_max.max(1));
         let (shared, writer, queue, report, lock) =
             open_recovered(recovered, disk, dir, options, clock, queue)?;
         let writer_handle = WriterHandle::spawn(writer, lock).map_err(|source| OpenError::Io {
@@ -102,20 +102,16 @@ impl Log {
         wake: WakeFn,
     ) -> Result<(Self, OpenReport, WriterDriver), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
+        // The channel is unbounded, because `WriterHandle::drain_excess` limits the length of the queue.
         let (shared, writer, queue, report, lock) =
-            open_recovered(recovered, disk, dir, options, clock, driven_queue())?;
+            open_recovered(recovered, disk, dir, options, clock, unbounded())?;
         let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
         Ok((Self::new(shared, queue, writer_handle), report, driver))
     }
 
-    fn new(shared: Arc<Shared>, queue: Sender<WriterOp>, writer_handle: WriterHandle) -> Self {
-        let inner = Inner {
-            shared,
-            queue,
-            submit: Mutex::new(false),
-            writer_handle,
-            checkpoint: Mutex::new(()),
-        };
+    fn new(shared: Arc<SharedLog>, queue: Sender<WriterOp>, writer_handle: WriterHandle) -> Self {
+        let (submit, checkpoint) = Default::default();
+        let inner = LogInner { shared, queue, submit, writer_handle, checkpoint };
         Self { inner: Arc::new(inner) }
     }
 
@@ -150,7 +146,7 @@ impl Log {
     /// Returns how many calls of [`Self::append_inline`] wrote in the calling thread, and how many were queued instead.
     #[must_use]
     pub fn inline_hits_and_misses(&self) -> (u64, u64) {
-        let Shared { inline_hits, inline_misses, .. } = &*self.inner.shared;
+        let SharedLog { inline_hits, inline_misses, .. } = &*self.inner.shared;
         (inline_hits.load(Ordering::Relaxed), inline_misses.load(Ordering::Relaxed))
     }
 
@@ -185,7 +181,7 @@ impl Log {
         Ok(())
     }
 
-    /// Saves Raft's vote, at most [`VOTE_BYTES_MAX`] bytes. `done` is called when the vote is durable. Earlier
+    /// Saves Raft's vote, at most `VOTE_BYTES_MAX` bytes. `done` is called when the vote is durable. Earlier
     /// operations finish before that, and are as durable as the log's options require.
     pub fn save_vote(&self, vote: Vec<u8>, done: DoneCallback) {
         if vote.len() > VOTE_BYTES_MAX {
@@ -196,15 +192,13 @@ impl Log {
     }
 
     /// Returns the Raft vote that was saved last.
-    ///
-    /// # Errors
-    /// None at present, because a log whose vote cannot be read does not open.
-    pub fn read_vote(&self) -> Result<Option<Vec<u8>>, LogError> {
-        Ok(self.inner.shared.status.lock().vote.clone())
+    #[must_use]
+    pub fn read_vote(&self) -> Option<Vec<u8>> {
+        self.inner.shared.status.lock().vote.clone()
     }
 
     /// Saves the caller's commit position, which states up to which entry the log is committed. The caller chooses the
-    /// format of `bytes`, whose length is at most [`COMMITTED_BYTES_MAX`]. The bytes are written soon, without a sync.
+    /// format of `bytes`, whose length is at most `COMMITTED_BYTES_MAX`. The bytes are written soon, without a sync.
     /// The call does not wait.
     pub fn save_committed(&self, bytes: Vec<u8>) {
         debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
@@ -333,16 +327,16 @@ impl Log {
     pub fn wait_flushed(&self, index: RaftIndex, timeout: Duration) -> io::Result<bool> {
         self.inner.writer_handle.drain();
         let shared = &self.inner.shared;
-        let mut marks = shared.status.lock();
+        let mut status = shared.status.lock();
         shared.status_changed.wait_while_for(
-            &mut marks,
-            |marks| marks.flushed < Some(index) && marks.failed.is_none(),
+            &mut status,
+            |status| status.flushed < Some(index) && status.failed.is_none(),
             timeout,
         );
-        if marks.flushed >= Some(index) {
+        if status.flushed >= Some(index) {
             return Ok(true);
         }
-        marks.failed.clone().map_or(Ok(false), |reason| Err(io::Error::other(reason)))
+        status.failed.clone().map_or(Ok(false), |reason| Err(io::Error::other(reason)))
     }
 
     /// Reads entries from `from` up to, but not including, `to`. Returns at most as many entries as fit into
@@ -390,7 +384,7 @@ impl Log {
         to: Offset,
         filter: &dyn Fn(&str) -> bool,
     ) -> Offset {
-        self.inner.shared.next_with_topics(from, to, filter)
+        self.inner.shared.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, filter))
     }
 
     /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
@@ -470,7 +464,7 @@ impl Log {
         receiver.recv().map_err(|_| io::Error::other("the log is closed"))?
     }
 
-    pub(crate) fn shared(&self) -> &Shared {
+    pub(crate) fn shared(&self) -> &SharedLog {
         &self.inner.shared
     }
 
@@ -502,7 +496,7 @@ impl Log {
     }
 }
 
-impl Inner {
+impl LogInner {
     fn close(&self) {
         {
             let mut closed = self.submit.lock();
@@ -514,7 +508,7 @@ impl Inner {
     }
 }
 
-impl Drop for Inner {
+impl Drop for LogInner {
     fn drop(&mut self) {
         if self.writer_handle.closes_on_drop() {
             self.close();

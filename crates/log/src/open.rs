@@ -16,12 +16,12 @@ use crate::index_cache::IndexCache;
 use crate::options::LogOptions;
 use crate::recovery::RecoveredLog;
 use crate::report::OpenReport;
-use crate::state::{CommitPosition, LogState, Shared, WriterStatus};
+use crate::state::{CommitPosition, LogState, SharedLog, WriterStatus};
 use crate::watermarks::LogPosition;
 use crate::writer::{LogWriter, WriterOp};
 
 pub(crate) type OpenedLog =
-    (Arc<Shared>, LogWriter, Sender<WriterOp>, OpenReport, Box<dyn DiskLock>);
+    (Arc<SharedLog>, LogWriter, Sender<WriterOp>, OpenReport, Box<dyn DiskLock>);
 
 /// Creates the shared state and the writer from what recovery found on disk.
 pub(crate) fn open_recovered(
@@ -74,7 +74,7 @@ pub(crate) fn open_recovered(
     let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
     let flushed = recovered.last.map(|last| last.1);
     let state = LogState::new(segments, recovered.purged, recovered.last, recovered.end_offset);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedLog {
         disk,
         dir: dir.to_owned(),
         state: RwLock::new(state),

@@ -23,7 +23,7 @@ use crate::index::{IndexBlock, SegmentIndex, SegmentSummary};
 use crate::report::Corruption;
 use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::{IndexState, Segment, index_path};
-use crate::state::{LogState, Shared};
+use crate::state::{LogState, SharedLog};
 
 /// The minimum number of bytes that are read from a segment at once: about the distance between two positions in the
 /// segment's index.
@@ -31,18 +31,18 @@ const READ_CHUNK_BYTES_MIN: usize = 16 << 10;
 
 /// Where a read begins.
 #[derive(Clone, Copy)]
-pub(crate) enum Seek {
+enum ReadStart {
     Index(RaftIndex),
     Offset(Offset),
 }
 
 /// The limits of a read: where it stops, and whether it skips entries that hold no records.
 #[derive(Clone, Copy)]
-pub(crate) struct ReadLimit {
-    pub to_index: RaftIndex,
-    pub to_offset: Offset,
-    pub bytes_max: usize,
-    pub records_only: bool,
+struct ReadLimit {
+    to_index: RaftIndex,
+    to_offset: Offset,
+    bytes_max: usize,
+    records_only: bool,
 }
 
 /// Where the first batch of a read request is located.
@@ -65,13 +65,13 @@ struct SegmentView {
 }
 
 /// The batches that a read has found so far and will return.
-struct ReadResult {
+struct ReadBatches {
     batches: Vec<Batch>,
     bytes: usize,
     limit: ReadLimit,
 }
 
-impl ReadResult {
+impl ReadBatches {
     /// Returns whether the next batch would exceed the size limit of the result. This is checked before the
     /// batch is read, so that no time is spent on reading a batch that is not returned. If the length of the
     /// batch's body is unknown, the function returns true when the result is more than half full.
@@ -112,7 +112,7 @@ enum SegmentReadOutcome {
     Retry,
 }
 
-impl Shared {
+impl SharedLog {
     pub(crate) fn read_indexes(
         &self,
         from: RaftIndex,
@@ -129,7 +129,7 @@ impl Shared {
             if from < first && is_purged {
                 return Err(ReadError::Purged { requested: from.0, first: state.start_offset() });
             }
-            let end = state.last.map_or(first, |last| last.1.next());
+            let end = state.next_index();
             if from > end {
                 return Err(ReadError::BeyondEnd { requested: from.0, end: state.end_offset });
             }
@@ -138,7 +138,7 @@ impl Shared {
         };
         let limit =
             ReadLimit { to_index: to, to_offset: Offset(u64::MAX), bytes_max, records_only: false };
-        self.read(Seek::Index(from), limit)
+        self.read(ReadStart::Index(from), limit)
     }
 
     pub(crate) fn read_offsets(
@@ -165,11 +165,11 @@ impl Shared {
             bytes_max,
             records_only: true,
         };
-        self.read(Seek::Offset(from), limit)
+        self.read(ReadStart::Offset(from), limit)
     }
 
-    fn read(&self, start: Seek, limit: ReadLimit) -> Result<Vec<Batch>, ReadError> {
-        let new = || ReadResult { batches: Vec::new(), bytes: 0, limit };
+    fn read(&self, start: ReadStart, limit: ReadLimit) -> Result<Vec<Batch>, ReadError> {
+        let new = || ReadBatches { batches: Vec::new(), bytes: 0, limit };
         let (mut result, mut seek, mut from_disk) = (new(), start, false);
         loop {
             let outcome = match self.find(seek, &mut result) {
@@ -185,12 +185,12 @@ impl Shared {
             };
             match outcome {
                 SegmentReadOutcome::Done => {
-                    if from_disk && matches!(start, Seek::Index(_)) {
+                    if from_disk && matches!(start, ReadStart::Index(_)) {
                         self.cache_offsets(&result.batches);
                     }
                     return Ok(result.batches);
                 }
-                SegmentReadOutcome::Continue(index) => seek = Seek::Index(index),
+                SegmentReadOutcome::Continue(index) => seek = ReadStart::Index(index),
                 SegmentReadOutcome::Retry => (result, seek) = (new(), start),
                 SegmentReadOutcome::Corrupt(corruption) if result.batches.is_empty() => {
                     return Err(ReadError::Corrupt {
@@ -213,11 +213,13 @@ impl Shared {
     }
 
     /// Finds where the read begins. Batches in the tail cache are added to the result immediately.
-    fn find(&self, seek: Seek, result: &mut ReadResult) -> BatchLocation {
+    fn find(&self, seek: ReadStart, result: &mut ReadBatches) -> BatchLocation {
         let state = self.state.read();
         let in_tail = match seek {
-            Seek::Index(index) => state.tail.since_index(index).map(|tail| push_all(tail, result)),
-            Seek::Offset(offset) => {
+            ReadStart::Index(index) => {
+                state.tail.since_index(index).map(|tail| push_all(tail, result))
+            }
+            ReadStart::Offset(offset) => {
                 state.tail.since_offset(offset).map(|tail| push_all(tail, result))
             }
         };
@@ -225,21 +227,22 @@ impl Shared {
             return BatchLocation::Tail;
         }
         let ended = match seek {
-            Seek::Index(index) => state.last.is_none_or(|last| index > last.1),
-            Seek::Offset(offset) => offset >= state.end_offset,
+            ReadStart::Index(index) => state.last.is_none_or(|last| index > last.1),
+            ReadStart::Offset(offset) => offset >= state.end_offset,
         };
         if ended {
             return BatchLocation::End;
         }
         let next_segment = state.segments.partition_point(|segment| match seek {
-            Seek::Index(index) => segment.first_index() <= index,
-            Seek::Offset(offset) => segment.base_offset <= offset,
+            ReadStart::Index(index) => segment.first_index() <= index,
+            ReadStart::Offset(offset) => segment.base_offset <= offset,
         });
         let after = segment_start(&state, next_segment);
         let Some(segment) =
             next_segment.checked_sub(1).and_then(|position| state.segments.get(position))
         else {
-            return BatchLocation::Missing(missing(&self.dir, state.log_start(), after));
+            let missing = Corruption::missing(&self.dir, state.log_start(), after);
+            return BatchLocation::Missing(missing);
         };
         let (summary, is_sealed) = match &*segment.index_state.read() {
             IndexState::Open(index) => (*index.summary(), false),
@@ -262,16 +265,11 @@ impl Shared {
         block: IndexBlock,
         predicate: impl Fn(&Batch) -> bool,
     ) -> io::Result<Option<Batch>> {
-        let summary = segment.summary();
+        let end = segment.summary().size;
         let Some(file) = segment.file() else { return Ok(None) };
-        let start = BatchStart { index: block.index, offset: block.base_offset };
-        let mut cursor = BatchCursor::new(
-            &**file,
-            block.position,
-            summary.size,
-            Some(start),
-            READ_CHUNK_BYTES_MIN,
-        );
+        let start = Some(BatchStart { index: block.index, offset: block.base_offset });
+        let mut cursor =
+            BatchCursor::new(&**file, block.position, end, start, READ_CHUNK_BYTES_MIN);
         while let ScanStep::Batch(_, batch) = cursor.step()? {
             if predicate(&batch) {
                 return Ok(Some(batch));
@@ -281,22 +279,24 @@ impl Shared {
     }
 
     /// Returns the index block at which to start reading a segment in order to find an entry or an offset.
-    pub(crate) fn block(&self, segment: &Segment, seek: Seek) -> io::Result<Option<IndexBlock>> {
+    fn block(&self, segment: &Segment, seek: ReadStart) -> io::Result<Option<IndexBlock>> {
         let lookup = |index: &SegmentIndex| match seek {
-            Seek::Index(at) => index.block_of_index(at),
-            Seek::Offset(at) => index.block_of_offset(at),
+            ReadStart::Index(at) => index.block_of_index(at),
+            ReadStart::Offset(at) => index.block_of_offset(at),
         };
         if let IndexState::Open(index) = &*segment.index_state.read() {
             return Ok(lookup(index));
         }
-        if let (Seek::Offset(at), Some(sparse)) = (seek, self.indexes.sparse_index_only(segment)) {
+        if let (ReadStart::Offset(at), Some(sparse)) =
+            (seek, self.indexes.sparse_index_only(segment))
+        {
             return Ok(sparse.block_of_offset(at));
         }
         Ok(lookup(&*self.indexes.get(&*self.disk, segment)?))
     }
 }
 
-fn push_all<'a>(tail: impl Iterator<Item = &'a Batch>, result: &mut ReadResult) {
+fn push_all<'a>(tail: impl Iterator<Item = &'a Batch>, result: &mut ReadBatches) {
     for batch in tail {
         if !result.try_push(batch) {
             break;
@@ -304,15 +304,12 @@ fn push_all<'a>(tail: impl Iterator<Item = &'a Batch>, result: &mut ReadResult) 
     }
 }
 
-/// Returns the first Raft index and the first offset of `state.segments[place]`. If there is no such segment, returns
-/// the index and the offset that follow the end of the log.
+/// Returns the first Raft index and the first offset of `state.segments[position]`. If there is no such segment,
+/// returns the index and the offset that follow the end of the log.
 fn segment_start(state: &LogState, position: usize) -> BatchStart {
     match state.segments.get(position) {
         Some(segment) => BatchStart { index: segment.first_index(), offset: segment.base_offset },
-        None => BatchStart {
-            index: state.last.map_or(state.first_index(), |last| last.1.next()),
-            offset: state.end_offset,
-        },
+        None => BatchStart { index: state.next_index(), offset: state.end_offset },
     }
 }
 
@@ -322,31 +319,18 @@ pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Corruption> 
     if state.purged.is_none() {
         start.offset = Offset(0);
     }
-    (first.offset > start.offset || first.index > start.index).then(|| missing(dir, start, first))
-}
-
-/// Describes a range of the log whose segment files are missing.
-fn missing(dir: &Path, from: BatchStart, resume: BatchStart) -> Corruption {
-    Corruption {
-        segment: dir.to_owned(),
-        position: 0,
-        bytes: 0,
-        from: from.offset,
-        resume: resume.offset,
-        from_index: from.index,
-        resume_index: resume.index,
-        file: dir.to_owned(),
-    }
+    (first.offset > start.offset || first.index > start.index)
+        .then(|| Corruption::missing(dir, start, first))
 }
 
 /// Reads the batches of one segment, one after another.
 struct SegmentReader<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedLog,
     view: SegmentView,
 }
 
 impl SegmentReader<'_> {
-    fn run(&self, seek: Seek, result: &mut ReadResult) -> io::Result<SegmentReadOutcome> {
+    fn run(&self, seek: ReadStart, result: &mut ReadBatches) -> io::Result<SegmentReadOutcome> {
         let SegmentView { segment, summary, is_sealed, next_start, .. } = &self.view;
         let Some(file) = segment.file() else {
             // The segment has no file yet, so its batches existed only in memory. The read did not find them in memory,
@@ -362,9 +346,7 @@ impl SegmentReader<'_> {
                 (block.position, BatchStart { index: block.index, offset: block.base_offset })
             }
             // The index cannot be read, so the segment is read from its start.
-            Ok(None) | Err(_) => {
-                (0, BatchStart { index: summary.first_index, offset: summary.base_offset })
-            }
+            Ok(None) | Err(_) => (0, summary.start()),
         };
         let chunk = result.limit.bytes_max.clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
         let mut cursor = BatchCursor::new(&**file, position, summary.size, Some(next), chunk);
@@ -375,8 +357,8 @@ impl SegmentReader<'_> {
             let (is_end, next) = match cursor.step()? {
                 ScanStep::Batch(_, batch) => {
                     let is_before = match seek {
-                        Seek::Index(index) => batch.header.index < index,
-                        Seek::Offset(offset) => batch.header.end_offset() <= offset,
+                        ReadStart::Index(index) => batch.header.index < index,
+                        ReadStart::Offset(offset) => batch.header.end_offset() <= offset,
                     };
                     if !is_before && !result.try_push(&batch) {
                         return Ok(SegmentReadOutcome::Done);
@@ -396,17 +378,17 @@ impl SegmentReader<'_> {
             }
             let corruption = self.corruption_at(&**file, cursor.position(), summary.size, next)?;
             let is_target_after = match seek {
-                Seek::Index(index) => index >= corruption.resume_index,
-                Seek::Offset(offset) => offset >= corruption.resume,
+                ReadStart::Index(index) => index >= corruption.resume_index,
+                ReadStart::Offset(offset) => offset >= corruption.resume,
             };
             if !is_target_after {
                 return Ok(SegmentReadOutcome::Corrupt(corruption));
             }
-            let resume = BatchStart { index: corruption.resume_index, offset: corruption.resume };
+            let resume = corruption.resume_start();
             if resume == *next_start || corruption.position + corruption.bytes >= summary.size {
                 return Ok(SegmentReadOutcome::Continue(resume.index));
             }
-            cursor.seek(corruption.position + corruption.bytes, resume);
+            cursor.skip(&corruption);
         }
     }
 

@@ -41,8 +41,8 @@ use aklight_common::{Offset, RaftIndex, Term};
 pub(crate) use end::rewrite_range;
 use load_segment::LoadedSegment;
 
-use crate::disk::{Disk, DiskLock};
-use crate::double_write::{DoubleWriteFile, OpenOutcome};
+use crate::disk::{Disk, DiskLock, remove_if_exists};
+use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
 use crate::index::SegmentIndex;
 use crate::report::OpenReport;
@@ -107,8 +107,8 @@ fn recover_with(
     let hint_path = dir.join("committed");
     let mut hint_file =
         match DoubleWriteFile::open(disk, &hint_path).map_err(io_error("read", &hint_path))? {
-            OpenOutcome::Value(file) => file,
-            OpenOutcome::Missing | OpenOutcome::Corrupt => {
+            OpenedMetadata::Value(file) => file,
+            OpenedMetadata::Missing | OpenedMetadata::Corrupt => {
                 report.hint_lost = !is_new;
                 DoubleWriteFile::create(disk, &hint_path).map_err(io_error("create", &hint_path))?
             }
@@ -119,7 +119,7 @@ fn recover_with(
 
     let acknowledged = hint.acknowledged;
     let mut recovery =
-        Recovery { disk, dir, trusts_index_files, defers_sync, acknowledged, purged, report };
+        LogRecovery { disk, dir, trusts_index_files, defers_sync, acknowledged, purged, report };
     let mut segments_loaded = Vec::new();
     for (position, name) in segments.iter().enumerate() {
         let start = recovery.start_of(*name, segments_loaded.last());
@@ -150,7 +150,7 @@ struct MetadataFiles {
     hint: CommitHint,
 }
 
-struct Recovery<'a> {
+struct LogRecovery<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     trusts_index_files: bool,
@@ -160,7 +160,7 @@ struct Recovery<'a> {
     report: OpenReport,
 }
 
-impl Recovery<'_> {
+impl LogRecovery<'_> {
     /// Returns the entry index and the offset with which a segment should begin.
     fn start_of(&self, name: SegmentName, before: Option<&LoadedSegment>) -> BatchStart {
         let next_index = before.map(|before| before.summary.next_index);
@@ -213,10 +213,8 @@ impl Recovery<'_> {
             true => loaded.summary.next_index < first_retained && loaded.leftover == 0,
         };
         let last = segments_loaded.len().saturating_sub(1);
-        let retained = segments_loaded
-            .iter()
-            .enumerate()
-            .position(|(n, loaded)| !is_purged(loaded, n == last));
+        let retained =
+            (0..segments_loaded.len()).find(|n| !is_purged(&segments_loaded[*n], *n == last));
         let obsolete = segments_loaded.drain(..retained.unwrap_or(segments_loaded.len()));
         self.remove(obsolete)
     }
@@ -232,13 +230,8 @@ impl Recovery<'_> {
 
 /// Removes a segment and its index file. The caller syncs the directory.
 pub(crate) fn remove_segment(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    for path in [&index_path(path), path] {
-        match disk.remove(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
+    remove_if_exists(disk, &index_path(path))?;
+    remove_if_exists(disk, path)
 }
 
 /// Removes the leftovers of interrupted writes and removals: temporary files, and index files without a
@@ -268,11 +261,11 @@ fn open_metadata_file(
     is_new: bool,
 ) -> Result<DoubleWriteFile, OpenError> {
     match DoubleWriteFile::open(disk, path).map_err(io_error("read", path))? {
-        OpenOutcome::Value(file) => Ok(file),
-        OpenOutcome::Missing if is_new => {
+        OpenedMetadata::Value(file) => Ok(file),
+        OpenedMetadata::Missing if is_new => {
             DoubleWriteFile::create(disk, path).map_err(io_error("create", path))
         }
-        OpenOutcome::Missing | OpenOutcome::Corrupt => {
+        OpenedMetadata::Missing | OpenedMetadata::Corrupt => {
             Err(OpenError::MetadataCorrupt { path: path.to_owned() })
         }
     }

@@ -48,11 +48,11 @@ use std::sync::Arc;
 
 pub use advance_start::advance_start;
 use aklight_common::{Offset, RaftIndex, Term};
-use gaps::{Gap, find_gaps, first_index};
-use log_matching::{MatchedEntries, empty_match, match_entries};
-use patch::{Insertion, StagedFile};
+use gaps::{LogGap, find_gaps, first_index};
+use log_matching::{MatchedEntries, match_entries};
+use patch::{SegmentPatch, StagedFile};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, remove_if_exists};
 use crate::error::OpenError;
 use crate::format::Batch;
 use crate::recovery::{RecoveredLog, recover_full_scan, remove_segment};
@@ -167,7 +167,7 @@ pub fn repair(
         let gap = candidates.find(|gap| gap.corruption.from_index >= first);
         match gap
             .ok_or(RepairError::NoGap(first))
-            .and_then(|h| match_entries(&recovered, h, run, committed))
+            .and_then(|gap| match_entries(&recovered, gap, run, committed))
         {
             Ok(more) => matches.extend(more),
             Err(error) if matches.is_empty() => return Err(error),
@@ -175,17 +175,19 @@ pub fn repair(
             Err(_) => break,
         }
     }
-    matches.extend(gaps.iter().filter(|gap| gap.has_no_missing_entries()).map(empty_match));
+    // If no entry is missing in a corrupt range, the repair only removes the corrupt bytes.
+    let garbage = gaps.iter().filter(|gap| gap.has_no_missing_entries());
+    matches.extend(garbage.map(|gap| MatchedEntries::filling(gap.corruption.clone(), &[])));
     matches.sort_by_key(|matched| matched.corruption.from_index);
     if let Some(end) = matches.iter().position(|matched| matched.truncates_after) {
         matches.truncate(end + 1);
     }
-    let repairer = Repairer { disk, dir, recovered: &recovered };
+    let repairer = LogRepair { disk, dir, recovered: &recovered };
     if !matches.is_empty() {
         repairer.apply(&matches)?;
     }
     let end = matches.last().filter(|matched| matched.truncates_after);
-    let is_repaired = |gap: &Gap| {
+    let is_repaired = |gap: &LogGap| {
         end.is_some_and(|end| gap.corruption.from_index >= end.corruption.from_index)
             || matches.iter().any(|matched| gap.ranges.contains(&matched.corruption))
     };
@@ -198,9 +200,7 @@ pub fn repair(
         missing_tail: gaps_where(false).find_map(|gap| gap.missing_tail),
     };
     if let Some(last) = end.and_then(|end| end.run.last()).map(|batch| batch.header) {
-        let position =
-            LogPosition { term: last.term, index: last.index, end_offset: last.end_offset() };
-        record_end(dir, &mut recovered, position)?;
+        record_end(dir, &mut recovered, LogPosition::of(&last))?;
     }
     Ok(report)
 }
@@ -225,13 +225,13 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> R
     move |source| RepairError::Io { operation, path, source }
 }
 
-struct Repairer<'a> {
+struct LogRepair<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     recovered: &'a RecoveredLog,
 }
 
-impl Repairer<'_> {
+impl LogRepair<'_> {
     /// Writes the replacement entries in `matches` into the corrupt or missing ranges of the log.
     fn apply(&self, matches: &[MatchedEntries<'_>]) -> Result<(), RepairError> {
         let (mut inserts, mut obsolete): (_, &[_]) = (Vec::new(), &[]);
@@ -246,30 +246,32 @@ impl Repairer<'_> {
         self.install(&staged, obsolete)
     }
 
-    /// Chooses the segment file and the byte position for the restored entries in `fit`. Also returns the position in
-    /// `self.found.segments` of the first segment that lies entirely after these entries.
+    /// Chooses the segment file and the byte position for the restored entries in `matched`. Also returns the position
+    /// in `self.recovered.segments` of the first segment that lies entirely after these entries.
     fn locate<'b>(
         &self,
         matched: &'b MatchedEntries<'_>,
-    ) -> Result<(Insertion<'b>, usize), RepairError> {
+    ) -> Result<(SegmentPatch<'b>, usize), RepairError> {
         let corruption = &matched.corruption;
         let segments = &self.recovered.segments;
         let own_segment = segments.iter().position(|segment| segment.path == corruption.segment);
         let before = match own_segment {
             Some(at) if is_before_segment(&segments[at], corruption) => at,
             Some(at) if is_after_segment(&segments[at], corruption) => at + 1,
-            Some(at) => return Ok((Insertion::in_segment(&segments[at], matched), at + 1)),
+            Some(at) => return Ok((SegmentPatch::in_segment(&segments[at], matched), at + 1)),
             None => 0,
         };
         // The restored entries get a segment of their own, unless its file name would clash with that of the next
-        // segment. No clash is possible if the repair discards all later segments (`fit.ends`).
+        // segment. No clash is possible if the repair discards all later segments (`truncates_after`).
         let last = before.checked_sub(1).map(|at| segments[at].name);
         let name = SegmentName::after(last, corruption.from, corruption.from_index);
         if matched.truncates_after || segments.get(before).is_none_or(|next| name < next.name) {
-            return Ok((Insertion::in_new_segment(self.dir, name, matched), before));
+            return Ok((SegmentPatch::in_new_segment(self.dir, name, matched), before));
         }
         match own_segment {
-            Some(at) if at == before => Ok((Insertion::in_segment(&segments[at], matched), at + 1)),
+            Some(at) if at == before => {
+                Ok((SegmentPatch::in_segment(&segments[at], matched), at + 1))
+            }
             _ => {
                 let reason = format!("no segment of {} can hold it", self.dir.display());
                 Err(RepairError::EntryMismatch { index: corruption.from_index, reason })
@@ -278,7 +280,7 @@ impl Repairer<'_> {
     }
 
     /// Writes a new version of every file that changes, next to the old one.
-    fn write(&self, inserts: &[Insertion<'_>]) -> Result<Vec<StagedFile>, RepairError> {
+    fn write(&self, inserts: &[SegmentPatch<'_>]) -> Result<Vec<StagedFile>, RepairError> {
         let mut paths: Vec<&PathBuf> = inserts.iter().map(|insert| &insert.path).collect();
         paths.sort_unstable();
         paths.dedup();
@@ -292,7 +294,7 @@ impl Repairer<'_> {
         Ok(staged)
     }
 
-    /// Removes the segments in `gone`, and replaces the changed files with their new versions.
+    /// Removes the segments in `obsolete`, and replaces the changed files with their new versions.
     fn install(&self, staged: &[StagedFile], obsolete: &[Arc<Segment>]) -> Result<(), RepairError> {
         let sync_dir = || self.disk.sync_dir(self.dir).map_err(io_error("sync", self.dir));
         // The last segment is removed first. So if a crash interrupts the removal, the removed entries are missing at
@@ -303,12 +305,8 @@ impl Repairer<'_> {
             }
         }
         for StagedFile { path, .. } in staged {
-            match self.disk.remove(&index_path(path)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(io_error("remove the index of", path)(error));
-                }
-                _ => {}
-            }
+            remove_if_exists(self.disk, &index_path(path))
+                .map_err(io_error("remove the index of", path))?;
         }
         sync_dir()?;
         for StagedFile { path, temp_path } in staged {

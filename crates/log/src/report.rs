@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use aklight_common::record::put_varint;
 use aklight_common::{Offset, RaftIndex, Term};
 
-use crate::varint::VarintReader;
+use crate::scan::BatchStart;
+use crate::varint::{VarintReader, put_length_prefixed};
 
 /// A range of the log that can no longer be read, although it may have been acknowledged.
 ///
@@ -34,13 +35,30 @@ pub struct Corruption {
 }
 
 impl Corruption {
+    /// Describes entries whose bytes are missing. `path` is their segment, or the log's directory if there is none.
+    pub(crate) fn missing(path: &Path, from: BatchStart, resume: BatchStart) -> Self {
+        Self {
+            segment: path.to_owned(),
+            position: 0,
+            bytes: 0,
+            from: from.offset,
+            resume: resume.offset,
+            from_index: from.index,
+            resume_index: resume.index,
+            file: path.to_owned(),
+        }
+    }
+
+    /// Returns where the log continues after the corruption.
+    pub(crate) const fn resume_start(&self) -> BatchStart {
+        BatchStart { index: self.resume_index, offset: self.resume }
+    }
+
     /// Encodes the corruption for the index file of the segment. Paths are written without their directory, because the
     /// directory may be moved.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         for path in [&self.segment, &self.file] {
-            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            put_varint(bytes, name.len() as u64);
-            bytes.extend_from_slice(name);
+            put_length_prefixed(bytes, path.file_name().unwrap_or_default().as_encoded_bytes());
         }
         for number in [
             self.position,

@@ -19,23 +19,29 @@ use bytes::Bytes;
 
 use crate::buffer::{BUFFER_BYTES, ReadBuffer};
 use crate::compressed;
-use crate::disk::DiskFile;
-use crate::format::{Batch, HEADER_BYTES, MAGIC, RawHeader};
+use crate::disk::{DiskFile, read_up_to};
+use crate::format::{Batch, BatchHeader, HEADER_BYTES, MAGIC, RawHeader};
+use crate::index::SegmentSummary;
+use crate::report::Corruption;
 
 /// The number of bytes that are read at once, unless a single batch is larger. It equals the size of the reusable
 /// buffers. A larger read would need a new buffer, and allocating one takes longer than the read itself.
 pub(crate) const READ_CHUNK_BYTES: usize = BUFFER_BYTES;
 
 /// The Raft index and the first offset that the next batch must have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BatchStart {
     pub index: RaftIndex,
     pub offset: Offset,
 }
 
 impl BatchStart {
-    fn after(batch: &Batch) -> Self {
-        Self { index: batch.header.index.next(), offset: batch.header.end_offset() }
+    pub(crate) const fn of(header: &BatchHeader) -> Self {
+        Self { index: header.index, offset: header.base_offset }
+    }
+
+    pub(crate) fn after(header: &BatchHeader) -> Self {
+        Self { index: header.index.next(), offset: header.end_offset() }
     }
 }
 
@@ -83,6 +89,11 @@ impl<'a> BatchCursor<'a> {
         }
     }
 
+    /// Returns a cursor over all batches of a segment.
+    pub(crate) fn over(file: &'a dyn DiskFile, summary: &SegmentSummary) -> Self {
+        Self::new(file, 0, summary.size, Some(summary.start()), READ_CHUNK_BYTES)
+    }
+
     pub(crate) const fn position(&self) -> u64 {
         self.position
     }
@@ -105,6 +116,11 @@ impl<'a> BatchCursor<'a> {
         self.next = Some(next);
     }
 
+    /// Continues after a corrupt range.
+    pub(crate) fn skip(&mut self, corruption: &Corruption) {
+        self.seek(corruption.position + corruption.bytes, corruption.resume_start());
+    }
+
     /// Reads the batch at the cursor and moves past it.
     pub(crate) fn step(&mut self) -> io::Result<ScanStep> {
         if self.position >= self.end {
@@ -117,9 +133,7 @@ impl<'a> BatchCursor<'a> {
         let len = HEADER_BYTES + raw.header.body_len as usize;
         let Some(whole) = self.window(len)? else { return Ok(ScanStep::Invalid) };
         let body = whole.slice(HEADER_BYTES..);
-        let follows = self.next.is_none_or(|next| {
-            next == BatchStart { index: raw.header.index, offset: raw.header.base_offset }
-        });
+        let follows = self.next.is_none_or(|next| next == BatchStart::of(&raw.header));
         let is_valid = whole
             .first_chunk()
             .is_some_and(|header_bytes| raw.checksum_matches(header_bytes, &body));
@@ -130,7 +144,7 @@ impl<'a> BatchCursor<'a> {
         let position = self.position;
         self.synced_upto = position.saturating_sub(u64::from(raw.unsynced));
         self.position += len as u64;
-        self.next = Some(BatchStart::after(&batch));
+        self.next = Some(BatchStart::after(&batch.header));
         Ok(ScanStep::Batch(position, batch))
     }
 
@@ -168,30 +182,16 @@ impl<'a> BatchCursor<'a> {
         let end = self.position + read_len as u64;
         let rest = (end.next_multiple_of(compressed::BLOCK_BYTES as u64) - end) as usize;
         let read_len = if read_len + rest <= BUFFER_BYTES { read_len + rest } else { read_len };
-        let mut buffer = ReadBuffer::new(self.position, read_len.min(left));
+        let mut buffer = ReadBuffer::new(read_len.min(left));
         let bytes = buffer.as_mut();
         // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let carried = self.buffered().len();
         bytes[..carried].copy_from_slice(self.buffered());
         let filled =
-            carried + fill(self.file, &mut bytes[carried..], self.position + carried as u64)?;
+            carried + read_up_to(self.file, &mut bytes[carried..], self.position + carried as u64)?;
         (self.buffer, self.buffer_at) = (buffer.into_bytes(filled), self.position);
         Ok(())
     }
-}
-
-/// Reads until `bytes` is full or the file ends.
-fn fill(file: &dyn DiskFile, bytes: &mut [u8], at: u64) -> io::Result<usize> {
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match file.read_at(&mut bytes[filled..], at + filled as u64) {
-            Ok(0) => break,
-            Ok(read) => filled += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(filled)
 }
 
 /// Returns whether all bytes between `from` and `end` are zeros, as in preallocated space. The range is read in chunks,
@@ -201,7 +201,7 @@ pub(crate) fn is_zeroed(file: &dyn DiskFile, mut from: u64, end: u64) -> io::Res
     while let Some(data) = file.seek_data(from)?.filter(|data| *data < end) {
         from = data;
         let left = usize::try_from(end - from).unwrap_or(usize::MAX);
-        let filled = fill(file, &mut chunk[..left.min(READ_CHUNK_BYTES)], from)?;
+        let filled = read_up_to(file, &mut chunk[..left.min(READ_CHUNK_BYTES)], from)?;
         if chunk[..filled].iter().fold(0, |all, byte| all | byte) != 0 {
             return Ok(false);
         }
@@ -218,7 +218,7 @@ pub(crate) fn is_zeroed(file: &dyn DiskFile, mut from: u64, end: u64) -> io::Res
 pub(crate) fn read_rest(file: &dyn DiskFile, position: u64, end: u64) -> io::Result<Vec<u8>> {
     let len = usize::try_from(end.saturating_sub(position)).map_err(io::Error::other)?;
     let mut bytes = vec![0; len];
-    let filled = fill(file, &mut bytes, position)?;
+    let filled = read_up_to(file, &mut bytes, position)?;
     bytes.truncate(filled);
     Ok(bytes)
 }
@@ -288,7 +288,7 @@ fn valid_batch_at(
     let end = at + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
-    // Each entry takes at least `HEADER_BYTES`, so the size of the corrupt range (`broken_at..at`) limits how many
+    // Each entry takes at least `HEADER_BYTES`, so the size of the corrupt range (`invalid_at..at`) limits how many
     // entries can be missing before this batch. One more is allowed, because a log may begin with entry 1 instead of
     // entry 0.
     let skippable = (at - invalid_at) / HEADER_BYTES + 1;
@@ -298,8 +298,8 @@ fn valid_batch_at(
     is_valid.then(|| NextValidBatch {
         at,
         end,
-        next: BatchStart { index: header.index, offset: header.base_offset },
-        after: BatchStart { index: header.index.next(), offset: header.end_offset() },
+        next: BatchStart::of(header),
+        after: BatchStart::after(header),
         unsynced: raw.unsynced,
     })
 }
@@ -310,26 +310,18 @@ mod tests {
     use std::path::Path;
 
     use aklight_common::Term;
+    use aklight_common::record::RecordBatch;
 
     use super::*;
     use crate::disk::MemoryDisk;
-    use crate::format::{BatchHeader, BatchKind, encode_header};
+    use crate::format::{BatchKind, encode_header};
 
     /// A log may be written while it is scanned. So after a `seek`, the cursor must read the file again, and find a
     /// batch that was not there at the first read.
     #[test]
     fn a_seek_discards_the_buffer() {
-        let header = BatchHeader {
-            index: RaftIndex(0),
-            term: Term(1),
-            kind: BatchKind::Blank,
-            base_offset: Offset(0),
-            records: 0,
-            first_time_us: 0,
-            last_time_us: 0,
-            body_len: 0,
-        };
-        let batch = encode_header(&header, 0, &Bytes::new());
+        let blank = Batch::new(RaftIndex(0), Term(1), BatchKind::Blank, RecordBatch::default());
+        let batch = encode_header(&blank.header, 0, &blank.body);
         let file = MemoryDisk::new().shared().create(Path::new("/d/a")).expect("created");
         file.preallocate(0, 4096).expect("made longer");
         let mut cursor = BatchCursor::new(&*file, 0, 4096, None, 4096);

@@ -14,7 +14,7 @@ use crate::format::{Batch, BatchKind};
 use crate::index::{IndexBlock, SegmentIndex, SegmentSummary, time_gap_us};
 use crate::options::Retention;
 use crate::segment::{IndexState, Segment, SegmentName};
-use crate::state::Shared;
+use crate::state::SharedLog;
 
 /// The number of records of each topic.
 pub type TopicCounts = BTreeMap<String, u64>;
@@ -42,7 +42,7 @@ const UNINDEXED_BYTES: u64 = 128 << 10;
 /// the list is expensive to build, and helps only if some blocks can be skipped. So it is built only when the search
 /// first meets a block without a matching topic.
 pub struct TopicSearch<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedLog,
     filter: &'a (dyn Fn(&str) -> bool + Sync),
     only_topic: Option<&'a str>,
     is_sparse: bool,
@@ -61,11 +61,6 @@ struct CachedBlocks {
 }
 
 impl CachedBlocks {
-    fn new(segment: SegmentName, index: &SegmentIndex, blocks: Vec<usize>) -> Self {
-        let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
-        Self { segment, corruptions, upto, blocks }
-    }
-
     fn is_valid_for(&self, segment: SegmentName, index: &SegmentIndex, to: Offset) -> bool {
         self.segment == segment
             && self.corruptions == index.corruptions().len()
@@ -74,7 +69,10 @@ impl CachedBlocks {
 }
 
 impl<'a> TopicSearch<'a> {
-    pub(crate) const fn new(shared: &'a Shared, filter: &'a (dyn Fn(&str) -> bool + Sync)) -> Self {
+    pub(crate) const fn new(
+        shared: &'a SharedLog,
+        filter: &'a (dyn Fn(&str) -> bool + Sync),
+    ) -> Self {
         Self {
             shared,
             filter,
@@ -114,35 +112,23 @@ impl<'a> TopicSearch<'a> {
                 return found;
             }
             let segment = segment.name;
-            let cached =
-                match cached.as_mut().filter(|cached| cached.is_valid_for(segment, index, to)) {
-                    Some(cached) => cached,
-                    None => cached.insert(CachedBlocks::new(
-                        segment,
-                        index,
-                        match only_topic {
-                            Some(topic) => index.blocks_with_topic(topic),
-                            None => index.blocks_with(*filter),
-                        },
-                    )),
+            cached.take_if(|cached| !cached.is_valid_for(segment, index, to));
+            let cached = cached.get_or_insert_with(|| {
+                let blocks = match only_topic {
+                    Some(topic) => index.blocks_with_topic(topic),
+                    None => index.blocks_with(*filter),
                 };
+                let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
+                CachedBlocks { segment, corruptions, upto, blocks }
+            });
             index.next_in(&cached.blocks, at)
         })
     }
 }
 
-impl Shared {
-    pub(crate) fn next_with_topics(
-        &self,
-        from: Offset,
-        to: Offset,
-        filter: &dyn Fn(&str) -> bool,
-    ) -> Offset {
-        self.next_by(from, to, &mut |_, index, at| index.next_with_topics(at, filter))
-    }
-
+impl SharedLog {
     /// Calls `lookup` with the index of each segment in order, until a call returns an offset.
-    fn next_by(
+    pub(crate) fn next_by(
         &self,
         from: Offset,
         to: Offset,
@@ -164,13 +150,9 @@ impl Shared {
                 Ok(index) => lookup(&segment, &index, at),
                 Err(_) => Some(at),
             };
-            let corrupt_offset = segment
-                .corruptions
-                .lock()
-                .iter()
-                .filter(|d| d.resume > at)
-                .map(|d| d.from.max(at))
-                .min();
+            let corruptions = segment.corruptions.lock();
+            let ahead = corruptions.iter().filter(|corruption| corruption.resume > at);
+            let corrupt_offset = ahead.map(|corruption| corruption.from.max(at)).min();
             if let Some(found) = found.into_iter().chain(corrupt_offset).min() {
                 return found.min(to.max(from));
             }
@@ -285,9 +267,8 @@ impl Shared {
         let mut counts = TopicCounts::new();
         let (segments, first, end) = {
             let state = self.state.read();
-            let end = state.last.map_or(state.first_index(), |last| last.1.next());
             let segments: Vec<_> = state.segments.iter().cloned().collect();
-            (segments, state.first_index(), end.min(upto.next()))
+            (segments, state.first_index(), state.next_index().min(upto.next()))
         };
         for (position, segment) in segments.iter().enumerate() {
             let from = segment.first_index().max(first);
@@ -354,7 +335,6 @@ impl Shared {
         expired.filter(|index| *index >= state.first_index())
     }
 
-    /// Returns one entry.
     pub(crate) fn batch_at(&self, index: RaftIndex) -> Result<Option<Batch>, ReadError> {
         Ok(self.read_indexes(index, index.next(), 0)?.into_iter().next())
     }

@@ -88,6 +88,15 @@ pub(crate) enum IndexState {
     Sealed(SegmentSummary),
 }
 
+impl IndexState {
+    fn summary(&self) -> SegmentSummary {
+        match self {
+            Self::Open(index) => *index.summary(),
+            Self::Sealed(summary) => *summary,
+        }
+    }
+}
+
 /// A segment. It is shared by `LogState`, the writer thread and the readers.
 pub(crate) struct Segment {
     pub name: SegmentName,
@@ -129,10 +138,7 @@ impl Segment {
     }
 
     fn new(dir: &Path, name: SegmentName, index_state: IndexState) -> Self {
-        let summary = match &index_state {
-            IndexState::Open(index) => *index.summary(),
-            IndexState::Sealed(summary) => *summary,
-        };
+        let summary = index_state.summary();
         Self {
             name,
             path: dir.join(name.file_name()),
@@ -167,10 +173,7 @@ impl Segment {
 
     /// Returns a summary of the written batches.
     pub(crate) fn summary(&self) -> SegmentSummary {
-        match &*self.index_state.read() {
-            IndexState::Open(index) => *index.summary(),
-            IndexState::Sealed(summary) => *summary,
-        }
+        self.index_state.read().summary()
     }
 
     pub(crate) const fn is_compressed(&self) -> bool {

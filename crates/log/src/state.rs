@@ -8,11 +8,11 @@
 //!
 //! * `state`, a read-write lock: the list of segments, the tail cache and the bounds. It is
 //!   held for a few look-ups or pushes, and never during a read, a write or a sync of the disk.
-//! * `marks`, a mutex with a condition variable: the last acknowledged entry and, if the log has failed,
+//! * `status`, a mutex with a condition variable: the last acknowledged entry and, if the log has failed,
 //!   the reason for the failure.
-//! * a segment's `inside`: the segment's index, which the writer thread extends.
+//! * a segment's `index_state`: the segment's index, which the writer thread extends.
 //!
-//! The locks are taken in this order: `state`, then `inside`. A batch becomes readable when it enters the tail. It
+//! The locks are taken in this order: `state`, then `index_state`. A batch becomes readable when it enters the tail. It
 //! leaves the tail only after it is in the index of its segment. So a reader that holds `state` finds every entry
 //! either in the tail or in an index.
 
@@ -85,7 +85,7 @@ pub(crate) struct CommitPosition {
 }
 
 /// All data that more than one thread uses.
-pub(crate) struct Shared {
+pub(crate) struct SharedLog {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     pub options: LogOptions,
@@ -111,7 +111,7 @@ pub(crate) struct Shared {
     pub last_read: Mutex<Vec<(RaftIndex, Offset)>>,
 }
 
-impl Shared {
+impl SharedLog {
     pub(crate) fn bounds(&self) -> LogBounds {
         let flushed = self.status.lock().flushed;
         let state = self.state.read();
@@ -234,6 +234,11 @@ impl LogState {
             Some(purged) => purged.index.next(),
             None => self.segments.front().map_or(RaftIndex(0), |segment| segment.first_index()),
         }
+    }
+
+    /// Returns the index after the last entry.
+    pub(crate) fn next_index(&self) -> RaftIndex {
+        self.last.map_or(self.first_index(), |last| last.1.next())
     }
 
     /// Checks that the batches are valid and continue the log.

@@ -79,25 +79,18 @@ fn cached_size(batch: &Batch) -> usize {
 #[cfg(test)]
 mod tests {
     use aklight_common::Term;
-    use bytes::Bytes;
+    use aklight_common::record::RecordBatch;
 
     use super::*;
-    use crate::format::{BatchHeader, BatchKind};
+    use crate::format::BatchKind;
 
     fn tail(batches: u64) -> TailCache {
         let mut tail = TailCache::default();
         for n in 0..batches {
-            let header = BatchHeader {
-                index: RaftIndex(10 + n),
-                term: Term(1),
-                kind: BatchKind::Records,
-                base_offset: Offset(100 + 2 * n),
-                records: 2,
-                first_time_us: 0,
-                last_time_us: 0,
-                body_len: 36,
-            };
-            tail.push(Batch { header, body: Bytes::from_static(&[0; 36]) });
+            let body = RecordBatch { records: 2, ..RecordBatch::opaque(vec![0_u8; 36]) };
+            let mut batch = Batch::new(RaftIndex(10 + n), Term(1), BatchKind::Records, body);
+            batch.header.base_offset = Offset(100 + 2 * n);
+            tail.push(batch);
         }
         tail
     }

@@ -3,6 +3,14 @@
 //!
 //! Every function returns `None` if the bytes end too early or are invalid. The caller then discards the whole file.
 
+use aklight_common::record::put_varint;
+
+/// Appends the length of `sized`, and then its bytes.
+pub(crate) fn put_length_prefixed(bytes: &mut Vec<u8>, sized: &[u8]) {
+    put_varint(bytes, sized.len() as u64);
+    bytes.extend_from_slice(sized);
+}
+
 /// A reader for a sequence of variable-length integers and length-prefixed strings.
 pub(crate) struct VarintReader<'a> {
     bytes: &'a [u8],
@@ -13,7 +21,6 @@ impl<'a> VarintReader<'a> {
         Self { bytes }
     }
 
-    /// Returns the next number.
     #[inline]
     pub(crate) fn next(&mut self) -> Option<u64> {
         let mut value = 0_u64;
@@ -40,7 +47,6 @@ impl<'a> VarintReader<'a> {
         std::str::from_utf8(self.next_bytes()?).ok()
     }
 
-    /// Returns the number of bytes that are left.
     pub(crate) const fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -52,8 +58,6 @@ impl<'a> VarintReader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::record::put_varint;
-
     use super::*;
 
     #[test]

@@ -2,9 +2,9 @@
 //! log.
 //!
 //! [`EntryScanner`] reads every batch of every segment and does not use the index files. It returns an
-//! `EntryDigest` for each readable entry, and a [`Problem`] for each range that cannot be read. [`verify`] reads to the
-//! end and also checks the metadata files, such as `vote`. To compare several replicas, read each one and compare entry
-//! by entry: an [`EntryDigest`] is small and is identical on every broker. (The checksum on disk differs between
+//! `EntryDigest` for each readable entry, and a [`LogProblem`] for each range that cannot be read. [`verify`] reads to
+//! the end and also checks the metadata files, such as `vote`. To compare several replicas, read each one and compare
+//! entry by entry: an [`EntryDigest`] is small and is identical on every broker. (The checksum on disk differs between
 //! brokers, because it also covers how much was synced when the batch was written.)
 //!
 //! A running broker may append, truncate and purge during the check. So the file `committed`, which records how far the
@@ -24,7 +24,7 @@ use std::{fmt, io};
 use aklight_common::{Offset, RaftIndex, Term};
 
 use crate::disk::{Disk, DiskFile};
-use crate::double_write::{DoubleWriteFile, OpenOutcome};
+use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
 use crate::format::{Batch, BatchKind};
 use crate::scan::{
@@ -87,7 +87,7 @@ impl EntryDigest {
 
 /// The kind of a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ProblemKind {
+pub enum LogProblemKind {
     /// Bytes that differ from what was written.
     Corrupt,
     /// Entries or offsets that are missing.
@@ -106,9 +106,9 @@ pub enum ProblemKind {
 
 /// A problem, and where it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct LogProblem {
     /// The kind of the problem.
-    pub kind: ProblemKind,
+    pub kind: LogProblemKind,
     /// The file, or the directory if a whole segment is missing.
     pub file: PathBuf,
     /// The position in the file.
@@ -121,22 +121,26 @@ pub struct Problem {
     pub resume: Option<(RaftIndex, Offset)>,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for LogProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, file, position, bytes, from, resume } = self;
         let file = file.display();
         match kind {
-            ProblemKind::MetadataFile => return write!(f, "{file} is missing or corrupt"),
-            ProblemKind::Unreadable(reason) => return write!(f, "{file} cannot be read: {reason}"),
-            ProblemKind::Corrupt => {
+            LogProblemKind::MetadataFile => return write!(f, "{file} is missing or corrupt"),
+            LogProblemKind::Unreadable(reason) => {
+                return write!(f, "{file} cannot be read: {reason}");
+            }
+            LogProblemKind::Corrupt => {
                 write!(f, "{file} is corrupt at byte {position} for {bytes} bytes")?
             }
-            ProblemKind::Missing => write!(f, "entries are missing in {file} at byte {position}")?,
-            ProblemKind::OutOfOrder => write!(f, "{file} is out of order at byte {position}")?,
-            ProblemKind::TermRegression => {
+            LogProblemKind::Missing => {
+                write!(f, "entries are missing in {file} at byte {position}")?
+            }
+            LogProblemKind::OutOfOrder => write!(f, "{file} is out of order at byte {position}")?,
+            LogProblemKind::TermRegression => {
                 write!(f, "the term decreases in {file} at byte {position}")?
             }
-            ProblemKind::MissingTail => {
+            LogProblemKind::MissingTail => {
                 write!(f, "acknowledged entries are missing in {file} at byte {position}")?
             }
         }
@@ -165,13 +169,14 @@ pub struct VerifyReport {
     /// The number of records in the intact entries.
     pub records: u64,
     /// The problems, in the order of the log.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<LogProblem>,
 }
 
 /// Checks a log's directory. Reads every batch, and the metadata files such as `vote`.
 ///
 /// # Errors
-/// When there is no log, or its directory cannot be listed. Everything else that is wrong is returned as a [`Problem`].
+/// When there is no log, or its directory cannot be listed. Everything else that is wrong is returned as a
+/// [`LogProblem`].
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<VerifyReport, OpenError> {
     let mut attempts = 0;
     loop {
@@ -226,7 +231,7 @@ struct Watermarks {
 impl Watermarks {
     fn read(disk: &dyn Disk, dir: &Path) -> Self {
         let value = |name| match read_metadata_file(disk, &dir.join(name)) {
-            Ok(OpenOutcome::Value(file)) => file.value().to_vec(),
+            Ok(OpenedMetadata::Value(file)) => file.value().to_vec(),
             // An unreadable file gives an empty value, which means "unknown". The file is reported elsewhere, by the
             // function `check_metadata_files`.
             _ => Vec::new(),
@@ -246,7 +251,7 @@ pub struct EntryScanner<'a> {
     watermarks: Watermarks,
     segments: VecDeque<SegmentName>,
     /// The entries and problems of the segment that was read last. Segments are read one at a time.
-    pending: VecDeque<Result<EntryDigest, Problem>>,
+    pending: VecDeque<Result<EntryDigest, LogProblem>>,
     /// The entry and the offset that must come next, or `None` if they are not known.
     next: Option<BatchStart>,
     last: Option<(Term, RaftIndex)>,
@@ -278,14 +283,12 @@ impl<'a> EntryScanner<'a> {
         if segments.is_empty() && !names.iter().any(|name| name == "vote") {
             return Err(open_error(io::ErrorKind::NotFound.into()));
         }
-        let purged =
-            watermarks.purged.map(|p| BatchStart { index: p.index.next(), offset: p.end_offset });
         Ok(Self {
             disk,
             dir: dir.to_owned(),
             segments: segments.into(),
             pending: VecDeque::new(),
-            next: purged,
+            next: watermarks.purged.map(LogPosition::next),
             last: watermarks.purged.map(|pos| (pos.term, pos.index)),
             watermarks,
             bytes: 0,
@@ -296,21 +299,21 @@ impl<'a> EntryScanner<'a> {
 
     /// Returns the index and the offset that the next entry of the log would have.
     fn end(&self) -> BatchStart {
-        self.next.unwrap_or(BatchStart { index: RaftIndex(0), offset: Offset(0) })
+        self.next.unwrap_or_default()
     }
 
     /// Reads the next segment from start to end.
     fn read_segment(&mut self, name: SegmentName) {
         let path = self.dir.join(name.file_name());
         let is_last = self.segments.is_empty();
-        let scanned = compressed::open_read(self.disk, &path)
-            .and_then(|segment| self.scan(name, &path, &*segment.file, is_last));
+        let opened = self.disk.open_read(&path).and_then(compressed::open);
+        let scanned = opened.and_then(|segment| self.scan(name, &path, &*segment.file, is_last));
         if let Err(error) = scanned {
             // A missing file is not reported here, because the segment may have been purged or truncated in the
             // meantime. If it is missing for another reason, its entries are reported as a gap.
             if error.kind() != io::ErrorKind::NotFound {
                 let next = self.end();
-                let problem = ProblemKind::Unreadable(error.to_string());
+                let problem = LogProblemKind::Unreadable(error.to_string());
                 self.report(problem, &path, (0, 0), next, None);
                 self.next = None;
             }
@@ -347,13 +350,13 @@ impl<'a> EntryScanner<'a> {
                 break;
             }
             let Some(found) = next_valid_batch(rest, 0, next) else {
-                self.report(ProblemKind::Corrupt, path, (position, content as u64), next, None);
+                self.report(LogProblemKind::Corrupt, path, (position, content as u64), next, None);
                 // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
             let range = (position, found.at as u64);
-            self.report(ProblemKind::Corrupt, path, range, next, Some(found.next));
+            self.report(LogProblemKind::Corrupt, path, range, next, Some(found.next));
             self.next = Some(found.next);
             cursor.seek(position + found.at as u64, found.next);
         }
@@ -370,7 +373,7 @@ impl<'a> EntryScanner<'a> {
     /// Records an intact batch, and checks that it has the expected index and offset.
     fn check_batch(&mut self, path: &Path, position: u64, batch: &Batch) {
         let entry = EntryDigest::from_batch(batch);
-        let begins = BatchStart { index: entry.index, offset: entry.base_offset };
+        let begins = BatchStart::of(&batch.header);
         // Purged entries are not checked, because any of them may already have been deleted.
         let is_purged = self.watermarks.purged.is_some_and(|pos| entry.index <= pos.index);
         if is_purged {
@@ -389,13 +392,13 @@ impl<'a> EntryScanner<'a> {
         };
         if let Some(next) = expected.filter(|next| *next != begins) {
             let is_ahead = begins.index >= next.index && begins.offset >= next.offset;
-            let kind = if is_ahead { ProblemKind::Missing } else { ProblemKind::OutOfOrder };
+            let kind = if is_ahead { LogProblemKind::Missing } else { LogProblemKind::OutOfOrder };
             self.report(kind, path, (position, 0), next, Some(begins));
         }
         if self.last.is_some_and(|(term, _)| entry.term < term) {
-            self.report(ProblemKind::TermRegression, path, (position, 0), begins, None);
+            self.report(LogProblemKind::TermRegression, path, (position, 0), begins, None);
         }
-        self.next = Some(BatchStart { index: entry.index.next(), offset: entry.end_offset() });
+        self.next = Some(BatchStart::after(&batch.header));
         self.last = Some((entry.term, entry.index));
         self.pending.push_back(Ok(entry));
     }
@@ -403,7 +406,7 @@ impl<'a> EntryScanner<'a> {
     /// Adds a problem, unless the affected entries were truncated or purged in the meantime.
     fn report(
         &mut self,
-        kind: ProblemKind,
+        kind: LogProblemKind,
         path: &Path,
         (position, bytes): (u64, u64),
         from: BatchStart,
@@ -418,7 +421,7 @@ impl<'a> EntryScanner<'a> {
             self.is_done |= is_truncated;
             return;
         }
-        self.pending.push_back(Err(Problem {
+        self.pending.push_back(Err(LogProblem {
             kind,
             file: path.to_owned(),
             position,
@@ -435,14 +438,13 @@ impl<'a> EntryScanner<'a> {
             return;
         }
         let (path, position) = self.end_position.clone();
-        let resume = BatchStart { index: pos.index.next(), offset: pos.end_offset };
-        let from = self.end();
-        self.report(ProblemKind::MissingTail, &path, (position, 0), from, Some(resume));
+        let (from, resume) = (self.end(), Some(pos.next()));
+        self.report(LogProblemKind::MissingTail, &path, (position, 0), from, resume);
     }
 }
 
 impl Iterator for EntryScanner<'_> {
-    type Item = Result<EntryDigest, Problem>;
+    type Item = Result<EntryDigest, LogProblem>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -463,11 +465,11 @@ impl Iterator for EntryScanner<'_> {
     }
 }
 
-fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
-    let mut opened = OpenOutcome::Corrupt;
+fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenedMetadata> {
+    let mut opened = OpenedMetadata::Corrupt;
     for _ in 0..SLOT_READS_MAX {
         opened = DoubleWriteFile::open_read(disk, path)?;
-        if !matches!(opened, OpenOutcome::Corrupt) {
+        if !matches!(opened, OpenedMetadata::Corrupt) {
             break;
         }
     }
@@ -475,11 +477,11 @@ fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenOutcome> {
 }
 
 /// Checks the files `vote`, `purged`, `committed` and `checkpoint`. Returns the problems.
-fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
+fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<LogProblem> {
     let files = ["vote", "purged", "committed"].into_iter().map(|name| {
         let path = dir.join(name);
-        let read =
-            read_metadata_file(disk, &path).map(|opened| matches!(opened, OpenOutcome::Value(_)));
+        let read = read_metadata_file(disk, &path)
+            .map(|opened| matches!(opened, OpenedMetadata::Value(_)));
         (path, read)
     });
     let path = checkpoint::path(dir);
@@ -491,11 +493,11 @@ fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<Problem> {
     let problem = |(file, read): (PathBuf, io::Result<bool>)| {
         let kind = match read {
             Ok(true) => return None,
-            Ok(false) => ProblemKind::MetadataFile,
-            Err(error) => ProblemKind::Unreadable(error.to_string()),
+            Ok(false) => LogProblemKind::MetadataFile,
+            Err(error) => LogProblemKind::Unreadable(error.to_string()),
         };
         let from = (RaftIndex(0), Offset(0));
-        Some(Problem { kind, file, position: 0, bytes: 0, from, resume: None })
+        Some(LogProblem { kind, file, position: 0, bytes: 0, from, resume: None })
     };
     files.chain([(path, checkpoint)]).filter_map(problem).collect()
 }

@@ -12,6 +12,9 @@
 
 use aklight_common::{Offset, RaftIndex, Term};
 
+use crate::format::BatchHeader;
+use crate::scan::BatchStart;
+
 const POSITION_BYTES: usize = 25;
 
 /// A position in the log: an entry, and the offset directly after it.
@@ -23,6 +26,17 @@ pub struct LogPosition {
     pub index: RaftIndex,
     /// The offset after the entry's last record.
     pub end_offset: Offset,
+}
+
+impl LogPosition {
+    pub(crate) const fn of(header: &BatchHeader) -> Self {
+        Self { term: header.term, index: header.index, end_offset: header.end_offset() }
+    }
+
+    /// Returns where the next entry begins.
+    pub(crate) fn next(self) -> BatchStart {
+        BatchStart { index: self.index.next(), offset: self.end_offset }
+    }
 }
 
 /// Encodes an optional position in the log.

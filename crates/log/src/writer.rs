@@ -26,9 +26,7 @@
 
 mod inline;
 mod op;
-mod swap_segment;
 mod sync;
-mod syncer;
 mod truncate;
 
 use std::io::{self, IoSlice};
@@ -37,17 +35,17 @@ use std::sync::atomic::Ordering;
 
 use crossbeam_channel::{Receiver, TryRecvError};
 pub use op::DoneCallback;
-pub(crate) use op::{Completion, WriterOp};
-pub(crate) use sync::InFlightSync;
-pub(crate) use syncer::{SyncResultReceiver, Syncer};
+pub(crate) use op::{PendingCallback, WriterOp};
+pub(crate) use sync::{InFlightSync, SyncResultReceiver, SyncThread};
 
+use crate::compressed::write::StagedSegment;
 use crate::disk::write_all_at;
 use crate::double_write::DoubleWriteFile;
 use crate::format::{HEADER_BYTES, encode_header};
 use crate::index_file;
 use crate::options::Fsync;
 use crate::segment::{IndexState, Segment};
-use crate::state::{PendingWrite, Shared};
+use crate::state::{PendingWrite, SharedLog};
 use crate::watermarks::{CommitHint, LogPosition};
 
 /// The size limit, in bytes, for a group of operations that the writer writes together. Once the limit
@@ -57,7 +55,7 @@ const GROUP_BYTES_MAX: u64 = 8 << 20;
 
 /// A log's writer, which takes operations from the queue and performs them on the log's files.
 pub(crate) struct LogWriter {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedLog>,
     pub queue: Receiver<WriterOp>,
     pub vote: DoubleWriteFile,
     pub purge: DoubleWriteFile,
@@ -91,14 +89,14 @@ pub(crate) struct LogWriter {
     pub append_waiters: Vec<DoneCallback>,
     /// The thread that syncs in the background. `None` if each acknowledgement waits for a sync, or if the log was
     /// opened without threads of its own (`Log::open_driven`).
-    pub syncer: Option<Syncer>,
+    pub syncer: Option<SyncThread>,
     /// `sync_in_flight` is the sync that is running in the background. `sync_waiters` holds the callbacks that wait for
     /// the next sync.
     pub sync_in_flight: Option<InFlightSync>,
     pub sync_waiters: Vec<DoneCallback>,
     /// The callbacks of finished operations. They are collected here so that the code that runs the writer can call
     /// them later. `None` if the writer calls them itself.
-    pub deferred: Option<Vec<Completion>>,
+    pub deferred: Option<Vec<PendingCallback>>,
 }
 
 impl LogWriter {
@@ -134,14 +132,8 @@ impl LogWriter {
         true
     }
 
-    /// Makes the writer collect callbacks instead of calling them. [`Self::take_callbacks`] returns them.
-    pub(crate) fn defer_callbacks(&mut self) {
-        self.deferred = Some(Vec::new());
-    }
-
-    /// Removes and returns the postponed callbacks, oldest first. The writer postpones callbacks once `defer_callbacks`
-    /// has been called.
-    pub(crate) fn take_callbacks(&mut self) -> Vec<Completion> {
+    /// Removes and returns the postponed callbacks, oldest first. The writer postpones them if `deferred` is set.
+    pub(crate) fn take_callbacks(&mut self) -> Vec<PendingCallback> {
         self.deferred.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -149,6 +141,12 @@ impl LogWriter {
         match &mut self.deferred {
             Some(deferred) => deferred.push((done, result)),
             None => done(result),
+        }
+    }
+
+    fn complete_all(&mut self, waiters: Vec<DoneCallback>, result: &io::Result<()>) {
+        for done in waiters {
+            self.complete(done, result.as_ref().copied().map_err(clone_error));
         }
     }
 
@@ -224,7 +222,8 @@ impl LogWriter {
         self.vote.sync()
     }
 
-    /// Writes the appends that [`Self::take`] has collected, syncs if the options require it, and calls the callbacks.
+    /// Writes the appends that [`Self::handle_op`] has collected, syncs if the options require it, and calls the
+    /// callbacks.
     fn flush(&mut self) {
         if self.append_waiters.is_empty() {
             return;
@@ -234,10 +233,7 @@ impl LogWriter {
         }
         let writes = std::mem::take(&mut self.writes);
         let bytes: u64 = writes.iter().map(|write| write.batch.header.stored_len()).sum();
-        let last = writes.last().map(|write| {
-            let header = &write.batch.header;
-            LogPosition { term: header.term, index: header.index, end_offset: header.end_offset() }
-        });
+        let last = writes.last().map(|write| LogPosition::of(&write.batch.header));
         let flushed = self.try_or_fail("append", |writer| {
             writer.write(&writes)?;
             if writer.shared.options.fsync == Fsync::Always { writer.sync() } else { Ok(()) }
@@ -247,9 +243,8 @@ impl LogWriter {
         if let (Ok(()), Some(last)) = (&flushed, last) {
             self.acknowledge(last);
         }
-        for done in std::mem::take(&mut self.append_waiters) {
-            self.complete(done, flushed.as_ref().copied().map_err(clone_error));
-        }
+        let waiters = std::mem::take(&mut self.append_waiters);
+        self.complete_all(waiters, &flushed);
     }
 
     /// Records that all entries up to `last` are acknowledged. With [`Fsync::Always`], `last` is written to the file
@@ -297,7 +292,8 @@ impl LogWriter {
         for run in writes.chunk_by(|a, b| Arc::ptr_eq(&a.segment, &b.segment)) {
             let Some(first) = run.first() else { continue };
             if !Arc::ptr_eq(&first.segment, &self.open) {
-                self.roll(&first.segment)?;
+                self.seal()?;
+                self.create_segment(&first.segment)?;
             }
             self.write_run(first.position, run)?;
             self.publish(run);
@@ -380,12 +376,6 @@ impl LogWriter {
         state.tail.shrink(written, self.shared.options.tail_cache_bytes);
     }
 
-    /// Seals the open segment and begins the next one.
-    fn roll(&mut self, next: &Arc<Segment>) -> io::Result<()> {
-        self.seal()?;
-        self.create_segment(next)
-    }
-
     /// Creates the file of the next segment. From then on, the log is written to this segment.
     fn create_segment(&mut self, next: &Arc<Segment>) -> io::Result<()> {
         let file = self.shared.disk.create(&next.path)?;
@@ -421,6 +411,34 @@ impl LogWriter {
         Ok(())
     }
 
+    /// Replaces a segment's file with its compressed version. If the segment was removed or found corrupt in the
+    /// meantime, the compressed file is discarded. Only the writer can do this, because only the writer removes
+    /// segments. If the replacement fails, the log stays writable, because both files are valid.
+    fn swap_compressed(&mut self, segment: &Arc<Segment>, staged: StagedSegment) -> io::Result<()> {
+        // `flush` finishes the earlier operations first, so that their callers do not wait while the segment's file is
+        // replaced.
+        self.flush();
+        let disk = self.shared.disk.clone();
+        let is_present =
+            self.shared.state.read().segments.iter().any(|other| Arc::ptr_eq(other, segment));
+        if !is_present || !segment.corruptions.lock().is_empty() {
+            segment.skip_compression.store(true, Ordering::Relaxed);
+            staged.discard(&*disk);
+            return Ok(());
+        }
+        let file = staged.install(&*disk, &segment.path)?;
+        let sealed = IndexState::Sealed(segment.summary());
+        let dir = &self.shared.dir;
+        let compressed = Segment::existing(dir, segment.name, sealed, file, Vec::new());
+        let mut state = self.shared.state.write();
+        if let Some(slot) = state.segments.iter_mut().find(|other| Arc::ptr_eq(other, segment)) {
+            *slot = Arc::new(compressed);
+        }
+        state.count_stored();
+        drop(state);
+        disk.sync_dir(dir)
+    }
+
     /// Makes all data and the file `committed` durable when the log is closed.
     fn close(&mut self) {
         self.take_committed();
@@ -435,7 +453,7 @@ fn clone_error(error: &io::Error) -> io::Error {
 }
 
 /// Makes the log fail when the writer panics, so that a panic does not look like a slow disk.
-struct FailOnPanic(Arc<Shared>);
+struct FailOnPanic(Arc<SharedLog>);
 
 impl Drop for FailOnPanic {
     fn drop(&mut self) {

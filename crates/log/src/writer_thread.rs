@@ -15,7 +15,7 @@
 //! Operations are taken from the queue only while the lock around the writer (in `WriterCell`) is held. So a
 //! caller that finds this lock free and the queue empty knows that all earlier operations are done.
 //!
-//! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::syncer`). A driven log
+//! If acknowledgements do not wait for a sync, a second thread makes the syncs (see `writer::sync`). A driven log
 //! has no such thread: its writer makes the syncs itself.
 //!
 //! The callbacks of a driven log are called in order, and while no lock of the log is held.
@@ -32,12 +32,12 @@ use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 use std::{fmt, io};
 
-use crossbeam_channel::{Receiver, Select, Sender, bounded, unbounded};
+use crossbeam_channel::{Receiver, Select};
 use parking_lot::Mutex;
 
 use crate::disk::DiskLock;
-use crate::options::{Fsync, LogOptions};
-use crate::writer::{Completion, LogWriter, SyncResultReceiver, Syncer, WriterOp};
+use crate::options::Fsync;
+use crate::writer::{LogWriter, PendingCallback, SyncResultReceiver, SyncThread, WriterOp};
 
 /// A callback that signals that a [`WriterDriver`] has work to do. It runs in the thread that caused the work.
 /// It may wake a task, but must not call the log.
@@ -71,7 +71,7 @@ pub(crate) struct WriterCell {
     active: Mutex<Option<ActiveWriter>>,
     /// The callbacks that are still to be called, in the order of the operations. The method `run_callbacks` calls
     /// them, and only in a thread that holds no lock of the log.
-    completions: Mutex<VecDeque<Completion>>,
+    completions: Mutex<VecDeque<PendingCallback>>,
 }
 
 struct ActiveWriter {
@@ -79,22 +79,11 @@ struct ActiveWriter {
     _lock: Box<dyn DiskLock>,
 }
 
-/// Returns the queue of a log that has a thread. Callers wait when it is full.
-pub(crate) fn threaded_queue(options: &LogOptions) -> (Sender<WriterOp>, Receiver<WriterOp>) {
-    bounded(options.queue_ops_max.max(1))
-}
-
-/// Creates the queue for a log that has no thread of its own (a driven log). The channel is unbounded,
-/// because [`WriterHandle::drain_excess`] limits the length of the queue.
-pub(crate) fn driven_queue() -> (Sender<WriterOp>, Receiver<WriterOp>) {
-    unbounded()
-}
-
 impl WriterHandle {
     /// Starts a thread that runs the writer.
     pub(crate) fn spawn(mut writer: LogWriter, lock: Box<dyn DiskLock>) -> io::Result<Self> {
         if writer.shared.options.fsync != Fsync::Always {
-            writer.syncer = Some(Syncer::spawn()?);
+            writer.syncer = Some(SyncThread::spawn()?);
         }
         let dir = writer.shared.dir.clone();
         let queue = writer.queue.clone();
@@ -116,7 +105,7 @@ impl WriterHandle {
         lock: Box<dyn DiskLock>,
         wake: WakeFn,
     ) -> (Self, WriterDriver) {
-        writer.defer_callbacks();
+        writer.deferred = Some(Vec::new());
         let queue_ops_max = writer.shared.options.queue_ops_max.max(1);
         let cell = Arc::new(WriterCell::new(writer, lock));
         let allows_inline = Arc::<AtomicBool>::default();
@@ -262,7 +251,6 @@ impl WriterCell {
         is_running
     }
 
-    /// Returns the number of queued operations.
     fn queue_len(&self) -> usize {
         self.active.lock().as_ref().map_or(0, |active| active.writer.queue.len())
     }
@@ -332,6 +320,8 @@ impl Drop for WriterDriver {
 
 impl fmt::Debug for WriterDriver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Driver").field("queued", &self.cell.queue_len()).finish_non_exhaustive()
+        f.debug_struct("WriterDriver")
+            .field("queued", &self.cell.queue_len())
+            .finish_non_exhaustive()
     }
 }

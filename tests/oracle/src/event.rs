@@ -235,9 +235,20 @@ pub enum Event {
 }
 
 impl Event {
+    /// Returns the record that a broker acknowledged, and its position, if the event is an acknowledgement.
+    pub(crate) const fn acked(&self) -> Option<(RecordId, PartitionId, Offset)> {
+        match *self {
+            Self::ProduceCompleted {
+                record,
+                outcome: ProduceOutcome::Acked(partition, offset),
+                ..
+            } => Some((record, partition, offset)),
+            _ => None,
+        }
+    }
+
     /// Returns the record that was read, delivered or stored, if the event has one.
-    #[must_use]
-    pub const fn seen(&self) -> Option<&ObservedRecord> {
+    pub(crate) const fn seen(&self) -> Option<&ObservedRecord> {
         match self {
             Self::Read(seen) | Self::Delivered { seen, .. } | Self::Stored { seen, .. } => {
                 Some(seen)

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use aklight_common::{Offset, PartitionId};
 
-use crate::ledger::Ledger;
 use crate::messages::MessageHistory;
-use crate::{Event, ProduceOutcome, QueueCounts, RecordId};
+use crate::offset_maps::RecordsByOffset;
+use crate::{Event, ProduceOutcome, RecordId};
 
 /// A record that was sent. It takes only 24 bytes, because there are millions of them.
 #[derive(Debug, Clone, Copy)]
@@ -55,51 +55,37 @@ pub struct RecordCounts {
 
 /// The records that were sent so far, and what was seen in each partition.
 #[derive(Debug, Default)]
-pub struct History {
+pub(crate) struct EventHistory {
     records: Vec<SentRecord>,
-    ledgers: BTreeMap<PartitionId, Ledger>,
+    partitions: BTreeMap<PartitionId, RecordsByOffset>,
     starts: BTreeMap<PartitionId, Offset>,
     ends: BTreeMap<PartitionId, Offset>,
-    counts: RecordCounts,
-    messages: MessageHistory,
+    pub counts: RecordCounts,
+    pub messages: MessageHistory,
 }
 
-impl History {
-    /// Returns how many records were sent, acknowledged and read so far.
-    #[must_use]
-    pub const fn counts(&self) -> RecordCounts {
-        self.counts
-    }
-
-    /// Returns how many messages of work queues were sent, received and finished so far.
-    #[must_use]
-    pub const fn queue_counts(&self) -> QueueCounts {
-        self.messages.counts
-    }
-
-    /// Returns the messages that were sent to queues.
-    pub(crate) const fn messages(&self) -> &MessageHistory {
-        &self.messages
-    }
-
-    /// Returns a record that was sent.
+impl EventHistory {
     pub(crate) fn record(&self, id: RecordId) -> Option<&SentRecord> {
         self.records.get(usize::try_from(id.0).ok()?)
     }
 
-    /// Returns all records that were sent.
     pub(crate) fn records(&self) -> impl Iterator<Item = (RecordId, &SentRecord)> {
         (0..).map(RecordId).zip(&self.records)
     }
 
+    /// Whether the record `id` was acknowledged with this offset.
+    pub(crate) fn is_acked_at(&self, id: RecordId, partition: PartitionId, offset: Offset) -> bool {
+        self.record(id).is_some_and(|record| record.acked() == Some((partition, offset)))
+    }
+
     /// Returns the record that was seen at an offset.
     pub(crate) fn at(&self, partition: PartitionId, offset: Offset) -> Option<RecordId> {
-        self.ledgers.get(&partition)?.get(offset)
+        self.partitions.get(&partition)?.get(offset)
     }
 
     /// Returns all partitions, with the records that were seen in them.
-    pub(crate) fn ledgers(&self) -> impl Iterator<Item = (PartitionId, &Ledger)> {
-        self.ledgers.iter().map(|(partition, ledger)| (*partition, ledger))
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (PartitionId, &RecordsByOffset)> {
+        self.partitions.iter().map(|(partition, records)| (*partition, records))
     }
 
     /// Returns the lowest offset that any replica of the partition still holds at the end of the run. Earlier records
@@ -115,8 +101,24 @@ impl History {
 
     pub(crate) fn apply(&mut self, event: &Event) {
         match event {
-            Event::Sent { record, connection, key, topic, sequence: is_idempotent } => {
-                self.record_sent(*record, *connection, *key, *topic, is_idempotent.is_some());
+            Event::Sent { record, connection, key, topic, sequence } => {
+                let position = usize::try_from(record.0).unwrap_or(usize::MAX);
+                if let Some(record) = self.records.get_mut(position) {
+                    record.resent = true;
+                    return;
+                }
+                debug_assert_eq!(position, self.records.len(), "records are numbered without gaps");
+                self.counts.sent += 1;
+                self.records.push(SentRecord {
+                    acked_at: NOT_ACKED,
+                    connection: *connection,
+                    key: *key,
+                    acked_in: 0,
+                    topic: *topic,
+                    resent: false,
+                    refused: false,
+                    is_idempotent: sequence.is_some(),
+                });
             }
             Event::ProduceCompleted { record, outcome, .. } => {
                 self.record_outcome(*record, *outcome)
@@ -135,35 +137,8 @@ impl History {
             _ => {}
         }
         if let Some(seen) = event.seen() {
-            self.ledgers.entry(seen.partition).or_default().insert(seen.offset, seen.record);
+            self.partitions.entry(seen.partition).or_default().insert(seen.offset, seen.record);
         }
-    }
-
-    fn record_sent(
-        &mut self,
-        id: RecordId,
-        connection: u32,
-        key: u32,
-        topic: u16,
-        is_idempotent: bool,
-    ) {
-        let position = usize::try_from(id.0).unwrap_or(usize::MAX);
-        if let Some(record) = self.records.get_mut(position) {
-            record.resent = true;
-            return;
-        }
-        debug_assert_eq!(position, self.records.len(), "records are numbered without gaps");
-        self.counts.sent += 1;
-        self.records.push(SentRecord {
-            acked_at: NOT_ACKED,
-            connection,
-            key,
-            acked_in: 0,
-            topic,
-            resent: false,
-            refused: false,
-            is_idempotent,
-        });
     }
 
     fn record_outcome(&mut self, id: RecordId, outcome: ProduceOutcome) {
@@ -183,6 +158,6 @@ impl History {
             record.acked_at = offset.0;
             record.acked_in = u16::try_from(partition.0).unwrap_or(u16::MAX);
         }
-        self.ledgers.entry(partition).or_default().insert(offset, id);
+        self.partitions.entry(partition).or_default().insert(offset, id);
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! Event ──▶ Oracle ──▶ each invariant (one file each in `invariants`) ──▶ Violation
-//!                └──▶ History: what was sent, and what was seen at each offset
+//!                └──▶ EventHistory: what was sent, and what was seen at each offset
 //! ```
 //!
 //! The oracle uses no clock, disk or network, so a test can make up a history. A record takes about 32 bytes of memory,
@@ -20,17 +20,16 @@
 mod event;
 mod history;
 mod invariants;
-mod ledger;
-mod limits;
 mod messages;
+mod offset_maps;
 mod oracle;
 mod queue_event;
 mod violation;
 
 pub use event::{Event, ObservedRecord, ProduceOutcome, ProducerSequence, RecordId};
-pub use history::{History, RecordCounts};
-pub use limits::Limits;
+use history::EventHistory;
+pub use history::RecordCounts;
 pub use messages::QueueCounts;
-pub use oracle::Oracle;
+pub use oracle::{Oracle, TimeLimits};
 pub use queue_event::{QueueClientEvent, ReceivedMessage};
 pub use violation::{Rule, Violation};

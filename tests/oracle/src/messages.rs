@@ -61,7 +61,6 @@ impl Delivery {
     }
 }
 
-/// A message that was sent.
 #[derive(Debug, Clone)]
 pub(crate) struct SentMessage {
     pub queue: u16,
@@ -106,12 +105,10 @@ pub(crate) struct MessageHistory {
 }
 
 impl MessageHistory {
-    /// Returns the message with this number, if it was sent.
     pub fn get(&self, message: u64) -> Option<&SentMessage> {
         self.all.get(usize::try_from(message).ok()?)
     }
 
-    /// Returns all messages with their numbers.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &SentMessage)> {
         (0..).zip(&self.all)
     }

@@ -6,13 +6,22 @@
 
 use crate::history::RecordCounts;
 use crate::invariants::{self, Invariant};
-use crate::limits::Limits;
 use crate::violation::Violations;
-use crate::{Event, History, QueueCounts, Violation};
+use crate::{Event, EventHistory, QueueCounts, Violation};
+
+/// Time limits that the oracle checks in addition to the protocol's guarantees. Each test harness sets its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeLimits {
+    /// The maximum time from the end of all faults ([`Event::Healed`]) until the cluster is
+    /// healthy ([`Event::Converged`]).
+    pub converge_us_max: u64,
+    /// The minimum time for which retention keeps a record.
+    pub retention_us: u64,
+}
 
 /// Checks a history against the guarantees of AKLight.
 pub struct Oracle {
-    history: History,
+    history: EventHistory,
     invariants: Vec<Box<dyn Invariant>>,
     violations: Violations,
 }
@@ -20,9 +29,9 @@ pub struct Oracle {
 impl Oracle {
     /// Creates an oracle with an empty history.
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: TimeLimits) -> Self {
         Self {
-            history: History::default(),
+            history: EventHistory::default(),
             invariants: invariants::all(limits),
             violations: Violations::default(),
         }
@@ -45,13 +54,13 @@ impl Oracle {
     /// Returns how many records were sent, acknowledged and read so far.
     #[must_use]
     pub const fn counts(&self) -> RecordCounts {
-        self.history.counts()
+        self.history.counts
     }
 
     /// Returns how many messages of work queues were sent, received and finished so far.
     #[must_use]
     pub const fn queue_counts(&self) -> QueueCounts {
-        self.history.queue_counts()
+        self.history.messages.counts
     }
 
     /// Runs the final checks. Call this after the contents of all replicas have been reported. Returns the
@@ -68,7 +77,7 @@ impl Oracle {
 impl std::fmt::Debug for Oracle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Oracle")
-            .field("counts", &self.history.counts())
+            .field("counts", &self.history.counts)
             .field("violations", &self.violations)
             .finish_non_exhaustive()
     }

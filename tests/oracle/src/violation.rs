@@ -6,26 +6,26 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "`as_str` describes each of them")]
 pub enum Rule {
-    Durable,
+    Durability,
     Immutability,
-    Dense,
-    Leaders,
+    ContiguousOffsets,
+    OneLeaderPerTerm,
     HighWatermarks,
     ReadFreshness,
     KeyOrder,
     StoredOnce,
     NoPhantomRecords,
-    Positions,
-    Delivered,
+    ConsumerPositions,
+    AtLeastOnce,
     Liveness,
-    Replicas,
+    ReplicaAgreement,
     Retention,
-    NoLoss,
+    NoMessageLoss,
     NoPhantomMessages,
     NoRedelivery,
     ExclusiveDelivery,
     GroupOrder,
-    Attempts,
+    AttemptNumbers,
     DeadLetterOnce,
 }
 
@@ -34,10 +34,10 @@ impl Rule {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Durable => "acknowledged records are durable",
+            Self::Durability => "acknowledged records are durable",
             Self::Immutability => "committed records never change",
-            Self::Dense => "offsets have no gaps",
-            Self::Leaders => "a term has one leader",
+            Self::ContiguousOffsets => "offsets have no gaps",
+            Self::OneLeaderPerTerm => "a term has one leader",
             Self::HighWatermarks => "a high watermark never goes back and is never wrong",
             Self::ReadFreshness => "a read shows all records that were known before it",
             Self::KeyOrder => "records of one connection with one key keep their order",
@@ -45,17 +45,19 @@ impl Rule {
             Self::NoPhantomRecords => {
                 "refused records are not stored, and stored records were sent"
             }
-            Self::Positions => "an acknowledged offset never goes back",
-            Self::Delivered => "every record is delivered at least once",
+            Self::ConsumerPositions => "an acknowledged offset never goes back",
+            Self::AtLeastOnce => "every record is delivered at least once",
             Self::Liveness => "the cluster recovers when all faults are repaired",
-            Self::Replicas => "replicas apply the same entries",
+            Self::ReplicaAgreement => "replicas apply the same entries",
             Self::Retention => "no record is deleted before its retention time",
-            Self::NoLoss => "every acknowledged message is finished or becomes a dead letter",
+            Self::NoMessageLoss => {
+                "every acknowledged message is finished or becomes a dead letter"
+            }
             Self::NoPhantomMessages => "workers receive only messages that were sent",
             Self::NoRedelivery => "a finished message is not delivered again",
             Self::ExclusiveDelivery => "a message is not delivered while it is in flight",
             Self::GroupOrder => "the messages of a group are delivered in order",
-            Self::Attempts => "each attempt has a higher number than the one before",
+            Self::AttemptNumbers => "each attempt has a higher number than the one before",
             Self::DeadLetterOnce => "a dead letter arrives once",
         }
     }
@@ -79,7 +81,6 @@ impl fmt::Display for Violation {
 /// The maximum number of violations that are kept as text. Further ones are only counted.
 const VIOLATIONS_MAX: usize = 100;
 
-/// The violations found so far.
 #[derive(Debug, Default)]
 pub(crate) struct Violations {
     pub list: Vec<Violation>,

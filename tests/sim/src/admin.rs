@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use aklight_common::BrokerId;
-use aklight_store::{ClusterChange as Order, ClusterView};
+use aklight_store::{ClusterChange, ClusterView};
 use parking_lot::Mutex;
 
-use crate::host::{CrashKind, Host, SimContext, peer};
+use crate::host::{CrashKind, SimContext, SimHost, peer};
 use crate::network::Link;
 use crate::rng::SimRng;
 
@@ -24,9 +24,7 @@ const BROKERS_MAX: u64 = 7;
 pub enum AdminOp {
     /// Another broker becomes the leader of a partition or of the metadata.
     TransferLeader,
-    /// A broker is added.
     Add,
-    /// A broker is removed.
     Remove,
     /// A new broker replaces one that is lost.
     Replace,
@@ -41,22 +39,18 @@ pub struct ClusterAdmin {
     /// The requested changes that have no response yet. If a change adds a broker, the second value is the id of that
     /// broker. The broker is started if the change succeeds.
     pending: Vec<(OutcomeSlot, Option<u64>)>,
-    /// The number of changes that were requested.
-    pub requested: u64,
     /// The number of changes that succeeded.
     pub succeeded: u64,
 }
 
 impl ClusterAdmin {
     /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
-    #[must_use]
     pub fn new(seed: u64, last_id: u64) -> Self {
         let rng = SimRng::for_component(seed, "changes");
-        Self { rng, last_id, pending: Vec::new(), requested: 0, succeeded: 0 }
+        Self { rng, last_id, pending: Vec::new(), succeeded: 0 }
     }
 
     /// Whether a requested change to the cluster still waits for its response.
-    #[must_use]
     pub fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -64,7 +58,7 @@ impl ClusterAdmin {
     /// Requests a change to the cluster from one of the brokers. `corruptible` is the broker, if any, whose disk the
     /// simulation corrupts. If `corruptible` is set, the other brokers must keep their data. So only `corruptible` can
     /// be replaced, and a broker is removed only if at least three remain.
-    pub fn request(&mut self, change: AdminOp, corruptible: Option<u64>, hosts: &mut [Host]) {
+    pub fn request(&mut self, change: AdminOp, corruptible: Option<u64>, hosts: &mut [SimHost]) {
         // Changes run one after another, as a careful operator would make them. The exception is moving a leader, which
         // is harmless at any time.
         if change != AdminOp::TransferLeader && self.is_pending() {
@@ -78,7 +72,7 @@ impl ClusterAdmin {
         let all: Vec<_> = hosts.iter().map(|host| host.id).collect();
         let Some(mut subject) = self.rng.pick(&all).copied() else { return };
         if let Some(corruptible) = corruptible {
-            let views = hosts.iter().filter_map(Host::cluster);
+            let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views.map(|view| view.brokers.len()).min();
             if change == AdminOp::Remove && members.is_none_or(|members| members <= 3) {
                 return;
@@ -96,7 +90,7 @@ impl ClusterAdmin {
         let group = ["metadata", "partition 0", "partition 1"];
         let group = self.rng.pick(&group).copied().unwrap_or("metadata");
         let is_single = hosts.len() == 1;
-        let may_serve = |host: &&Host| (is_single || host.id != subject) && !host.is_paused;
+        let may_serve = |host: &&SimHost| (is_single || host.id != subject) && !host.is_paused;
         let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
         let Some(target_host) = self.rng.pick(&serving).copied() else { return };
         let outcome = OutcomeSlot::default();
@@ -107,18 +101,17 @@ impl ClusterAdmin {
             let address = peer(new.0).address;
             let command = match change {
                 AdminOp::TransferLeader => {
-                    Order::TransferLeader { group: group.to_owned(), to: subject }
+                    ClusterChange::TransferLeader { group: group.to_owned(), to: subject }
                 }
-                AdminOp::Add => Order::AddBroker { broker: new, peer: address },
-                AdminOp::Remove => Order::RemoveBroker(subject),
+                AdminOp::Add => ClusterChange::AddBroker { broker: new, peer: address },
+                AdminOp::Remove => ClusterChange::RemoveBroker(subject),
                 AdminOp::Replace => {
-                    Order::ReplaceBroker { dead: subject, broker: new, peer: address }
+                    ClusterChange::ReplaceBroker { dead: subject, broker: new, peer: address }
                 }
             };
             *slot.lock() = Some(store.change_cluster(command).await.is_ok());
         });
         if spawned {
-            self.requested += 1;
             self.last_id = new_broker.unwrap_or(self.last_id);
             self.pending.push((outcome, new_broker));
         }
@@ -129,7 +122,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When a host cannot be switched on.
-    pub fn step(&mut self, sim: &SimContext, hosts: &mut Vec<Host>) -> std::io::Result<()> {
+    pub fn step(&mut self, sim: &SimContext, hosts: &mut Vec<SimHost>) -> std::io::Result<()> {
         for (outcome, new_broker) in std::mem::take(&mut self.pending) {
             let done = *outcome.lock();
             match (done, new_broker) {
@@ -140,7 +133,7 @@ impl ClusterAdmin {
                     self.succeeded += 1;
                     if let Some(id) = new_broker {
                         let peers = hosts.iter().map(|host| host.id).chain([id]).map(peer);
-                        let mut host = Host::new(sim.clone(), id, peers.collect());
+                        let mut host = SimHost::new(sim.clone(), id, peers.collect());
                         for other in hosts.iter() {
                             sim.net.set_link(id, other.id, Link::default());
                             sim.net.set_link(other.id, id, Link::default());
@@ -161,20 +154,20 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When a host cannot be switched on.
-    pub fn clean_up(&self, hosts: &mut Vec<Host>) -> std::io::Result<Option<String>> {
-        let retired = |subject: &Host, hosts: &[Host]| {
+    pub fn clean_up(&self, hosts: &mut Vec<SimHost>) -> std::io::Result<Option<String>> {
+        let retired = |subject: &SimHost, hosts: &[SimHost]| {
             let is_retired =
-                |host: &Host| host.with_node(|n| n.store().is_removed(BrokerId(subject.id)));
+                |host: &SimHost| host.with_node(|n| n.store().is_removed(BrokerId(subject.id)));
             hosts.iter().any(|host| is_retired(host) == Some(true))
         };
         let removed: Vec<_> =
             hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
-        let is_removed = |host: &Host| removed.contains(&host.id);
-        let has_ended = |host: &Host| is_removed(host) && !host.is_up();
+        let is_removed = |host: &SimHost| removed.contains(&host.id);
+        let has_ended = |host: &SimHost| is_removed(host) && !host.is_up();
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
         if hosts.iter().any(has_ended) {
-            let views: Vec<_> = hosts.iter().filter_map(Host::cluster).collect();
+            let views: Vec<_> = hosts.iter().filter_map(SimHost::cluster).collect();
             hosts.retain(|host| !has_ended(host) || is_needed(host.id, &views));
         }
         if self.is_pending() {

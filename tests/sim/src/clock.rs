@@ -22,7 +22,6 @@ pub struct SimClock {
 
 impl SimClock {
     /// Returns a clock that shows the correct simulated time.
-    #[must_use]
     pub fn new(trace: Trace) -> Arc<Self> {
         Arc::new(Self { trace, skew_us: AtomicI64::new(0), leapt_us: AtomicU64::new(0) })
     }

@@ -37,7 +37,6 @@ const SYNC_US_MAX: u64 = 4000;
 
 impl DiskLatency {
     /// Creates the timing model of a healthy disk, which decides how long each sync takes.
-    #[must_use]
     pub fn new(seed: u64, broker: u64) -> Self {
         let rng = SimRng::for_component(seed, &format!("pace {broker}"));
         Self { inner: Arc::new(Mutex::new(LatencyState { rng, sync_us_max: SYNC_US_MAX })) }
@@ -68,7 +67,6 @@ pub struct SimDisk {
 
 impl SimDisk {
     /// Returns a disk that records its operations in the trace of the run.
-    #[must_use]
     pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
         Self { inner, broker, trace, bug }
     }

@@ -5,11 +5,13 @@
 //! one seed always gives the same order of every hash map and the same length of every election timeout, and a run can
 //! be repeated.
 //!
-//! The program exports the function (`build.rs`), because some libraries look it up at run time. `tests/runs.rs` checks
+//! The program exports the function (`build.rs`), because some libraries look it up at run time. `tests/it` checks
 //! that it works: two runs of one seed must have the same trace.
 
 use std::ffi::{c_uint, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::rng::{STEP, mix};
 
 static STATE: AtomicU64 = AtomicU64::new(0);
 
@@ -31,12 +33,8 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, _flags: c
     // SAFETY: the caller guarantees `length` writable bytes, as for the function that this one replaces.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
     for part in bytes.chunks_mut(8) {
-        let word = next().to_le_bytes();
+        let word = mix(STATE.fetch_add(STEP, Ordering::Relaxed)).to_le_bytes();
         part.copy_from_slice(&word[..part.len()]);
     }
     isize::try_from(length).unwrap_or(isize::MAX)
-}
-
-fn next() -> u64 {
-    crate::rng::mix(STATE.fetch_add(crate::rng::STEP, Ordering::Relaxed))
 }

@@ -18,7 +18,7 @@ use aklight_line::LineServer;
 use aklight_log::disk::MemoryDisk;
 use aklight_log::{Fsync, LogOptions, Retention};
 use aklight_mqtt::MqttServer;
-use aklight_net::Limits;
+use aklight_net::ClientLimits;
 use aklight_store::stats::WritePathCounts;
 use aklight_store::transport::{Peer, PeerHandler};
 use aklight_store::{
@@ -32,7 +32,7 @@ use tokio::time::{Duration, Instant};
 use crate::clock::SimClock;
 use crate::disk::{DiskLatency, SimDisk};
 use crate::injected_bugs::InjectedBug;
-use crate::listeners::{Servers, SimListeners};
+use crate::listeners::{ProtocolServers, SimListeners};
 use crate::network::SimNetwork;
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -40,17 +40,10 @@ use crate::trace::Trace;
 /// Returns an anonymous handle to a broker's store. The simulation uses it for its own requests, which do not come from
 /// a simulated client.
 fn anonymous_handle(node: &Node) -> StoreHandle {
-    let attempt = AuthRequest {
-        credential: Credential::None,
-        from: IpAddr::V4(Ipv4Addr::LOCALHOST),
-        action: "",
-    };
-    node.store().handle(
-        node.store()
-            .authenticator()
-            .authenticate(&attempt)
-            .expect("simulated brokers require no authentication"),
-    )
+    let (store, from) = (node.store(), IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let request = AuthRequest { credential: Credential::None, from, action: "" };
+    let principal = store.authenticator().authenticate(&request);
+    store.handle(principal.expect("simulated brokers require no authentication"))
 }
 
 /// The number of partitions in a simulated cluster: the default of a cluster.
@@ -71,7 +64,7 @@ fn log_options(sim: &SimContext) -> LogOptions {
 }
 
 /// The limits for clients of a simulated broker.
-const LIMITS: Limits = Limits {
+const LIMITS: ClientLimits = ClientLimits {
     line_bytes_max: 64 << 10,
     connections_max: 64,
     stall_timeout: Duration::from_secs(30),
@@ -91,15 +84,10 @@ const RETRY_US: u64 = 2_000_000;
 /// The parts that all hosts of a simulation share.
 #[derive(Clone)]
 pub struct SimContext {
-    /// The seed of the run, which determines all random numbers.
     pub seed: u64,
-    /// The trace of the run, in which events are recorded.
     pub trace: Trace,
-    /// The network between the brokers.
     pub net: SimNetwork,
-    /// The ports that clients connect to.
     pub listeners: SimListeners,
-    /// The bug that is injected into this run, if any.
     pub bug: Option<InjectedBug>,
     /// When brokers sync their logs to disk. If they acknowledge records before syncing, the simulation never cuts the
     /// power or corrupts a disk, because the records are then only guaranteed to survive `kill -9`.
@@ -128,15 +116,14 @@ struct BrokerProcess {
 }
 
 /// A host with one broker.
-pub struct Host {
+pub struct SimHost {
     sim: SimContext,
     /// The broker's id.
     pub id: u64,
     peers: Vec<Peer>,
-    disk: MemoryDisk,
+    pub disk: MemoryDisk,
     backup: Option<MemoryDisk>,
-    clock: Arc<SimClock>,
-    /// The speed of the host's disk.
+    pub clock: Arc<SimClock>,
     pub latency: DiskLatency,
     running: Option<BrokerProcess>,
     /// Whether the broker is stopped, as by SIGSTOP.
@@ -158,7 +145,6 @@ pub struct Host {
 }
 
 /// Returns a broker's id together with the address at which other brokers reach it.
-#[must_use]
 pub fn peer(id: u64) -> Peer {
     Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
 }
@@ -176,9 +162,8 @@ pub enum CrashKind {
     Kill,
 }
 
-impl Host {
+impl SimHost {
     /// Returns a host with an empty disk, switched off.
-    #[must_use]
     pub fn new(sim: SimContext, id: u64, peers: Vec<Peer>) -> Self {
         let clock = SimClock::new(sim.trace.clone());
         let latency = DiskLatency::new(sim.seed, id);
@@ -201,20 +186,7 @@ impl Host {
         }
     }
 
-    /// Returns the host's disk, so that it can be filled or corrupted.
-    #[must_use]
-    pub const fn disk(&self) -> &MemoryDisk {
-        &self.disk
-    }
-
-    /// Returns the host's clock.
-    #[must_use]
-    pub fn clock(&self) -> &SimClock {
-        &self.clock
-    }
-
     /// Whether the host is on.
-    #[must_use]
     pub const fn is_up(&self) -> bool {
         self.running.is_some()
     }
@@ -230,8 +202,7 @@ impl Host {
         }
         let sim = &self.sim;
         sim.trace.record("start", &[self.id]);
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build()?;
+        let runtime = crate::paused_runtime()?;
         let began = runtime.block_on(async { Instant::now() });
         let clock: SharedClock = self.clock.clone();
         let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bug);
@@ -281,11 +252,8 @@ impl Host {
     }
 
     fn config(&self) -> StoreConfig {
-        let age_us = if self.sim.bug == Some(InjectedBug::EarlyRetention) {
-            1_000_000
-        } else {
-            self.sim.retention_us
-        };
+        let is_early = self.sim.bug == Some(InjectedBug::EarlyRetention);
+        let age_us = if is_early { 1_000_000 } else { self.sim.retention_us };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from("/data"),
@@ -319,9 +287,7 @@ impl Host {
         }
         let now_us = self.sim.trace.now_us();
         let until = running.began + Duration::from_micros(now_us - running.began_us);
-        running.runtime.block_on(async {
-            tokio::time::sleep_until(until).await;
-        });
+        running.runtime.block_on(async { tokio::time::sleep_until(until).await });
         let state = running.node.lock();
         if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
             *counts = node.store().write_paths();
@@ -332,7 +298,7 @@ impl Host {
                 self.has_stale_hint = false;
                 self.sim.trace.record("ready", &[self.id]);
                 let runtime = running.runtime.handle().clone();
-                let servers = Servers {
+                let servers = ProtocolServers {
                     line: LineServer::new(node.store().clone(), LIMITS, self.clock.clone()),
                     kafka: KafkaServer::new(node.store().clone(), LIMITS, kafka_addresses(self.id)),
                     mqtt: MqttServer::new(node.store().clone(), LIMITS, 0),
@@ -386,7 +352,6 @@ impl Host {
         self.sim.net.set_paused(self.id, true);
     }
 
-    /// Crashes the host.
     pub fn crash(&mut self, kind: CrashKind) {
         let Some(running) = self.running.take() else { return };
         self.restart_at_us = None;
@@ -429,13 +394,11 @@ impl Host {
     }
 
     /// Returns the cluster as its broker sees it, or `None` if the broker is not serving.
-    #[must_use]
     pub fn cluster(&self) -> Option<ClusterView> {
         self.with_node(|node| anonymous_handle(node).cluster())
     }
 
     /// Whether the host is still on although its broker is shutting down.
-    #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.running.as_ref().is_some_and(|running| {
             matches!(*running.node.lock(), BrokerState::Stopping | BrokerState::Stopped)
@@ -443,7 +406,6 @@ impl Host {
     }
 
     /// Whether one of the broker's logs has failed, and accepts no more writes until a restart.
-    #[must_use]
     pub fn log_failed(&self) -> bool {
         let failed =
             |node: &Node| node.store().status().groups.iter().any(|group| group.failed.is_some());
@@ -451,7 +413,6 @@ impl Host {
     }
 
     /// Whether the host's broker leads a partition or the metadata.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         let leads = |node: &Node| node.store().status().groups.iter().any(|g| g.is_leader);
         self.with_node(leads).unwrap_or(false)
@@ -509,7 +470,7 @@ impl Host {
     }
 }
 
-impl Drop for Host {
+impl Drop for SimHost {
     fn drop(&mut self) {
         self.crash(CrashKind::Kill);
     }

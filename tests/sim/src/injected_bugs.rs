@@ -104,17 +104,17 @@ impl InjectedBug {
     #[must_use]
     pub const fn violates(self) -> &'static [Rule] {
         match self {
-            Self::AckBeforeSync => &[Rule::Durable, Rule::Immutability],
-            Self::LostVote => &[Rule::Leaders],
-            Self::RestoredBackup => &[Rule::Durable, Rule::Immutability, Rule::Leaders],
+            Self::AckBeforeSync => &[Rule::Durability, Rule::Immutability],
+            Self::LostVote => &[Rule::OneLeaderPerTerm],
+            Self::RestoredBackup => &[Rule::Durability, Rule::Immutability, Rule::OneLeaderPerTerm],
             Self::ReorderedMessages => &[Rule::Immutability, Rule::KeyOrder],
-            Self::ReplayedResponses => &[Rule::Positions],
+            Self::ReplayedResponses => &[Rule::ConsumerPositions],
             Self::StaleHighWatermark => &[Rule::HighWatermarks, Rule::ReadFreshness],
             Self::EarlyRetention => &[Rule::Retention],
-            Self::DeliveryBeforeSync => &[Rule::Attempts],
+            Self::DeliveryBeforeSync => &[Rule::AttemptNumbers],
             Self::EarlyVisibilityTimeout => &[Rule::ExclusiveDelivery],
             Self::NonIdempotentMoves => &[Rule::DeadLetterOnce],
-            Self::PurgedUnackedMessages => &[Rule::NoLoss],
+            Self::PurgedUnackedMessages => &[Rule::NoMessageLoss],
         }
     }
 }

@@ -5,14 +5,14 @@
 //! therefore be repeated as often as needed.
 //!
 //! ```text
-//! runner ── one process for each seed ──▶ world ─┬─ hosts ──── brokers, each with a runtime of its own
+//! runner ── one process per seed ──▶ simulation ─┬─ hosts ──── brokers, each with a runtime of its own
 //!                                                ├─ network    calls and streams between them
 //!                                                ├─ client     producers, consumers, readers, workers, the audit
 //!                                                ├─ nemesis    fault injection
 //!                                                └─ recorder ──▶ oracle
 //! ```
 //!
-//! Runs are deterministic, which `tests/runs.rs` checks. There is one thread, and time passes only when the simulation
+//! Runs are deterministic, which `tests/it` checks. There is one thread, and time passes only when the simulation
 //! moves it. The system's clocks are stopped ([`frozen_clock`]). All random numbers come from the seed, even those of
 //! the C library ([`entropy`]). Nothing depends on memory addresses.
 //!
@@ -24,22 +24,27 @@
 // The futures of a broker are deeply nested inside of those of the simulation.
 #![recursion_limit = "256"]
 
-pub mod admin;
-pub mod breakable;
-pub mod client;
-pub mod clock;
-pub mod disk;
+mod admin;
+mod breakable_stream;
+mod client;
+mod clock;
+mod disk;
 pub mod entropy;
 pub mod frozen_clock;
-pub mod host;
+mod host;
 pub mod injected_bugs;
-pub mod listeners;
+mod listeners;
 pub mod microbench;
-pub mod nemesis;
-pub mod network;
-pub mod recorder;
-pub mod rng;
+mod nemesis;
+mod network;
+mod recorder;
+mod rng;
 pub mod runner;
-pub mod trace;
+pub mod simulation;
+mod trace;
 pub mod watchdog;
-pub mod world;
+
+/// Returns a runtime for the current thread. Its clock stands still until every task waits.
+fn paused_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()
+}

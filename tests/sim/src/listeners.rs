@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 
-use crate::breakable::{BreakableStream, ConnectionBreaker};
+use crate::breakable_stream::{BreakableStream, ConnectionBreaker};
 
 /// The number of bytes that a connection buffers in each direction. It is about the size of the kernel's buffers for a
 /// socket. A simulated client never sends more than this amount without reading.
@@ -29,36 +29,30 @@ pub struct SimListeners {
 
 /// The protocol servers of a broker, one for each client protocol.
 #[derive(Clone)]
-pub struct Servers {
-    /// The server for clients of the line protocol.
+pub struct ProtocolServers {
     pub line: Arc<LineServer>,
-    /// The server for Kafka clients.
     pub kafka: Arc<KafkaServer>,
-    /// The server for MQTT clients.
     pub mqtt: Arc<MqttServer>,
 }
 
 /// The protocol that a client speaks.
 #[derive(Debug, Clone, Copy)]
 pub enum Protocol {
-    /// The line protocol.
     Line,
-    /// Kafka's protocol.
     Kafka,
-    /// MQTT.
     Mqtt,
 }
 
 struct Listener {
     incarnation: u32,
     runtime: Handle,
-    servers: Servers,
+    servers: ProtocolServers,
     connections: Vec<ConnectionBreaker>,
 }
 
 impl SimListeners {
     /// Lets clients connect to a broker.
-    pub fn open(&self, broker: u64, incarnation: u32, runtime: Handle, servers: Servers) {
+    pub fn open(&self, broker: u64, incarnation: u32, runtime: Handle, servers: ProtocolServers) {
         let listener = Listener { incarnation, runtime, servers, connections: Vec::new() };
         self.inner.lock().insert(broker, listener);
     }
@@ -70,13 +64,11 @@ impl SimListeners {
     }
 
     /// Returns the brokers that accept clients.
-    #[must_use]
     pub fn brokers(&self) -> Vec<u64> {
         self.inner.lock().keys().copied().collect()
     }
 
     /// Connects to a broker. Returns the connection, and how many times the broker has been started so far.
-    #[must_use]
     pub fn connect(&self, broker: u64, protocol: Protocol) -> Option<(DuplexStream, u32)> {
         let mut inner = self.inner.lock();
         let listener = inner.get_mut(&broker)?;

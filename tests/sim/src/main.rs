@@ -9,7 +9,7 @@ use aklight_common::clock::SystemClock;
 use aklight_sim::injected_bugs::InjectedBug;
 use aklight_sim::microbench::{self, HotPath};
 use aklight_sim::runner::{self, SeedBatch};
-use aklight_sim::world::{self, RunMode, RunSpec};
+use aklight_sim::simulation::{self, RunMode, RunSpec};
 use aklight_sim::{entropy, frozen_clock, watchdog};
 use anyhow::{Context as _, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
@@ -138,10 +138,10 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
         (RunSpec { seed, mode: args.mode, bug: bugs.first().copied() }, args.trace);
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
-    let simulation = std::thread::Builder::new()
+    let thread = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
-        .spawn(move || world::run(spec, verbose))?;
-    let Ok(report) = simulation.join() else { return Ok(ExitCode::from(2)) };
+        .spawn(move || simulation::run(spec, verbose))?;
+    let Ok(report) = thread.join() else { return Ok(ExitCode::from(2)) };
     let report = report?;
     runner::print(&report);
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

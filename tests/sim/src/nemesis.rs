@@ -7,7 +7,7 @@
 use aklight_log::Fsync;
 
 use crate::admin::{AdminOp, ClusterAdmin};
-use crate::host::{CrashKind, Host, SimContext};
+use crate::host::{CrashKind, SimContext, SimHost};
 use crate::injected_bugs::InjectedBug;
 use crate::network::{Link, SimNetwork};
 use crate::rng::SimRng;
@@ -88,19 +88,15 @@ enum HostRecovery {
 /// The number of faults so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FaultCounts {
-    /// The number of times that a broker crashed.
     pub crashes: u64,
     /// The number of times that the network was cut in some way.
     pub partitions: u64,
-    /// The number of times that a broker was paused, as by SIGSTOP.
     pub pauses: u64,
     /// The number of times that a disk became slow or full, or failed.
     pub disks: u64,
-    /// The number of times that a disk was corrupted.
     pub corruptions: u64,
     /// The number of times that a clock was set wrong.
     pub clocks: u64,
-    /// The total number of faults of all kinds.
     pub total: u64,
 }
 
@@ -114,16 +110,13 @@ pub struct Nemesis {
     /// The only broker whose disk may be corrupted. The other brokers still have replicas of the data that this broker
     /// loses.
     corruptible: u64,
-    /// The number of faults so far.
     pub faults: FaultCounts,
-    /// Requests changes to the cluster, for example to add a broker.
     pub admin: ClusterAdmin,
 }
 
 impl Nemesis {
     /// Creates the fault injector for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run
     /// includes an injected bug, the faults that reveal it are always included.
-    #[must_use]
     pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>) -> Self {
         let mut rng = SimRng::for_component(seed, "nemesis");
         let mut enabled = KINDS.to_vec();
@@ -154,7 +147,7 @@ impl Nemesis {
     ///
     /// # Errors
     /// When a host cannot be switched on.
-    pub fn step(&mut self, hosts: &mut Vec<Host>, sim: &SimContext) -> std::io::Result<()> {
+    pub fn step(&mut self, hosts: &mut Vec<SimHost>, sim: &SimContext) -> std::io::Result<()> {
         let (now_us, net) = (sim.trace.now_us(), &sim.net);
         self.admin.step(sim, hosts)?;
         self.recover_due(now_us, hosts, net)?;
@@ -180,9 +173,7 @@ impl Nemesis {
             FaultKind::CrashOne
             | FaultKind::CrashLeader
             | FaultKind::CrashSome
-            | FaultKind::CrashAll => {
-                self.crash(kind, hosts, now_us);
-            }
+            | FaultKind::CrashAll => self.crash(kind, hosts, now_us),
             FaultKind::Restart => self.restart(hosts, now_us),
             FaultKind::Pause => self.pause(hosts, until_us),
             FaultKind::SlowDisk | FaultKind::FullDisk | FaultKind::FailingSync => {
@@ -211,11 +202,11 @@ impl Nemesis {
     ///
     /// # Errors
     /// When a host cannot be switched on.
-    pub fn heal(&mut self, hosts: &mut [Host], sim: &SimContext) -> std::io::Result<()> {
+    pub fn heal(&mut self, hosts: &mut [SimHost], sim: &SimContext) -> std::io::Result<()> {
         self.recover_due(u64::MAX, hosts, &sim.net)?;
         sim.net.set_links(&Link::default());
         for host in hosts {
-            host.clock().set_skew_us(0);
+            host.clock.set_skew_us(0);
             if host.log_failed() || host.is_stopping() {
                 host.crash(CrashKind::Kill);
             }
@@ -227,7 +218,7 @@ impl Nemesis {
     fn recover_due(
         &mut self,
         now_us: u64,
-        hosts: &mut [Host],
+        hosts: &mut [SimHost],
         net: &SimNetwork,
     ) -> std::io::Result<()> {
         let recoveries = std::mem::take(&mut self.recoveries);
@@ -245,9 +236,9 @@ impl Nemesis {
                 HostRecovery::Resume if host.is_paused => host.resume(),
                 HostRecovery::Resume => {}
                 HostRecovery::FastDisk => host.latency.set_sync_us_max(None),
-                HostRecovery::FreeSpace => host.disk().clear_capacity(),
+                HostRecovery::FreeSpace => host.disk.clear_capacity(),
                 HostRecovery::PowerCycle => {
-                    host.disk().clear_faults();
+                    host.disk.clear_faults();
                     host.crash(CrashKind::PowerLoss);
                     host.start()?;
                 }
@@ -256,13 +247,27 @@ impl Nemesis {
         Ok(())
     }
 
-    fn random_running_host<'a>(&mut self, hosts: &'a mut [Host]) -> Option<&'a mut Host> {
-        let up: Vec<_> = hosts.iter().filter(|host| host.is_up() && !host.is_paused).collect();
-        let id = self.rng.pick(&up).map(|host| host.id)?;
-        hosts.iter_mut().find(|host| host.id == id)
+    /// Picks one of the hosts that are eligible.
+    fn random_host<'a>(
+        &mut self,
+        hosts: &'a mut [SimHost],
+        is_eligible: impl Fn(&SimHost) -> bool,
+    ) -> Option<&'a mut SimHost> {
+        let eligible: Vec<_> = (0..hosts.len()).filter(|at| is_eligible(&hosts[*at])).collect();
+        hosts.get_mut(*self.rng.pick(&eligible)?)
     }
 
-    fn cut(&mut self, kind: FaultKind, hosts: &[Host], net: &SimNetwork) {
+    fn random_running_host<'a>(&mut self, hosts: &'a mut [SimHost]) -> Option<&'a mut SimHost> {
+        self.random_host(hosts, |host| host.is_up() && !host.is_paused)
+    }
+
+    /// Starts a host again after a random time from `earliest_us` to `latest_us`.
+    fn start_later(&mut self, id: u64, earliest_us: u64, latest_us: u64) {
+        let at_us = self.rng.between(earliest_us, latest_us);
+        self.recoveries.push((at_us, FaultRecovery::Host(id, HostRecovery::Start)));
+    }
+
+    fn cut(&mut self, kind: FaultKind, hosts: &[SimHost], net: &SimNetwork) {
         let mut ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
         self.rng.shuffle(&mut ids);
         let size = match kind {
@@ -289,7 +294,7 @@ impl Nemesis {
         }
     }
 
-    fn degrade_links(&mut self, hosts: &[Host], net: &SimNetwork) {
+    fn degrade_links(&mut self, hosts: &[SimHost], net: &SimNetwork) {
         let rng = &mut self.rng;
         let link = Link {
             is_cut: false,
@@ -307,7 +312,7 @@ impl Nemesis {
         }
     }
 
-    fn crash(&mut self, kind: FaultKind, hosts: &mut [Host], now_us: u64) {
+    fn crash(&mut self, kind: FaultKind, hosts: &mut [SimHost], now_us: u64) {
         let up = hosts.iter().filter(|host| host.is_up()).count() as u64;
         let count = match kind {
             FaultKind::CrashOne | FaultKind::CrashLeader => 1,
@@ -315,11 +320,10 @@ impl Nemesis {
             _ => up,
         };
         for _ in 0..count {
-            let is_eligible =
-                |host: &&Host| host.is_up() && (kind != FaultKind::CrashLeader || host.is_leader());
-            let up: Vec<_> = hosts.iter().filter(is_eligible).map(|host| host.id).collect();
-            let Some(id) = self.rng.pick(&up).copied() else { return };
-            let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { return };
+            let is_eligible = |host: &SimHost| {
+                host.is_up() && (kind != FaultKind::CrashLeader || host.is_leader())
+            };
+            let Some(host) = self.random_host(hosts, is_eligible) else { return };
             let crash_kind =
                 if self.rng.one_in(3) { CrashKind::Kill } else { CrashKind::PowerLoss };
             host.crash(crash_kind);
@@ -327,49 +331,41 @@ impl Nemesis {
             // The crashed broker often restarts so soon that no other leader has been elected yet. This tests that the
             // loss of the crashed broker's unsynced data does no harm even in that case.
             let later_us = if self.rng.one_in(3) { 300_000 } else { 6_000_000 };
-            let back_us = now_us + self.rng.between(10_000, later_us);
-            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
+            self.start_later(host.id, now_us + 10_000, now_us + later_us);
         }
     }
 
     /// Sets the clock of a random host to a wrong time. The error may be minutes, hours, days or years, in
     /// either direction. In half of the cases the host also loses power and restarts with the wrong time, as
     /// if the battery of its clock were dead.
-    fn set_clock(&mut self, hosts: &mut [Host], now_us: u64) {
-        let ids: Vec<_> =
-            hosts.iter().filter(|host| !host.is_decommissioned).map(|h| h.id).collect();
-        let Some(id) = self.rng.pick(&ids).copied() else { return };
-        let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { return };
+    fn set_clock(&mut self, hosts: &mut [SimHost], now_us: u64) {
+        let Some(host) = self.random_host(hosts, |host| !host.is_decommissioned) else { return };
         let skew_us_max = self.rng.pick(&CLOCK_ERRORS_US).copied().unwrap_or_default();
         let skew_us = self.rng.below(2 * skew_us_max).cast_signed() - skew_us_max.cast_signed();
-        host.clock().set_skew_us(skew_us);
+        host.clock.set_skew_us(skew_us);
         self.faults.clocks += 1;
         if host.is_up() && self.rng.one_in(2) {
             host.crash(CrashKind::PowerLoss);
             self.faults.crashes += 1;
-            let back_us = now_us + self.rng.between(10_000, 3_000_000);
-            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
+            self.start_later(host.id, now_us + 10_000, now_us + 3_000_000);
         }
     }
 
-    fn restart(&mut self, hosts: &mut [Host], now_us: u64) {
+    fn restart(&mut self, hosts: &mut [SimHost], now_us: u64) {
         if let Some(host) = self.random_running_host(hosts) {
             host.shutdown();
-            let id = host.id;
-            let back_us = now_us + self.rng.between(2_000_000, 8_000_000);
-            self.recoveries.push((back_us, FaultRecovery::Host(id, HostRecovery::Start)));
+            self.start_later(host.id, now_us + 2_000_000, now_us + 8_000_000);
         }
     }
 
-    fn pause(&mut self, hosts: &mut [Host], until_us: u64) {
+    fn pause(&mut self, hosts: &mut [SimHost], until_us: u64) {
         let Some(host) = self.random_running_host(hosts) else { return };
         host.pause();
-        let id = host.id;
-        self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::Resume)));
+        self.recoveries.push((until_us, FaultRecovery::Host(host.id, HostRecovery::Resume)));
         self.faults.pauses += 1;
     }
 
-    fn corrupt_disk(&mut self, hosts: &mut [Host], now_us: u64) {
+    fn corrupt_disk(&mut self, hosts: &mut [SimHost], now_us: u64) {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else { return };
         // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its file `committed` may be
         // out of date, and the broker needs that file to notice that its log has lost its last entries.
@@ -379,30 +375,29 @@ impl Nemesis {
         host.crash(CrashKind::Kill);
         host.corrupt_disk(&mut self.rng);
         self.faults.corruptions += 1;
-        let back_us = now_us + self.rng.between(10_000, 3_000_000);
-        self.recoveries.push((back_us, FaultRecovery::Host(self.corruptible, HostRecovery::Start)));
+        self.start_later(host.id, now_us + 10_000, now_us + 3_000_000);
     }
 
-    fn degrade_disk(&mut self, kind: FaultKind, hosts: &mut [Host], until_us: u64) {
+    fn degrade_disk(&mut self, kind: FaultKind, hosts: &mut [SimHost], until_us: u64) {
         let (slowest_us, free_bytes) =
             (self.rng.between(10_000, 500_000), self.rng.between(0, 200 << 10));
         let syncs = usize::try_from(self.rng.below(20)).unwrap_or(0);
         let Some(host) = self.random_running_host(hosts) else { return };
-        let id = host.id;
-        match kind {
+        let recovery = match kind {
             FaultKind::SlowDisk => {
                 host.latency.set_sync_us_max(Some(slowest_us));
-                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::FastDisk)));
+                HostRecovery::FastDisk
             }
             FaultKind::FullDisk => {
-                let used: u64 = host.disk().files().iter().map(|(_, bytes)| bytes).sum();
-                host.disk().set_capacity(used + free_bytes);
-                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::FreeSpace)));
+                let used: u64 = host.disk.files().iter().map(|(_, bytes)| bytes).sum();
+                host.disk.set_capacity(used + free_bytes);
+                HostRecovery::FreeSpace
             }
             _ => {
-                host.disk().fail("sync", ".log", syncs, std::io::ErrorKind::Other);
-                self.recoveries.push((until_us, FaultRecovery::Host(id, HostRecovery::PowerCycle)));
+                host.disk.fail("sync", ".log", syncs, std::io::ErrorKind::Other);
+                HostRecovery::PowerCycle
             }
-        }
+        };
+        self.recoveries.push((until_us, FaultRecovery::Host(host.id, recovery)));
     }
 }

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use aklight_oracle::{
-    Event, Limits, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent, QueueCounts,
-    RecordCounts, RecordId, Violation,
+    Event, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent, QueueCounts, RecordCounts,
+    RecordId, TimeLimits, Violation,
 };
 use parking_lot::Mutex;
 
@@ -20,32 +20,29 @@ pub const CONVERGE_US_MAX: u64 = 90_000_000;
 /// Reports the events of a run to the oracle. Clones share the history.
 #[derive(Clone)]
 pub struct HistoryRecorder {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<RecorderState>>,
     trace: Trace,
-    limits: Limits,
+    limits: TimeLimits,
 }
 
-struct Inner {
+struct RecorderState {
     oracle: Oracle,
     text: String,
     records: u64,
     connections: u32,
     requests: u64,
-    last_ack_us: u64,
 }
 
 impl HistoryRecorder {
     /// Returns a recorder with an empty history. Brokers must keep each record for `retention_us`.
-    #[must_use]
     pub fn new(trace: Trace, retention_us: u64) -> Self {
-        let limits = Limits { converge_us_max: CONVERGE_US_MAX, retention_us };
-        let inner = Inner {
+        let limits = TimeLimits { converge_us_max: CONVERGE_US_MAX, retention_us };
+        let inner = RecorderState {
             oracle: Oracle::new(limits),
             text: String::new(),
             records: 0,
             connections: 0,
             requests: 0,
-            last_ack_us: 0,
         };
         Self { inner: Arc::new(Mutex::new(inner)), trace, limits }
     }
@@ -53,9 +50,6 @@ impl HistoryRecorder {
     /// Reports an event to the oracle, and records it in the trace.
     pub fn observe(&self, event: &Event) {
         let mut inner = self.inner.lock();
-        if let Event::ProduceCompleted { outcome: ProduceOutcome::Acked(..), at_us, .. } = event {
-            inner.last_ack_us = *at_us;
-        }
         inner.text.clear();
         // Writing to a `String` cannot fail.
         let _ = write!(inner.text, "{event:?}");
@@ -95,12 +89,10 @@ impl HistoryRecorder {
     }
 
     /// Returns how many messages of queues were sent, received and finished so far.
-    #[must_use]
     pub fn queue_counts(&self) -> QueueCounts {
         self.inner.lock().oracle.queue_counts()
     }
 
-    /// Returns an id for a new connection.
     pub fn next_connection_id(&self) -> u32 {
         let mut inner = self.inner.lock();
         inner.connections += 1;
@@ -119,27 +111,17 @@ impl HistoryRecorder {
         request_id
     }
 
-    /// Returns the simulated time.
-    #[must_use]
     pub fn now_us(&self) -> u64 {
         self.trace.now_us()
     }
 
     /// Returns how many records were sent, acknowledged and received so far.
-    #[must_use]
     pub fn counts(&self) -> RecordCounts {
         self.inner.lock().oracle.counts()
     }
 
-    /// Returns the time at which a record was last acknowledged.
-    #[must_use]
-    pub fn last_ack_us(&self) -> u64 {
-        self.inner.lock().last_ack_us
-    }
-
     /// Ends the recording of events. Returns the violations that the test oracle found, and the number of further
     /// violations that were left out of the list.
-    #[must_use]
     pub fn finish(&self) -> (Vec<Violation>, u64) {
         let unused = Oracle::new(self.limits);
         std::mem::replace(&mut self.inner.lock().oracle, unused).finish()

@@ -9,7 +9,6 @@ pub const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// SplitMix64's mixing function (Steele, Lea, Flood: Fast Splittable Pseudorandom Number
 /// Generators, 2014).
-#[must_use]
 pub const fn mix(state: u64) -> u64 {
     let state = state.wrapping_add(STEP);
     let state = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,20 +22,14 @@ pub struct SimRng(u64);
 
 impl SimRng {
     /// Returns a separate random number generator for the simulation's component with the name `component`.
-    #[must_use]
     pub fn for_component(seed: u64, component: &str) -> Self {
         Self(mix(seed) ^ mix(u64::from(crc32c::crc32c(component.as_bytes()))))
     }
 
-    /// Returns a random number.
-    pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(STEP);
-        mix(self.0)
-    }
-
     /// Returns a random number below `limit`, or 0 if `limit` is 0.
     pub fn below(&mut self, limit: u64) -> u64 {
-        self.next_u64().checked_rem(limit).unwrap_or(0)
+        self.0 = self.0.wrapping_add(STEP);
+        mix(self.0).checked_rem(limit).unwrap_or(0)
     }
 
     /// Returns a random number from `low` to `high`, both included.
@@ -55,7 +48,6 @@ impl SimRng {
         from.get(at)
     }
 
-    /// Shuffles the elements.
     pub fn shuffle<T>(&mut self, all: &mut [T]) {
         for last in (1..all.len()).rev() {
             let other = usize::try_from(self.below(last as u64 + 1)).unwrap_or(0);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use aklight_common::clock::SharedClock;
 use parking_lot::Mutex;
 
-use crate::world::{RunMode, RunReport, RunSpec};
+use crate::simulation::{RunMode, RunReport, RunSpec};
 
 /// The seeds to run, and how to run them.
 #[derive(Clone)]
@@ -68,35 +68,9 @@ pub fn print(report: &RunReport) {
     for violation in &report.violations {
         println!("violation {violation}");
     }
-    let (counts, faults) = (&report.counts, &report.faults);
-    println!(
-        "done digest={:016x} simulated_us={} sent={} acked={} refused={} unknown={} delivered={} read={} crashes={} network_partitions={} pauses={} disk_faults={} corruptions={} clock_skews={} admin_changes={} faults={} elections={} snapshots={} messages={} received={} finished={} dead_lettered={} mailbox_inline={} log_inline={} log_queued={}",
-        report.digest,
-        report.simulated_us,
-        counts.sent,
-        counts.acked,
-        counts.refused,
-        counts.unknown,
-        counts.delivered,
-        counts.read,
-        faults.crashes,
-        faults.partitions,
-        faults.pauses,
-        faults.disks,
-        faults.corruptions,
-        faults.clocks,
-        report.changes,
-        faults.total,
-        report.elections,
-        report.snapshots,
-        report.messages.sent,
-        report.messages.received,
-        report.messages.finished,
-        report.messages.dead,
-        report.write_paths.mailbox_inline,
-        report.write_paths.log_inline,
-        report.write_paths.log_queued,
-    );
+    let counters: Vec<_> =
+        report.counters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    println!("done digest={:016x} {}", report.digest, counters.join(" "));
 }
 
 /// Runs a batch of seeds. Whenever a seed ends, prints the violations that the seed found.
@@ -180,7 +154,9 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
     if has_failed {
         summary.failed.push(spec.seed);
         println!("seed {}:", spec.seed);
-        for line in violations.into_iter().map(str::to_owned).chain(tail(&errors)) {
+        // A process that died explains why in the last lines of its error output.
+        let skipped = errors.lines().count().saturating_sub(12);
+        for line in violations.into_iter().chain(errors.lines().skip(skipped)) {
             println!("  {line}");
         }
         println!(
@@ -189,10 +165,4 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
         );
     }
     has_failed
-}
-
-/// Returns the last lines of the error output of a process that died.
-fn tail(errors: &str) -> Vec<String> {
-    let lines: Vec<_> = errors.lines().collect();
-    lines.iter().skip(lines.len().saturating_sub(12)).map(|line| (*line).to_owned()).collect()
 }

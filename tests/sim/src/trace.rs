@@ -5,30 +5,27 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::rng::mix;
 
 /// Records the events of a run. Clones share the trace.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Trace {
-    shared: Arc<Shared>,
+    shared: Arc<TraceState>,
+    verbose: bool,
 }
 
 #[derive(Default)]
-struct Shared {
+struct TraceState {
     digest: AtomicU64,
     now_us: AtomicU64,
-    verbose: AtomicBool,
 }
 
 impl Trace {
     /// Returns a new trace. If `verbose` is set, events are also printed to standard error.
-    #[must_use]
     pub fn new(verbose: bool) -> Self {
-        let trace = Self::default();
-        trace.shared.verbose.store(verbose, Ordering::Relaxed);
-        trace
+        Self { shared: Arc::default(), verbose }
     }
 
     /// Sets the simulated time.
@@ -37,7 +34,6 @@ impl Trace {
     }
 
     /// Returns the simulated time in microseconds.
-    #[must_use]
     pub fn now_us(&self) -> u64 {
         self.shared.now_us.load(Ordering::Relaxed)
     }
@@ -50,31 +46,18 @@ impl Trace {
             digest = mix(digest ^ number);
         }
         self.shared.digest.store(digest, Ordering::Relaxed);
-        if self.is_verbose() {
-            self.print(format_args!("{event} {numbers:?}"));
-        }
+        self.log(format_args!("{event} {numbers:?}"));
     }
 
     /// Prints a text if events are printed. The text is not added to the digest (the hash of all events).
     pub fn log(&self, text: fmt::Arguments<'_>) {
-        if self.is_verbose() {
-            self.print(text);
+        if self.verbose {
+            eprintln!("{:>10.3} {text}", self.now_us() as f64 / 1_000_000.0);
         }
     }
 
-    /// Whether events are printed.
-    #[must_use]
-    pub fn is_verbose(&self) -> bool {
-        self.shared.verbose.load(Ordering::Relaxed)
-    }
-
     /// Returns the digest of all events so far.
-    #[must_use]
     pub fn digest(&self) -> u64 {
         self.shared.digest.load(Ordering::Relaxed)
-    }
-
-    fn print(&self, text: fmt::Arguments<'_>) {
-        eprintln!("{:>10.3} {text}", self.now_us() as f64 / 1_000_000.0);
     }
 }

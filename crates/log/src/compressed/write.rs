@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{BLOCK_BYTES, BLOCK_HEADER_BYTES, FileHeader, HEADER_BYTES, SegmentFile, from_file};
+use super::{BLOCK_BYTES, BLOCK_HEADER_BYTES, CompressedHeader, HEADER_BYTES, SegmentFile, open};
 use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
 use crate::double_write::temp_path;
 
@@ -40,13 +40,8 @@ impl StagedSegment {
 
     /// Replaces the original segment with the compressed one. The caller syncs the directory.
     pub(crate) fn install(self, disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-        match disk.rename(&self.temp_path, path) {
-            Ok(()) => Ok(self.file),
-            Err(error) => {
-                self.discard(disk);
-                Err(error)
-            }
-        }
+        disk.rename(&self.temp_path, path).inspect_err(|_| discard(disk, &self.temp_path))?;
+        Ok(self.file)
     }
 
     /// Removes the compressed file.
@@ -70,7 +65,7 @@ pub(crate) fn stage_compressed(
     source: &dyn DiskFile,
     bytes: u64,
 ) -> io::Result<Option<StagedSegment>> {
-    let Some(header) = FileHeader::for_len(bytes) else { return Ok(None) };
+    let Some(header) = CompressedHeader::for_len(bytes) else { return Ok(None) };
     let temp_path = path.with_extension(format!("{now_us}.new"));
     let written =
         write(disk, &temp_path, source, header).inspect_err(|_| discard(disk, &temp_path));
@@ -123,7 +118,7 @@ fn saves_enough(compressed: u64, bytes: u64) -> bool {
 /// Estimates the compressed size of a segment from a few blocks spread over it. Returns `None` if compression saves too
 /// little.
 pub(crate) fn estimate(source: &dyn DiskFile, bytes: u64) -> io::Result<Option<u64>> {
-    let Some(header) = FileHeader::for_len(bytes) else { return Ok(None) };
+    let Some(header) = CompressedHeader::for_len(bytes) else { return Ok(None) };
     let step = (u64::from(header.blocks) / SAMPLES).max(1);
     let mut block = BlockEncoder::default();
     let (mut before, mut after) = (0_u64, 0_u64);
@@ -140,7 +135,7 @@ fn write(
     disk: &dyn Disk,
     temp_path: &Path,
     source: &dyn DiskFile,
-    header: FileHeader,
+    header: CompressedHeader,
 ) -> io::Result<SegmentFile> {
     let file = disk.create(temp_path)?;
     let (mut out, mut at) = (header.encode().to_vec(), 0);
@@ -166,7 +161,7 @@ fn write(
     out.extend_from_slice(&header.encode());
     flush(&mut out)?;
     file.sync()?;
-    from_file(file)
+    open(file)
 }
 
 /// The buffers for encoding a block, which are reused for the next one.
@@ -182,7 +177,7 @@ impl BlockEncoder {
     fn encode(
         &mut self,
         source: &dyn DiskFile,
-        header: FileHeader,
+        header: CompressedHeader,
         number: u64,
     ) -> io::Result<&[u8]> {
         let at = number * BLOCK_BYTES as u64;
@@ -200,8 +195,8 @@ impl BlockEncoder {
             len
         };
         for (field, value) in block_header.chunks_mut(4).zip([number, len as u64, stored as u64]) {
-            // Each value fits into a `u32`: `FileHeader::for_len` limits the block's `number`, and the two lengths are
-            // at most `BLOCK_BYTES`.
+            // Each value fits into a `u32`: `CompressedHeader::for_len` limits the block's `number`, and the two
+            // lengths are at most `BLOCK_BYTES`.
             field.copy_from_slice(&(value as u32).to_le_bytes());
         }
         Ok(&self.stored[..BLOCK_HEADER_BYTES + stored])

@@ -16,32 +16,29 @@
 //! Not simulated: directories (every path's directory exists and is durable; it is listed once it holds a file),
 //! permissions, and corruption other than flipped bits and truncated files.
 
-mod block_sync;
 mod change;
-mod fault;
-mod op;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use change::{DirEntryChange, FileChange, FileState, SeededRng};
-use fault::Faults;
-pub use op::DiskOp;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Disk, DiskFile, DiskLock};
 
 /// A disk in memory. Clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDisk>,
 }
 
 #[derive(Default)]
-struct Shared {
-    inner: Mutex<Inner>,
+struct SharedDisk {
+    inner: Mutex<DiskState>,
     sync_condvar: Condvar,
 }
 
@@ -50,8 +47,11 @@ struct Shared {
 /// reads the trace would fill the memory.
 const TRACE_OPS_MAX: usize = 100_000;
 
+/// The longest time that a sync is blocked. Otherwise a failed test, which never releases the sync, would hang.
+const BLOCK_MAX: Duration = Duration::from_secs(60);
+
 #[derive(Default)]
-struct Inner {
+struct DiskState {
     files: BTreeMap<u64, FileState>,
     next_id: u64,
     names: BTreeMap<PathBuf, u64>,
@@ -60,7 +60,7 @@ struct Inner {
     pending_names: BTreeMap<PathBuf, Vec<DirEntryChange>>,
     locks: BTreeSet<PathBuf>,
     trace: VecDeque<DiskOp>,
-    faults: Faults,
+    faults: InjectedFaults,
     write_bytes_max: Option<usize>,
     capacity: Option<u64>,
     syncs_blocked: bool,
@@ -74,6 +74,10 @@ impl MemoryDisk {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    fn from_state(state: DiskState) -> Self {
+        Self { shared: Arc::new(SharedDisk { inner: Mutex::new(state), ..SharedDisk::default() }) }
     }
 
     /// Returns this disk as the shared trait object that a log takes.
@@ -97,8 +101,9 @@ impl MemoryDisk {
         operations_before: usize,
         error: io::ErrorKind,
     ) {
-        let mut inner = self.shared.inner.lock();
-        inner.faults.add_one_shot(kind, name_contains, operations_before, error);
+        let fault =
+            OneShotFault { kind, name_contains: name_contains.into(), operations_before, error };
+        self.shared.inner.lock().faults.one_shot.push(fault);
     }
 
     /// Makes operations fail until [`Self::clear_faults`] is called. An operation fails if its kind is in
@@ -111,18 +116,42 @@ impl MemoryDisk {
         path_contains: &str,
         error: io::ErrorKind,
     ) {
-        self.shared.inner.lock().faults.add_permanent(kinds, path_contains, error);
+        let fault = PermanentFault { kinds, path_contains: path_contains.to_owned(), error };
+        self.shared.inner.lock().faults.permanent.push(fault);
     }
 
     /// Lets the given number of modifying operations succeed, and makes all later ones fail. A test can use this to
     /// simulate a crash at every possible point.
     pub fn stop_after(&self, operations: usize) {
-        self.shared.inner.lock().faults.stop_after(operations);
+        self.shared.inner.lock().faults.operations_left = Some(operations);
     }
 
     /// Removes all faults that were set.
     pub fn clear_faults(&self) {
-        self.shared.inner.lock().faults = Faults::default();
+        self.shared.inner.lock().faults = InjectedFaults::default();
+    }
+
+    /// Blocks every sync of a file until [`Self::unblock_syncs`].
+    pub fn block_syncs(&self) {
+        self.shared.inner.lock().syncs_blocked = true;
+    }
+
+    /// Waits until a sync is blocked.
+    ///
+    /// # Panics
+    /// If no sync begins within a minute.
+    pub fn wait_for_blocked_sync(&self) {
+        let mut inner = self.shared.inner.lock();
+        while inner.syncs_waiting == 0 {
+            let waited = self.shared.sync_condvar.wait_for(&mut inner, BLOCK_MAX);
+            assert!(!waited.timed_out(), "no sync has begun");
+        }
+    }
+
+    /// Lets blocked syncs continue.
+    pub fn unblock_syncs(&self) {
+        self.shared.inner.lock().syncs_blocked = false;
+        self.shared.sync_condvar.notify_all();
     }
 
     /// Makes every write stop after `bytes_max` bytes.
@@ -217,26 +246,25 @@ impl MemoryDisk {
                 path: file.path.clone(),
                 visible: bytes.clone(),
                 durable: bytes,
-                pending: Vec::new(),
-                synced_changes: 0,
+                ..FileState::default()
             };
             files.insert(*id, persisted_file);
         }
-        let after = Inner {
+        let after = DiskState {
             files,
             next_id: inner.next_id,
             durable_names: names.clone(),
             names,
             ..inner.restarted()
         };
-        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
+        Self::from_state(after)
     }
 
     /// Returns the disk that is found after a crash of only the process. No written data is lost.
     #[must_use]
     pub fn kill(&self) -> Self {
         let inner = self.shared.inner.lock();
-        let after = Inner {
+        let after = DiskState {
             files: inner.files.clone(),
             next_id: inner.next_id,
             names: inner.names.clone(),
@@ -244,11 +272,25 @@ impl MemoryDisk {
             pending_names: inner.pending_names.clone(),
             ..inner.restarted()
         };
-        Self { shared: Arc::new(Shared { inner: Mutex::new(after), sync_condvar: Condvar::new() }) }
+        Self::from_state(after)
     }
 }
 
-impl Inner {
+impl SharedDisk {
+    /// Blocks the calling sync for as long as syncs are blocked.
+    fn wait_while_blocked(&self, inner: &mut MutexGuard<'_, DiskState>) {
+        inner.syncs_waiting += 1;
+        while inner.syncs_blocked {
+            self.sync_condvar.notify_all();
+            if self.sync_condvar.wait_for(inner, BLOCK_MAX).timed_out() {
+                inner.syncs_blocked = false;
+            }
+        }
+        inner.syncs_waiting -= 1;
+    }
+}
+
+impl DiskState {
     /// Returns the state of the disk after a restart: its permanent faults and its size limit, but no files.
     fn restarted(&self) -> Self {
         Self { faults: self.faults.after_restart(), capacity: self.capacity, ..Self::default() }
@@ -271,11 +313,8 @@ impl Inner {
     }
 
     fn used(&self) -> u64 {
-        self.names
-            .values()
-            .filter_map(|id| self.files.get(id))
-            .map(|f| f.visible.len() as u64)
-            .sum()
+        let files = self.names.values().filter_map(|id| self.files.get(id));
+        files.map(|file| file.visible.len() as u64).sum()
     }
 
     fn check_capacity(&self, grows_by: usize) -> io::Result<()> {
@@ -372,7 +411,7 @@ fn name_of(path: &Path) -> String {
 }
 
 struct MemoryLock {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDisk>,
     path: PathBuf,
 }
 
@@ -385,7 +424,7 @@ impl Drop for MemoryLock {
 }
 
 struct MemoryFile {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDisk>,
     id: u64,
 }
 
@@ -474,6 +513,123 @@ impl DiskFile for MemoryFile {
 
 fn index(position: u64) -> io::Result<usize> {
     usize::try_from(position).map_err(|_| io::ErrorKind::FileTooLarge.into())
+}
+
+/// An operation that changed the in-memory disk. The disk's trace is a list of these.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DiskOp {
+    /// A file was created, or emptied.
+    Create(String),
+    /// A file was removed.
+    Remove(String),
+    /// A file got another name.
+    Rename(String, String),
+    /// A directory was synced, so that the creations, removals and renames in it became durable.
+    SyncDir,
+    /// Bytes were written: name, position, length.
+    Write(String, u64, usize),
+    /// A file was made durable.
+    Sync(String),
+    /// A file's length was set.
+    SetSize(String, u64),
+    /// Space was preallocated: name, position, length.
+    Preallocate(String, u64, u64),
+}
+
+impl fmt::Display for DiskOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Create(name) => write!(f, "create {name}"),
+            Self::Remove(name) => write!(f, "remove {name}"),
+            Self::Rename(from, to) => write!(f, "rename {from} {to}"),
+            Self::SyncDir => write!(f, "sync names"),
+            Self::Write(name, at, bytes) => write!(f, "write {name} {at}+{bytes}"),
+            Self::Sync(name) => write!(f, "sync {name}"),
+            Self::SetSize(name, bytes) => write!(f, "size {name} {bytes}"),
+            Self::Preallocate(name, at, bytes) => write!(f, "reserve {name} {at}+{bytes}"),
+        }
+    }
+}
+
+impl DiskOp {
+    /// Returns the name of this kind of operation, such as `create`. Tests use it to choose which operations fail.
+    const fn kind(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "create",
+            Self::Remove(_) => "remove",
+            Self::Rename(..) => "rename",
+            Self::SyncDir => "sync names",
+            Self::Write(..) => "write",
+            Self::Sync(_) => "sync",
+            Self::SetSize(..) => "size",
+            Self::Preallocate(..) => "reserve",
+        }
+    }
+}
+
+/// The faults that a test has set, each of which makes disk operations fail.
+#[derive(Default)]
+struct InjectedFaults {
+    one_shot: Vec<OneShotFault>,
+    permanent: Vec<PermanentFault>,
+    /// The number of operations after which everything fails.
+    operations_left: Option<usize>,
+}
+
+/// A fault that makes one operation fail.
+struct OneShotFault {
+    kind: &'static str,
+    name_contains: String,
+    operations_before: usize,
+    error: io::ErrorKind,
+}
+
+/// A fault that makes every matching operation fail until it is removed.
+#[derive(Clone)]
+struct PermanentFault {
+    /// The kinds of operations that fail; empty for all kinds.
+    kinds: &'static [&'static str],
+    path_contains: String,
+    error: io::ErrorKind,
+}
+
+impl InjectedFaults {
+    /// Returns the faults that remain after a restart: a broken disk stays broken.
+    fn after_restart(&self) -> Self {
+        Self { permanent: self.permanent.clone(), ..Self::default() }
+    }
+
+    /// Returns an error if a fault applies to this operation on this path.
+    fn check(&mut self, op: &DiskOp, path: &Path) -> io::Result<()> {
+        if let Some(left) = &mut self.operations_left {
+            *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the power is off"))?;
+        }
+        if self.one_shot.is_empty() && self.permanent.is_empty() {
+            return Ok(());
+        }
+        let text = op.to_string();
+        let failed = |error| Err(io::Error::new(error, format!("injected fault: {text}")));
+        let mut due = None;
+        for (position, fault) in self.one_shot.iter_mut().enumerate() {
+            if fault.kind != op.kind() || !text.contains(&fault.name_contains) {
+                continue;
+            }
+            if fault.operations_before == 0 {
+                due = Some(position);
+                break;
+            }
+            fault.operations_before -= 1;
+        }
+        if let Some(position) = due {
+            return failed(self.one_shot.remove(position).error);
+        }
+        let path = path.to_string_lossy();
+        let applies = |fault: &&PermanentFault| {
+            (fault.kinds.is_empty() || fault.kinds.contains(&op.kind()))
+                && path.contains(&fault.path_contains)
+        };
+        self.permanent.iter().find(applies).map_or(Ok(()), |fault| failed(fault.error))
+    }
 }
 
 #[cfg(test)]

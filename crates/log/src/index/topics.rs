@@ -12,8 +12,8 @@ use aklight_common::record::put_varint;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
-use super::{UNKNOWN_TOPIC, put_length_prefixed};
-use crate::varint::VarintReader;
+use super::UNKNOWN_TOPIC;
+use crate::varint::{VarintReader, put_length_prefixed};
 
 /// A search blocks the writer while it examines the topics of the segment being written. This many topics take about a
 /// millisecond. If the segment has more, the search skips the check and assumes that any block may match.
@@ -135,12 +135,8 @@ impl TopicIndex {
             let records = numbers.next()?;
             let last_block = usize::try_from(numbers.next()?).ok()?;
             let len = numbers.next_bytes()?.len();
-            entries.push(TopicEntry {
-                name,
-                records,
-                last_block,
-                deltas: last_range(numbers, len),
-            });
+            let deltas = last_range(numbers, len);
+            entries.push(TopicEntry { name, records, last_block, deltas });
         }
         Some(Self::Stored(EncodedTopics { bytes: bytes.clone(), entries }))
     }

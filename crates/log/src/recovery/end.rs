@@ -6,7 +6,7 @@ use std::sync::Arc;
 use aklight_common::{Offset, RaftIndex, Term};
 
 use super::load_segment::LoadedSegment;
-use super::{MetadataFiles, RecoveredLog, Recovery, io_error};
+use super::{LogRecovery, MetadataFiles, RecoveredLog, io_error};
 use crate::compressed::SegmentFile;
 use crate::corruption::{CorruptRange, quarantine};
 use crate::disk::{DiskFile, write_all_at};
@@ -24,13 +24,12 @@ pub(super) struct LogEnd {
     new_segment: bool,
 }
 
-impl Recovery<'_> {
+impl LogRecovery<'_> {
     /// Finds missing entries by comparing the end of each segment with the start of the next.
     pub(super) fn find_gaps(&mut self, segments_loaded: &mut [LoadedSegment]) {
-        let start = self.purged.map(|p| BatchStart { index: p.index.next(), offset: p.end_offset });
+        let start = self.purged.map(LogPosition::next);
         if let Some(first) = segments_loaded.first_mut() {
-            let begins =
-                BatchStart { index: first.summary.first_index, offset: first.summary.base_offset };
+            let begins = first.summary.start();
             // `start` is where the log should begin. A log that was never purged begins at offset 0, but its first Raft
             // index can be any number. So that index is taken from the segment with which the log was created
             // (`SegmentName::FIRST`). If that segment is lost, the index is assumed to be 0.
@@ -45,10 +44,7 @@ impl Recovery<'_> {
         for position in 1..segments_loaded.len() {
             let (before, after) = segments_loaded.split_at_mut(position);
             let (before, after) = (&mut before[position - 1], &after[0]);
-            let (ends, begins) = (
-                before.next(),
-                BatchStart { index: after.summary.first_index, offset: after.summary.base_offset },
-            );
+            let (ends, begins) = (before.summary.end(), after.summary.start());
             if begins.offset > ends.offset || begins.index > ends.index {
                 let corruption = self.gap(before, before.leftover, ends, begins);
                 before.corruptions.push(corruption.clone());
@@ -103,11 +99,8 @@ impl Recovery<'_> {
         &mut self,
         segments_loaded: &mut Vec<LoadedSegment>,
     ) -> Result<LogEnd, OpenError> {
-        let start =
-            self.purged.map_or(BatchStart { index: RaftIndex(0), offset: Offset(0) }, |pos| {
-                BatchStart { index: pos.index.next(), offset: pos.end_offset }
-            });
-        let stored = segments_loaded.last().map_or(start, LoadedSegment::next);
+        let start = self.purged.map(LogPosition::next).unwrap_or_default();
+        let stored = segments_loaded.last().map_or(start, |tail| tail.summary.end());
         // A purge may have reached past the end of the last segment (`stored`). The log then continues after the last
         // purged entry (`start`). That needs a new segment, because the old one would have a gap.
         let ends_before_purge = stored.index < start.index;
@@ -146,8 +139,10 @@ impl Recovery<'_> {
             }
             tail.file.set_size(position).map_err(io_error("truncate", &tail.path))?;
         } else if let Some(lost) = lost {
-            let missing = self.all_missing(next, resume_after_loss(lost, next));
-            self.report.corruptions.push(missing);
+            let resume = resume_after_loss(lost, next);
+            tracing::error!(dir = %self.dir.display(), resume = resume.offset.0,
+                "every segment of the log is missing");
+            self.report.corruptions.push(Corruption::missing(self.dir, next, resume));
         }
         if let Some(lost) = lost {
             return Ok(Self::end_after_loss(lost, next));
@@ -159,21 +154,6 @@ impl Recovery<'_> {
             self.remove(segments_loaded.drain(..))?;
         }
         Ok(LogEnd { next, last, new_segment: segments_loaded.is_empty() })
-    }
-
-    fn all_missing(&self, from: BatchStart, resume: BatchStart) -> Corruption {
-        tracing::error!(dir = %self.dir.display(), resume = resume.offset.0,
-            "every segment of the log is missing");
-        Corruption {
-            segment: self.dir.to_owned(),
-            position: 0,
-            bytes: 0,
-            from: from.offset,
-            resume: resume.offset,
-            from_index: from.index,
-            resume_index: resume.index,
-            file: self.dir.to_owned(),
-        }
     }
 
     /// Returns the end of a log whose last acknowledged entries are lost. The log continues after them, in a new
@@ -228,13 +208,8 @@ impl Recovery<'_> {
             Some(LoadedSegment { name, path, file, index: Some(index), corruptions, .. }) => {
                 allocated = file.size().map_err(io_error("read", &path))?;
                 let file = SegmentFile { file, compressed_bytes: None };
-                Arc::new(Segment::existing(
-                    self.dir,
-                    name,
-                    IndexState::Open(index),
-                    file,
-                    corruptions,
-                ))
+                let open = IndexState::Open(index);
+                Arc::new(Segment::existing(self.dir, name, open, file, corruptions))
             }
             _ => {
                 self.create(SegmentName::after(before, end.next.offset, end.next.index), end.next)?
@@ -263,11 +238,7 @@ impl Recovery<'_> {
     /// a loss that an earlier recovery found and that has not been repaired since.
     fn missing_tail(&self, next: BatchStart) -> Option<MissingTail> {
         let pos = self.acknowledged.filter(|pos| pos.index.next() == next.index)?;
-        let gap = self
-            .report
-            .corruptions
-            .iter()
-            .find(|corruption| corruption.resume_index == next.index)?;
+        let gap = self.report.corruptions.iter().find(|gap| gap.resume_index == next.index)?;
         Some(MissingTail { from_index: gap.from_index, upto_index: pos.index, term: pos.term })
     }
 

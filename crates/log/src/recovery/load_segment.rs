@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Recovery, io_error};
+use super::{LogRecovery, io_error};
 use crate::compressed::{self, SegmentFile};
 use crate::corruption::CorruptRange;
 use crate::disk::DiskFile;
@@ -39,16 +39,12 @@ pub(super) struct LoadedSegment {
 }
 
 impl LoadedSegment {
-    pub(super) const fn next(&self) -> BatchStart {
-        BatchStart { index: self.summary.next_index, offset: self.summary.end_offset }
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.summary.first_index == self.summary.next_index
     }
 }
 
-impl Recovery<'_> {
+impl LogRecovery<'_> {
     /// Loads a segment. Uses its index file if possible, and otherwise scans the whole
     /// segment.
     pub(super) fn load(
@@ -58,7 +54,8 @@ impl Recovery<'_> {
         last: bool,
     ) -> Result<LoadedSegment, OpenError> {
         let path = self.dir.join(name.file_name());
-        let opened = compressed::open(self.disk, &path).map_err(io_error("open", &path))?;
+        let opened =
+            self.disk.open(&path).and_then(compressed::open).map_err(io_error("open", &path))?;
         let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
             // This compressed segment is now the last one, because the later segments no longer exist. New batches
             // will be appended to it, so it must be decompressed.
@@ -75,19 +72,17 @@ impl Recovery<'_> {
             let corruptions = index.corruptions().to_vec();
             self.report.corruptions.extend_from_slice(&corruptions);
             let summary = *index.summary();
-            let (leftover, leftover_holds_batches, synced_upto) = (0, false, summary.size);
-            let index = None;
             return Ok(LoadedSegment {
                 name,
                 path,
                 file,
                 compressed_bytes,
                 summary,
-                index,
+                index: None,
                 corruptions,
-                leftover,
-                leftover_holds_batches,
-                synced_upto,
+                leftover: 0,
+                leftover_holds_batches: false,
+                synced_upto: summary.size,
             });
         }
         let mut loaded =
@@ -116,13 +111,11 @@ impl Recovery<'_> {
         if summary.size != file.size()? {
             return Ok(None);
         }
-        let first = BatchStart { index: summary.first_index, offset: summary.base_offset };
-        let mut begin = BatchCursor::new(file, 0, summary.size, Some(first), 0);
+        let mut begin = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
         let mut end = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
         let fits = matches!(begin.step()?, ScanStep::Batch(..))
             && matches!(end.step()?, ScanStep::Batch(..))
-            && end.next()
-                == Some(BatchStart { index: summary.next_index, offset: summary.end_offset })
+            && end.next() == Some(summary.end())
             && end.position() == summary.size;
         Ok(fits.then_some(index))
     }

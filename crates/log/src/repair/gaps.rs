@@ -6,7 +6,7 @@ use crate::recovery::RecoveredLog;
 use crate::report::{Corruption, MissingTail};
 
 /// A range of entries that the log lacks. The field `missing_tail` is set if the range is at the end of the log.
-pub(super) struct Gap {
+pub(super) struct LogGap {
     /// All missing entries of this gap, as one corrupt range. Its `segment` and `position` say where the gap begins.
     pub corruption: Corruption,
     pub missing_tail: Option<MissingTail>,
@@ -17,7 +17,7 @@ pub(super) struct Gap {
 
 /// Returns the gaps in a log, in order. Corrupt entries that have been purged in the
 /// meantime are left out.
-pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<Gap> {
+pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<LogGap> {
     let mut corruptions = recovered.report.corruptions.clone();
     if let Some(purged) = recovered.purged {
         corruptions
@@ -26,11 +26,11 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<Gap> {
     corruptions.sort_by_key(|corruption| {
         (corruption.from_index, corruption.from, corruption.resume_index)
     });
-    let mut gaps: Vec<Gap> = Vec::new();
+    let mut gaps: Vec<LogGap> = Vec::new();
     for corruption in corruptions {
         match gaps.last_mut() {
             Some(gap) if gap.is_continued_by(&corruption) => gap.add(corruption),
-            _ => gaps.push(Gap {
+            _ => gaps.push(LogGap {
                 corruption: corruption.clone(),
                 missing_tail: None,
                 ranges: vec![corruption],
@@ -51,16 +51,11 @@ pub(super) fn first_index(recovered: &RecoveredLog) -> RaftIndex {
     recovered.purged.map_or(RaftIndex(0), |pos| pos.index.next())
 }
 
-/// Whether the entries around the corruption follow each other, so that no entry is missing.
-fn loses_no_entry(corruption: &Corruption) -> bool {
-    (corruption.from_index, corruption.from) == (corruption.resume_index, corruption.resume)
-        && corruption.bytes > 0
-}
-
-impl Gap {
+impl LogGap {
     /// Whether the gap is only a range of corrupt bytes, with no entry lost.
     pub(super) fn has_no_missing_entries(&self) -> bool {
-        self.missing_tail.is_none() && loses_no_entry(&self.corruption)
+        let Corruption { from, resume, from_index, resume_index, bytes, .. } = self.corruption;
+        self.missing_tail.is_none() && (from_index, from) == (resume_index, resume) && bytes > 0
     }
 
     /// Whether this gap and the corrupt range `next` are one loss that crosses a segment

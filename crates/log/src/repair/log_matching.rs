@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::{Offset, RaftIndex};
+use aklight_common::{Offset, RaftIndex, Term};
 
-use super::gaps::{Gap, first_index};
+use super::gaps::{LogGap, first_index};
 use super::{RepairError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
 use crate::recovery::RecoveredLog;
@@ -32,19 +32,32 @@ pub(super) struct MatchedEntries<'a> {
     pub replaces: Option<RaftIndex>,
 }
 
+impl<'a> MatchedEntries<'a> {
+    /// Entries that fill a gap. The entries after the gap are kept.
+    pub(super) const fn filling(corruption: Corruption, run: &'a [Batch]) -> Self {
+        Self { corruption, run, truncates_after: false, replaces: None }
+    }
+
+    /// Entries with which the repaired log ends.
+    const fn ending(corruption: Corruption, run: &'a [Batch], replaces: Option<RaftIndex>) -> Self {
+        Self { corruption, run, truncates_after: true, replaces }
+    }
+}
+
+fn mismatch<T>(header: &BatchHeader, reason: impl Into<String>) -> Result<T, RepairError> {
+    Err(RepairError::EntryMismatch { index: header.index, reason: reason.into() })
+}
+
 /// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries with an index
 /// below `committed` are committed. The call fails if `run` and this log differ in such an entry.
 pub(super) fn match_entries<'a>(
     recovered: &RecoveredLog,
-    gap: &Gap,
+    gap: &LogGap,
     run: &'a [Batch],
     committed: RaftIndex,
 ) -> Result<Vec<MatchedEntries<'a>>, RepairError> {
     check_run(run)?;
     let Corruption { from, from_index, resume, resume_index, .. } = gap.corruption;
-    let mismatch = |header: &BatchHeader, reason| {
-        Err(RepairError::EntryMismatch { index: header.index, reason })
-    };
     let local_from = run[0].header.index.min(RaftIndex(from_index.0.saturating_sub(1)));
     let local_entries = entries(recovered, local_from, resume_index)?;
     let overlap = run.partition_point(|batch| batch.header.index < from_index);
@@ -54,50 +67,37 @@ pub(super) fn match_entries<'a>(
             continue;
         }
         if header.index < committed {
-            return mismatch(
-                header,
-                "the log has another entry there, which is committed".to_owned(),
-            );
+            return mismatch(header, "the log has another entry there, which is committed");
         }
         // This log differs from the other broker's log here. The difference may begin earlier if this is the first
-        // supplied entry (`place == 0`) and this log has uncommitted entries before it. In that case, `Diverged` asks
-        // the caller to supply earlier entries.
+        // supplied entry (`position == 0`) and this log has uncommitted entries before it. In that case, `Diverged`
+        // asks the caller to supply earlier entries.
         if position == 0 && header.index > committed.max(first_index(recovered)) {
             return Err(RepairError::Diverged(header.index));
         }
         let replaces = Some(header.index);
-        return Ok(vec![MatchedEntries {
-            corruption: local.as_corruption(),
-            run: &run[position..],
-            truncates_after: true,
-            replaces,
-        }]);
+        return Ok(vec![MatchedEntries::ending(local.as_corruption(), &run[position..], replaces)]);
     }
     let fills = &run[overlap..];
     let Some(first) = fills.first().map(|batch| batch.header) else {
         return Err(RepairError::NoGap(run[0].header.index));
     };
     if first.base_offset != from {
-        return mismatch(
-            &first,
-            format!("it begins with offset {}, not {from}", first.base_offset),
-        );
+        let offset = first.base_offset;
+        return mismatch(&first, format!("it begins with offset {offset}, not {from}"));
     }
     if overlap == 0
         && from_index > committed.max(first_index(recovered))
         && local_entries.contains_key(&RaftIndex(from_index.0 - 1))
     {
-        return mismatch(&first, "the entry before it must be given too".to_owned());
+        return mismatch(&first, "the entry before it must be given too");
     }
-    check_terms(recovered, &first)?;
+    if let Some(purged) = recovered.purged.filter(|purged| purged.index.next() == first.index) {
+        check_term(&first, purged.term)?;
+    }
     if gap.missing_tail.is_some() {
         check_end(gap, fills)?;
-        return Ok(vec![MatchedEntries {
-            corruption: gap.ranges[0].clone(),
-            run: fills,
-            truncates_after: true,
-            replaces: None,
-        }]);
+        return Ok(vec![MatchedEntries::ending(gap.ranges[0].clone(), fills, None)]);
     }
     let count = fills.partition_point(|batch| batch.header.index < resume_index);
     let (fills, trailing) = fills.split_at(count);
@@ -120,53 +120,28 @@ pub(super) fn match_entries<'a>(
         return Ok(by_segment(recovered, gap, fills));
     }
     if resume_index < committed {
-        return mismatch(
-            &last,
-            "the next entry here is committed, and does not follow it".to_owned(),
-        );
+        return mismatch(&last, "the next entry here is committed, and does not follow it");
     }
-    let corruption = gap.ranges[0].clone();
-    Ok(vec![MatchedEntries {
-        corruption,
-        run: fills,
-        truncates_after: true,
-        replaces: Some(resume_index),
-    }])
-}
-
-/// Returns the repair for a corrupt range in which no entry is missing. This repair only removes the corrupt
-/// bytes.
-pub(super) fn empty_match<'a>(gap: &Gap) -> MatchedEntries<'a> {
-    MatchedEntries {
-        corruption: gap.corruption.clone(),
-        run: &[],
-        truncates_after: false,
-        replaces: None,
-    }
+    Ok(vec![MatchedEntries::ending(gap.ranges[0].clone(), fills, Some(resume_index))])
 }
 
 /// Splits the entries for a gap that spans several segments, so that each segment gets its own entries.
 fn by_segment<'a>(
     recovered: &RecoveredLog,
-    gap: &Gap,
+    gap: &LogGap,
     run: &'a [Batch],
 ) -> Vec<MatchedEntries<'a>> {
     let begin = |range: &Corruption| {
         let segment = recovered.segments.iter().find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
     };
-    let truncates_after = gap.ranges[1..].iter().map(begin).chain([Offset(u64::MAX)]);
+    let ends = gap.ranges[1..].iter().map(begin).chain([Offset(u64::MAX)]);
     let mut rest = run;
     let mut matches = Vec::new();
-    for (range, end) in gap.ranges.iter().zip(truncates_after) {
+    for (range, end) in gap.ranges.iter().zip(ends) {
         let (run, more) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
         rest = more;
-        matches.push(MatchedEntries {
-            corruption: range.clone(),
-            run,
-            truncates_after: false,
-            replaces: None,
-        });
+        matches.push(MatchedEntries::filling(range.clone(), run));
     }
     matches
 }
@@ -175,53 +150,39 @@ fn by_segment<'a>(
 fn check_run(run: &[Batch]) -> Result<(), RepairError> {
     let mut before: Option<BatchHeader> = None;
     for Batch { header, body } in run {
-        let mismatch =
-            |reason: String| Err(RepairError::EntryMismatch { index: header.index, reason });
         if let Some(before) = before {
             if header.index != before.index.next() {
-                return mismatch(format!("it comes after entry {}", before.index));
+                return mismatch(header, format!("it comes after entry {}", before.index));
             }
-            if header.base_offset != before.end_offset() {
-                let offset = before.end_offset();
-                return mismatch(format!(
-                    "it begins with offset {}, not {offset}",
-                    header.base_offset
-                ));
+            let (offset, expected) = (header.base_offset, before.end_offset());
+            if offset != expected {
+                return mismatch(header, format!("it begins with offset {offset}, not {expected}"));
             }
-            if header.term < before.term {
-                return mismatch(format!(
-                    "its term is {}, but {} came before",
-                    header.term, before.term
-                ));
-            }
+            check_term(header, before.term)?;
         }
         if header.body_len as usize != body.len() || body.len() > BODY_BYTES_MAX {
-            return mismatch(format!("its body has {} bytes, not {}", body.len(), header.body_len));
+            let reason = format!("its body has {} bytes, not {}", body.len(), header.body_len);
+            return mismatch(header, reason);
         }
         if header.kind != BatchKind::Records && header.records > 0 {
-            return mismatch("it contains records, but entries of its kind have none".to_owned());
+            return mismatch(header, "it contains records, but entries of its kind have none");
         }
         before = Some(*header);
     }
     Ok(())
 }
 
-/// Checks that the term does not decrease between the last purged entry and `first`. The check applies
-/// only if `first` directly follows that entry.
-fn check_terms(recovered: &RecoveredLog, first: &BatchHeader) -> Result<(), RepairError> {
-    let purged = recovered.purged.filter(|position| position.index.next() == first.index);
-    match purged.filter(|position| position.term > first.term) {
-        Some(position) => {
-            let reason = format!("its term is {}, but {} came before", first.term, position.term);
-            Err(RepairError::EntryMismatch { index: first.index, reason })
-        }
-        None => Ok(()),
+/// Checks that the term of an entry is not below `before`, the term of the previous entry.
+fn check_term(header: &BatchHeader, before: Term) -> Result<(), RepairError> {
+    if header.term < before {
+        return mismatch(header, format!("its term is {}, but {before} came before", header.term));
     }
+    Ok(())
 }
 
 /// Checks entries that replace the lost entries at the end of the log. The last given entry must be at
 /// least as up to date, in Raft's sense, as the last entry that the log had acknowledged.
-fn check_end(gap: &Gap, run: &[Batch]) -> Result<(), RepairError> {
+fn check_end(gap: &LogGap, run: &[Batch]) -> Result<(), RepairError> {
     let (Some(lost), Some(last)) = (gap.missing_tail, run.last().map(|batch| batch.header)) else {
         return Ok(());
     };
@@ -235,7 +196,7 @@ fn check_end(gap: &Gap, run: &[Batch]) -> Result<(), RepairError> {
     match acknowledged.find(|header| header.end_offset() != resume) {
         Some(header) => {
             let reason = format!("it ends with offset {}, not {resume}", header.end_offset());
-            Err(RepairError::EntryMismatch { index: header.index, reason })
+            mismatch(&header, reason)
         }
         None => Ok(()),
     }
@@ -255,16 +216,10 @@ struct LocalEntry<'a> {
 impl LocalEntry<'_> {
     /// Returns a `Corruption` that marks the position of this entry. The repair removes the entry and all later ones.
     fn as_corruption(&self) -> Corruption {
-        let BatchHeader { base_offset, index, .. } = self.header;
+        let (from, resume) = (BatchStart::of(&self.header), BatchStart::after(&self.header));
         Corruption {
-            segment: self.segment.path.clone(),
             position: self.position,
-            bytes: 0,
-            from: base_offset,
-            resume: self.header.end_offset(),
-            from_index: index,
-            resume_index: index.next(),
-            file: self.segment.path.clone(),
+            ..Corruption::missing(&self.segment.path, from, resume)
         }
     }
 }
@@ -304,11 +259,7 @@ fn entries(
                 ScanStep::End => break,
                 ScanStep::Invalid => match segment.corruption_at(cursor.position()) {
                     Some(corruption) if corruption.resume_index <= upto && corruption.bytes > 0 => {
-                        let next = BatchStart {
-                            index: corruption.resume_index,
-                            offset: corruption.resume,
-                        };
-                        cursor.seek(corruption.position + corruption.bytes, next);
+                        cursor.skip(&corruption);
                     }
                     _ => break,
                 },

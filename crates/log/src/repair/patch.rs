@@ -14,7 +14,7 @@ use crate::scan::READ_CHUNK_BYTES;
 use crate::segment::{Segment, SegmentName};
 
 /// Entries from another broker, and the segment file and the position where they go.
-pub(super) struct Insertion<'a> {
+pub(super) struct SegmentPatch<'a> {
     pub path: PathBuf,
     /// The byte position at which the entries are inserted. It refers to the segment file before the repair (the old
     /// file).
@@ -29,8 +29,8 @@ pub(super) struct Insertion<'a> {
     source: Option<(Arc<dyn DiskFile>, u64)>,
 }
 
-impl<'a> Insertion<'a> {
-    /// Creates an insertion that replaces a corrupt range of `segment` with the entries of `fit`.
+impl<'a> SegmentPatch<'a> {
+    /// Creates a patch that replaces a corrupt range of `segment` with the entries of `matched`.
     pub(super) fn in_segment(segment: &Segment, matched: &'a MatchedEntries<'_>) -> Self {
         Self {
             path: segment.path.clone(),
@@ -46,8 +46,7 @@ impl<'a> Insertion<'a> {
         self.run.first().map(|batch| batch.header.index)
     }
 
-    /// Creates an `Insertion` that writes the restored entries into a new segment file, instead of into an existing
-    /// one.
+    /// Creates a patch that writes the restored entries into a new segment file.
     pub(super) fn in_new_segment(
         dir: &Path,
         name: SegmentName,
@@ -76,7 +75,7 @@ pub(super) struct StagedFile {
 pub(super) fn write_staged(
     disk: &dyn Disk,
     path: &Path,
-    inserts: &[&Insertion<'_>],
+    inserts: &[&SegmentPatch<'_>],
 ) -> io::Result<StagedFile> {
     let temp_path = temp_path(path);
     let file = disk.create(&temp_path)?;

@@ -5,7 +5,7 @@
 //! the disk has been fast. Otherwise it queues them too. Saving the committed position also takes the fast path.
 //!
 //! The fast path saves two switches between threads, which take some 50 to 100 µs on a host with two cores. A test in
-//! `tests/inline_append.rs` checks that both ways write the same segments.
+//! `tests/it/inline_append.rs` checks that both ways write the same segments.
 
 use std::sync::Arc;
 

@@ -18,7 +18,7 @@ use crate::state::PendingWrite;
 pub type DoneCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A callback, and the result that it is to be called with.
-pub(crate) type Completion = (DoneCallback, io::Result<()>);
+pub(crate) type PendingCallback = (DoneCallback, io::Result<()>);
 
 /// An operation for the writer.
 pub(crate) enum WriterOp {

@@ -12,12 +12,13 @@
 //! otherwise never write the data to the disk (see `recovery`).
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::TryRecvError;
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 
-use super::syncer::{SyncResultReceiver, syncer_stopped};
-use super::{DoneCallback, LogWriter, clone_error};
+use super::{DoneCallback, LogWriter};
+use crate::disk::DiskFile;
 use crate::options::Fsync;
 use crate::recovery::rewrite_range;
 use crate::state::LogHealth;
@@ -25,6 +26,44 @@ use crate::state::LogHealth;
 /// How long the writer continues to write while a background sync is running. After this time, the writer waits for the
 /// sync to finish. Otherwise, if the disk hangs, the log would keep accepting data that is never stored.
 const SYNC_STALL_US: u64 = 2_000_000;
+
+/// The channel from which the result of a sync is received.
+pub(crate) type SyncResultReceiver = Receiver<io::Result<()>>;
+
+/// A file to be synced, and the channel for the result.
+struct SyncRequest {
+    file: Arc<dyn DiskFile>,
+    result_tx: Sender<io::Result<()>>,
+}
+
+/// The writer's handle of the thread that syncs files. The thread stops when the writer is dropped.
+pub(crate) struct SyncThread(Sender<SyncRequest>);
+
+impl SyncThread {
+    pub(crate) fn spawn() -> io::Result<Self> {
+        let (files, queue) = bounded::<SyncRequest>(1);
+        let sync = move || {
+            for SyncRequest { file, result_tx } in queue {
+                // `send` fails only if the log's writer, which requested the sync, no longer waits for the result.
+                let _ = result_tx.send(file.sync());
+            }
+        };
+        std::thread::Builder::new().name("log syncer".to_owned()).spawn(sync)?;
+        Ok(Self(files))
+    }
+
+    /// Starts a sync of a file in the background. The call never blocks, because the sync thread's queue is
+    /// always empty here: the writer starts a sync only after the previous one has finished.
+    fn sync(&self, file: Arc<dyn DiskFile>) -> io::Result<SyncResultReceiver> {
+        let (result_tx, result_rx) = bounded(1);
+        self.0.send(SyncRequest { file, result_tx }).map_err(|_| syncer_stopped())?;
+        Ok(result_rx)
+    }
+}
+
+fn syncer_stopped() -> io::Error {
+    io::Error::other("the sync thread has stopped")
+}
 
 /// A sync that is running.
 pub(crate) struct InFlightSync {
@@ -136,12 +175,6 @@ impl LogWriter {
             Ok(result) => Some(result),
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => Some(Err(syncer_stopped())),
-        }
-    }
-
-    fn complete_all(&mut self, waiters: Vec<DoneCallback>, result: &io::Result<()>) {
-        for done in waiters {
-            self.complete(done, result.as_ref().copied().map_err(clone_error));
         }
     }
 

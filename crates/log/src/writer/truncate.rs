@@ -17,16 +17,17 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use aklight_common::{Offset, RaftIndex, Term};
 
 use super::LogWriter;
 use crate::compressed::SegmentFile;
 use crate::compressed::write::decompress;
-use crate::disk::DiskFile;
+use crate::disk::{DiskFile, remove_if_exists};
 use crate::index::SegmentIndex;
+use crate::index_cache::build_index;
 use crate::recovery::remove_segment;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::{IndexState, Segment, SegmentName, index_path};
 use crate::watermarks::{LogPosition, encode_position};
 
@@ -58,7 +59,7 @@ impl LogWriter {
             let obsolete: Vec<_> = state.segments.range(next_segment..).cloned().collect();
             (state.segments[next_segment - 1].clone(), obsolete)
         };
-        let index = index_up_to(&retained, last)?;
+        let index = build_index(&retained, last)?;
         let size = index.summary().size;
         let mut file = retained.file().ok_or(io::ErrorKind::NotFound)?.clone();
         if retained.is_compressed() {
@@ -81,14 +82,11 @@ impl LogWriter {
             remove_segment(&*disk, &segment.path)?;
         }
         self.shared.indexes.evict(&retained);
-        match disk.remove(&index_path(&retained.path)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&*disk, &index_path(&retained.path))?;
         disk.sync_dir(&self.shared.dir)?;
         file.set_size(size)?;
         self.allocated = size;
-        self.shared.preallocated_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
+        self.shared.preallocated_bytes.store(0, Ordering::Relaxed);
         self.is_dirty = true;
         self.sync()
     }
@@ -105,13 +103,8 @@ impl LogWriter {
         let name = retained.name;
         let is_empty = index.is_empty();
         let file = SegmentFile { file, compressed_bytes: None };
-        let segment = Arc::new(Segment::existing(
-            &self.shared.dir,
-            name,
-            IndexState::Open(index),
-            file,
-            corruptions,
-        ));
+        let (dir, open) = (&self.shared.dir, IndexState::Open(index));
+        let segment = Arc::new(Segment::existing(dir, name, open, file, corruptions));
         let mut state = self.shared.state.write();
         while state.segments.back().is_some_and(|last| last.name >= name) {
             state.segments.pop_back();
@@ -243,7 +236,7 @@ impl LogWriter {
         state.written = Some(purged.index);
         state.truncations += 1;
         drop(state);
-        self.shared.preallocated_bytes.store(0, std::sync::atomic::Ordering::Relaxed);
+        self.shared.preallocated_bytes.store(0, Ordering::Relaxed);
         let mut status = self.shared.status.lock();
         status.flushed = Some(purged.index);
         Ok(())
@@ -274,44 +267,4 @@ impl LogWriter {
 
 fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
-}
-
-/// Builds the `SegmentIndex` that a segment will have once every entry after `last` is removed.
-fn index_up_to(segment: &Segment, last: Option<RaftIndex>) -> io::Result<SegmentIndex> {
-    let summary = segment.summary();
-    let start = BatchStart { index: summary.first_index, offset: summary.base_offset };
-    let mut index = SegmentIndex::new(start.index, start.offset);
-    let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
-    let mut cursor = BatchCursor::new(&**file, 0, summary.size, Some(start), READ_CHUNK_BYTES);
-    loop {
-        match cursor.step()? {
-            ScanStep::Batch(position, batch) if Some(batch.header.index) <= last => {
-                index.add(position, &batch);
-            }
-            ScanStep::Batch(..) | ScanStep::End => return Ok(index),
-            ScanStep::Invalid => {
-                let known = segment.corruption_at(cursor.position()).filter(|d| d.bytes > 0);
-                match known {
-                    Some(corruption) if Some(corruption.resume_index) <= last => {
-                        let next = BatchStart {
-                            index: corruption.resume_index,
-                            offset: corruption.resume,
-                        };
-                        cursor.seek(corruption.position + corruption.bytes, next);
-                        index.add_corruption(corruption);
-                    }
-                    _ => {
-                        return Err(io::Error::new(
-                            io::ErrorKind::InvalidData,
-                            format!(
-                                "{} is corrupt at {}",
-                                segment.path.display(),
-                                cursor.position()
-                            ),
-                        ));
-                    }
-                }
-            }
-        }
-    }
 }

@@ -1,7 +1,5 @@
 //! Tests that a chunk of a large batch can be read without reading the whole batch.
 
-use std::path::PathBuf;
-
 use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{Batch, BatchChunk, BatchKind, HEADER_BYTES, Log, LogOptions, MemoryDisk};
@@ -31,8 +29,7 @@ fn options() -> LogOptions {
 
 /// Returns a log with large batches, and with small ones before, between and after them.
 fn filled(options: &LogOptions) -> (MemoryDisk, Log) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, options.clone());
+    let (disk, log) = new_log(options.clone());
     for index in 0..9 {
         let batch = match index {
             1 | 2 | 5 | 7 => large(index, 1200),
@@ -43,9 +40,9 @@ fn filled(options: &LogOptions) -> (MemoryDisk, Log) {
     (disk, log)
 }
 
-type Line = (Offset, String, Vec<u8>);
+type DecodedRecord = (Offset, String, Vec<u8>);
 
-fn chunk_lines(chunk: &BatchChunk) -> Vec<Line> {
+fn chunk_lines(chunk: &BatchChunk) -> Vec<DecodedRecord> {
     let mut records = chunk.stored_records();
     let read = std::iter::from_fn(|| records.next(Some));
     let lines = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
@@ -56,7 +53,7 @@ fn chunk_lines(chunk: &BatchChunk) -> Vec<Line> {
     lines.collect()
 }
 
-fn batch_lines(batch: &Batch) -> Vec<Line> {
+fn batch_lines(batch: &Batch) -> Vec<DecodedRecord> {
     let records = batch.records().zip(batch.header.base_offset.0..);
     let lines = records.map(|(record, offset)| {
         let record = record.expect("it decodes");
@@ -110,10 +107,8 @@ fn a_chunk_matches_its_range_of_the_batch() {
     let (log, _) = open(&disk, options());
     assert_eq!(check(&log), (chunks, longest));
     log.close();
-    for (path, _) in disk.files() {
-        if path.extension().is_some_and(|extension| extension == "index") {
-            disk.shared().remove(&path).expect("removed");
-        }
+    for path in paths_with(&disk, "index") {
+        disk.shared().remove(&path).expect("removed");
     }
     let (log, report) = open(&disk, options());
     assert!(!report.indexes_rebuilt.is_empty());
@@ -173,7 +168,7 @@ fn a_filter_that_matches_every_topic_skips_nothing() {
 fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     let (disk, log) = filled(&options());
     log.close();
-    let path = PathBuf::from(format!("{DIR}/00000000000000000000.log"));
+    let path = dir().join(SEGMENT);
     // The segment begins with a small batch (`first` bytes), followed by a large one. The test corrupts only one chunk
     // of the large batch, to check that its other chunks can still be read separately.
     let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
@@ -183,14 +178,8 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     let (mut good, mut bad, mut at) = (0, 0, 3);
     while at < 1203 {
         match log.read_chunk(Offset(at), end) {
-            Some(chunk) => {
-                good += 1;
-                at = chunk.end_offset.0;
-            }
-            None => {
-                bad += 1;
-                at += 1;
-            }
+            Some(chunk) => (good, at) = (good + 1, chunk.end_offset.0),
+            None => (bad, at) = (bad + 1, at + 1),
         }
     }
     assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");

@@ -26,11 +26,16 @@ fn samples(count: u64) -> Vec<Batch> {
     (0..count).map(batch).collect()
 }
 
+fn uncompressed() -> (MemoryDisk, Log) {
+    let (disk, log) = new_log(several_blocks());
+    append(&log, samples(900)).expect("appended");
+    (disk, log)
+}
+
 /// Returns a simulated disk with a compressed log, and the batches that the log held before it was
 /// compressed.
 fn compressed() -> (MemoryDisk, Vec<Batch>) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
+    let (disk, log) = new_log(several_blocks());
     for batches in samples(900).chunks(30) {
         append(&log, batches.to_vec()).expect("appended");
     }
@@ -74,13 +79,11 @@ fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
         log.close();
         // The index files are removed before the second round, so that opening the log must scan the segments
         // and rebuild the indexes.
-        for (path, _) in disk.files() {
-            if round == 0 && path.extension().is_some_and(|kind| kind == "index") {
+        if round == 0 {
+            for path in paths_with(&disk, "index") {
                 remove_file(&disk, &path);
                 assert!(verify(&*disk.shared(), dir()).expect("verified").problems.is_empty());
             }
-        }
-        if round == 0 {
             let (log, report) = open(&disk, several_blocks());
             assert!(report.is_clean() && report.indexes_rebuilt.len() >= 3, "{report:?}");
             log.close();
@@ -90,8 +93,7 @@ fn compressed_data_reads_the_same_by_index_offset_topic_and_time() {
 
 #[test]
 fn an_incompressible_segment_is_skipped_and_not_retried() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
+    let (disk, log) = new_log(several_blocks());
     let mut state = 1_u64;
     let mut noise = |len: usize| -> Vec<u8> {
         let mut next = || {
@@ -114,9 +116,7 @@ fn an_incompressible_segment_is_skipped_and_not_retried() {
 
 #[test]
 fn only_what_is_safe_from_truncation_is_compressed() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
-    append(&log, samples(900)).expect("appended");
+    let (_disk, log) = uncompressed();
     assert_eq!(log.compress_next(RaftIndex(10)).expect("checked"), None);
     let first = log.compress_next(RaftIndex(600)).expect("compressed");
     assert!(first.is_some());
@@ -202,9 +202,7 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
 
 #[test]
 fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
-    append(&log, samples(900)).expect("appended");
+    let (disk, log) = uncompressed();
     let path = segment_paths(&disk).remove(0);
     disk.flip_bit(&path, 300_000);
     let before = disk.contents(&path);
@@ -217,9 +215,7 @@ fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
 
 #[test]
 fn the_segment_before_a_gap_is_not_compressed() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
-    append(&log, samples(900)).expect("appended");
+    let (disk, log) = uncompressed();
     log.close();
     let paths = segment_paths(&disk);
     remove_file(&disk, &paths[1]);
@@ -239,14 +235,9 @@ fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
     disk.flip_bit(&path, size(&disk, &path) as usize * 4);
     let gaps_report = repair(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("read through");
     assert!(!gaps_report.remaining.is_empty());
-    let run = |gap: &aklight_log::Corruption| -> Vec<Batch> {
-        let range = gap.from_index.0 - 1..=gap.resume_index.0;
-        stored.iter().filter(|batch| range.contains(&batch.header.index.0)).cloned().collect()
-    };
-    let runs: Vec<_> = gaps_report.remaining.iter().map(run).collect();
+    let runs = runs_for(&gaps_report, &stored);
     repair(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("repaired");
-    let (log, report) = open(&disk, several_blocks());
-    assert!(report.is_clean(), "{report:?}");
+    let log = open_clean(&disk, several_blocks());
     assert_eq!(read_intact(&log), stored);
     assert_eq!(compress(&log).expect("compressed"), 1, "the segment that was written again");
     assert_eq!(read_intact(&log), stored);
@@ -262,7 +253,7 @@ fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
     assert!(!report.is_clean(), "acknowledged entries are missing");
     let (read, _) = read_all(&log);
     assert!(read.len() > 100 && stored.starts_with(&read), "{}", read.len());
-    let next = log.bounds().last.map_or(0, |last| last.1.0 + 1);
+    let next = next_index(&log);
     append(&log, vec![records(next, 9, 3, 40)]).expect("appended");
     log.close();
     let (log, _) = open(&disk, several_blocks());
@@ -271,24 +262,16 @@ fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
 
 #[test]
 fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
-    let (disk, stored) = {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, several_blocks());
-        append(&log, samples(900)).expect("appended");
-        let stored = read_intact(&log);
-        log.close();
-        (disk, stored)
-    };
+    let (disk, log) = uncompressed();
+    let stored = read_intact(&log);
+    log.close();
     for kind in ["create", "write", "sync", "rename", "sync names"] {
         for crash in [false, true] {
             let disk = disk.kill();
             let (log, _) = open(&disk, several_blocks());
             disk.fail(kind, "", 0, io::ErrorKind::Other);
             compress(&log).expect_err(kind);
-            let has_temp_file = |disk: &MemoryDisk| {
-                disk.files().iter().any(|(path, _)| path.extension().is_some_and(|e| e == "new"))
-            };
-            assert!(!has_temp_file(&disk), "{kind}");
+            assert!(paths_with(&disk, "new").is_empty(), "{kind}");
             // A segment whose compression failed is left as it is, and the others are compressed.
             assert!(compress(&log).expect("the others") >= 1, "{kind}");
             assert_eq!(read_intact(&log), stored, "{kind}");
@@ -300,7 +283,7 @@ fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
             assert_eq!(read_intact(&log)[..900], stored, "{kind}");
             let again = compress(&log).expect("nothing fails now");
             assert_eq!(again, usize::from(kind != "sync names"), "{kind}");
-            assert!(!has_temp_file(&disk), "{kind}");
+            assert!(paths_with(&disk, "new").is_empty(), "{kind}");
         }
     }
 }
@@ -308,9 +291,7 @@ fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
 /// A closed log must not create files, because another process may have opened its directory.
 #[test]
 fn a_closed_log_compresses_nothing() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
-    append(&log, samples(900)).expect("appended");
+    let (disk, log) = uncompressed();
     log.close();
     disk.take_trace();
     assert_eq!(compress(&log).expect("nothing to do"), 0);
@@ -321,9 +302,7 @@ fn a_closed_log_compresses_nothing() {
 /// is opened. So the two must use different temporary files.
 #[test]
 fn two_logs_of_one_directory_use_different_temporary_files() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, several_blocks());
-    append(&log, samples(900)).expect("appended");
+    let (disk, log) = uncompressed();
     log.close();
     let names = |now_us: u64| {
         let disk = disk.kill();
@@ -343,8 +322,7 @@ fn two_logs_of_one_directory_use_different_temporary_files() {
 
 #[test]
 fn compression_is_skipped_on_a_full_disk() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { reserve_bytes: 1000, ..several_blocks() });
+    let (disk, log) = new_log(LogOptions { reserve_bytes: 1000, ..several_blocks() });
     append(&log, samples(900)).expect("appended");
     disk.set_capacity(20_000);
     assert_eq!(compress(&log).expect("no failure"), 0);
@@ -355,13 +333,11 @@ fn compression_is_skipped_on_a_full_disk() {
 /// Compression frees space, so it must also work when there is little space left.
 #[test]
 fn compression_frees_space_on_a_nearly_full_disk() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 26_000, ..several_blocks() };
-    let (log, _) = open(&disk, options.clone());
-    let used = |disk: &MemoryDisk| disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>();
+    let (disk, log) = new_log(options.clone());
     append(&log, samples(900)).expect("appended");
     // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.
-    disk.set_capacity(used(&disk) + 50_000);
+    disk.set_capacity(used_bytes(&disk) + 50_000);
     assert!(log.can_compress(RaftIndex(900)) && log.is_low_on_space());
     let stored = read_intact(&log);
     assert!(compress(&log).expect("no failure") >= 3);

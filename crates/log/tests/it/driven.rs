@@ -128,8 +128,7 @@ fn blocking_calls_run_the_writer_themselves() {
     driven.log.close();
     assert_eq!(driven.completions.take(), [(21, true)]);
     assert_eq!(read_intact(&driven.log)[0].header.base_offset, Offset(77));
-    let (log, report) = open(&driven.disk, small());
-    assert!(report.is_clean(), "{report:?}");
+    let log = open_clean(&driven.disk, small());
     assert_eq!(log.bounds().end_offset, Offset(78));
 }
 
@@ -188,15 +187,12 @@ fn interval_syncs_happen_when_the_driver_runs() {
     driven.append(vec![records(0, 1, 1, 10)]);
     driven.driver.run_once();
     assert_eq!(driven.completions.take(), [(0, true)], "acknowledged once written");
-    let has_synced = |disk: &MemoryDisk| {
-        disk.take_trace().iter().any(|op| op.to_string() == "sync 00000000000000000000.log")
-    };
-    has_synced(&driven.disk);
+    was_synced(&driven.disk);
     driven.driver.run_once();
-    assert!(!has_synced(&driven.disk));
+    assert!(!was_synced(&driven.disk));
     driven.clock.advance_us(5000);
     driven.driver.run_once();
-    assert!(has_synced(&driven.disk));
+    assert!(was_synced(&driven.disk));
 }
 
 #[test]

@@ -1,16 +1,12 @@
 //! Tests a log whose disk fails, or loses or changes data.
 
 use std::io;
-use std::path::PathBuf;
 
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{Batch, Fsync, Log, LogError, LogHealth, LogOptions, MemoryDisk, OpenError};
 
-use crate::support;
 use crate::support::*;
-
-const FIRST: &str = "00000000000000000000.log";
 
 /// The name of a segment that begins at offset 0 and at entry 6. A log has such a segment if entries 0 to 5 were purged
 /// and none of them held a record.
@@ -22,28 +18,10 @@ fn batches(count: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, 1) } else { records(n, 1, 2, 20) }).collect()
 }
 
-fn small_segments() -> LogOptions {
-    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
-}
-
 /// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
 /// acknowledged separately, and the log was closed properly.
 fn filled() -> (MemoryDisk, Vec<Batch>) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
-    let batches = batches(20);
-    for batch in &batches {
-        append(&log, vec![batch.clone()]).expect("appended");
-    }
-    log.close();
-    (disk, batches)
-}
-
-fn segment_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
-    let mut names = disk.shared().list(dir()).expect("listed");
-    names.retain(|name| name.ends_with(".log"));
-    names.sort();
-    names.iter().map(|name| dir().join(name)).collect()
+    (build_log(&small_segments(), &batches(20)).0, batches(20))
 }
 
 fn files_containing(disk: &MemoryDisk, fragment: &str) -> Vec<String> {
@@ -55,10 +33,9 @@ fn files_containing(disk: &MemoryDisk, fragment: &str) -> Vec<String> {
 #[test]
 fn after_a_failed_write_or_sync_the_log_is_read_only() {
     for kind in ["write", "sync"] {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
-        disk.fail(kind, FIRST, 0, io::ErrorKind::Other);
+        disk.fail(kind, SEGMENT, 0, io::ErrorKind::Other);
         assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err(), "{kind}");
         let refused = log.append(vec![records(2, 1, 1, 10)], Box::new(|_| panic!("not called")));
         assert!(matches!(refused, Err(LogError::Failed(_))), "{kind}");
@@ -78,10 +55,9 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
 /// After a failed sync, the page cache still shows a batch that the disk does not have.
 #[test]
 fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
-    disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+    disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err());
     log.close();
     let (log, _) = open(&disk, small());
@@ -95,8 +71,7 @@ fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches
 
 #[test]
 fn every_queued_append_gets_the_error() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     disk.block_syncs();
     let (sender, results) = crossbeam_channel::unbounded();
     for index in 0..10 {
@@ -109,7 +84,7 @@ fn every_queued_append_gets_the_error() {
             disk.wait_for_blocked_sync();
         }
     }
-    disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+    disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     disk.unblock_syncs();
     for _ in 0..10 {
         assert_eq!(results.recv_timeout(TIMEOUT), Ok(true));
@@ -134,9 +109,8 @@ fn short_writes_are_continued() {
 #[test]
 fn a_failed_preallocation_is_not_fatal() {
     for error in [io::ErrorKind::Unsupported, io::ErrorKind::StorageFull] {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
-        disk.fail("reserve", FIRST, 0, error);
+        let (disk, log) = new_log(small());
+        disk.fail("reserve", SEGMENT, 0, error);
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
         append(&log, vec![records(1, 1, 1, 10)]).expect("appended");
         log.close();
@@ -146,14 +120,10 @@ fn a_failed_preallocation_is_not_fatal() {
 
 #[test]
 fn a_full_disk_refuses_appends_until_there_is_space_again() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { reserve_bytes: 100, ..small() });
+    let (disk, log) = new_log(LogOptions { reserve_bytes: 100, ..small() });
     // The log is empty, but its small files (such as the vote) take about 12 KiB. The disk gets
     // 1500 bytes more than that, which is enough for a few batches.
-    let used = 1_000_000 - {
-        disk.set_capacity(1_000_000);
-        disk.shared().free_bytes(dir()).expect("free bytes")
-    };
+    let used = used_bytes(&disk);
     disk.set_capacity(used + 1500);
     let mut index = 0;
     while append(&log, vec![records(index, 1, 1, 200)]).is_ok() {
@@ -163,8 +133,7 @@ fn a_full_disk_refuses_appends_until_there_is_space_again() {
     assert!(log.check_space(1000).is_err());
     drop(log);
     disk.set_capacity(used + 100_000);
-    let (log, report) = open(&disk, small());
-    assert!(report.is_clean(), "{report:?}");
+    let log = open_clean(&disk, small());
     let retained = read_intact(&log).len() as u64;
     assert!(retained >= index);
     append(&log, vec![records(retained, 1, 1, 200)]).expect("appended");
@@ -206,11 +175,8 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
         let (read, corruptions) = read_all(&log);
         let expect: Vec<_> =
             batches.iter().enumerate().filter(|(position, _)| Some(*position) != lost).collect();
-        assert_eq!(
-            read.len(),
-            expect.len(),
-            "{context}, round {round}: {report:?} {corruptions:?}"
-        );
+        let details = format!("{context}, round {round}: {report:?} {corruptions:?}");
+        assert_eq!(read.len(), expect.len(), "{details}");
         for (read, (position, new)) in read.iter().zip(expect) {
             assert!(is_same(read, new), "{context}");
             assert_eq!(read.header.base_offset, offsets_of(batches, position).0, "{context}");
@@ -326,10 +292,9 @@ fn a_missing_segment_is_reported_and_skipped() {
         assert_eq!(report.corruptions.len(), 1, "without segment {removed}: {report:?}");
         assert!(report.corruptions[0].from < report.corruptions[0].resume);
         let bounds = log.bounds();
-        assert_eq!(
-            (bounds.end_offset, bounds.start_offset),
-            (Offset(38), report_start(removed, &report))
-        );
+        // The log was never purged, so it begins at offset 0, unless its first segment is the missing one.
+        let start = if removed == 0 { report.corruptions[0].resume } else { Offset(0) };
+        assert_eq!((bounds.start_offset, bounds.end_offset), (start, Offset(38)));
         if removed > 0 {
             let (read, corruptions) = read_all(&log);
             assert_eq!(corruptions, [(report.corruptions[0].from, report.corruptions[0].resume)]);
@@ -342,19 +307,12 @@ fn a_missing_segment_is_reported_and_skipped() {
         assert_eq!(last_range(), Some((lost.from, lost.resume)), "without segment {removed}");
         if removed > 0 {
             // The log still reports the corruption after the entries before it are purged.
-            support::purge(&log, lost.from_index.0 - 1).expect("purged");
+            purge(&log, lost.from_index.0 - 1).expect("purged");
             assert_eq!(last_range(), Some((lost.from, lost.resume)), "without segment {removed}");
         }
-        support::purge(&log, 20).expect("purged");
+        purge(&log, 20).expect("purged");
         assert_eq!(last_range(), None, "without segment {removed}");
     }
-}
-
-/// Returns the first offset of the log after segment number `removed` was removed. The log was never
-/// purged, so this is 0, unless the first segment was removed. In that case, the log begins with the
-/// second segment.
-fn report_start(removed: usize, report: &aklight_log::OpenReport) -> Offset {
-    if removed == 0 { report.corruptions[0].resume } else { Offset(0) }
 }
 
 #[test]
@@ -363,9 +321,7 @@ fn a_log_that_lost_all_segments_continues_after_them() {
     for path in segment_paths(&disk) {
         disk.shared().remove(&path).expect("removed");
     }
-    let refused =
-        Log::open(disk.shared(), dir(), small(), aklight_common::clock::ManualClock::at(1));
-    let (log, report) = refused.expect("opens");
+    let (log, report) = open(&disk, small());
     assert_eq!((report.corruptions[0].from, report.corruptions[0].resume), (Offset(0), Offset(38)));
     append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
     assert_eq!(log.read_offsets(Offset(38), Offset(40), 1).expect("read").len(), 1);
@@ -375,15 +331,7 @@ fn a_log_that_lost_all_segments_continues_after_them() {
 fn a_torn_write_is_truncated_and_not_reported_as_corruption() {
     let mut torn = 0;
     for seed in 0..200 {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, LogOptions { preallocate_bytes: 4096, ..small() });
-        append(&log, vec![records(0, 1, 2, 400), records(1, 1, 2, 400)]).expect("appended");
-        disk.block_syncs();
-        let batches: Vec<_> = (2..5).map(|index| records(index, 1, 2, 300)).collect();
-        log.append(batches, Box::new(|_| {})).expect("accepted");
-        disk.wait_for_blocked_sync();
-        let after = disk.crash(seed);
-        disk.unblock_syncs();
+        let after = with_torn_write(seed);
         let (log, report) = open(&after, small());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
         torn += usize::from(report.torn.is_some());
@@ -405,9 +353,7 @@ fn invalid_bytes_that_were_synced_are_corruption_even_without_the_hint() {
     // when the batch was written. So the later headers prove that the first batch had been durable, and that this is
     // corruption and not a write torn by a crash.
     disk.flip_bit(&path, 300);
-    for slot in [0, 4096] {
-        disk.flip_bit(&dir().join("committed"), (slot + 5) * 8);
-    }
+    corrupt_both_slots(&disk, "committed");
     let (log, report) = open(&disk, small_segments());
     assert!(report.hint_lost && !report.is_clean());
     assert_eq!((report.corruptions.len(), report.torn), (1, None));
@@ -418,11 +364,8 @@ fn invalid_bytes_that_were_synced_are_corruption_even_without_the_hint() {
 fn an_unreadable_vote_fails_the_open_with_a_reason() {
     for name in ["vote", "purged"] {
         let (disk, _) = filled();
-        for slot in [0, 4096] {
-            disk.flip_bit(&dir().join(name), (slot + 5) * 8);
-        }
-        let clock = aklight_common::clock::ManualClock::at(1);
-        let refused = Log::open(disk.shared(), dir(), small(), clock).expect_err("refused");
+        corrupt_both_slots(&disk, name);
+        let refused = try_open(&disk, small()).expect_err("refused");
         assert!(matches!(&refused, OpenError::MetadataCorrupt { path } if path.ends_with(name)));
         assert!(refused.to_string().contains("restore the file from a backup"), "{refused}");
     }
@@ -433,8 +376,7 @@ fn a_failed_open_names_the_operation_and_path_and_can_be_retried() {
     for kind in ["create", "write", "sync", "rename", "sync names"] {
         let disk = MemoryDisk::new();
         disk.fail(kind, "", 0, io::ErrorKind::PermissionDenied);
-        let clock = aklight_common::clock::ManualClock::at(1);
-        let refused = Log::open(disk.shared(), dir(), small(), clock).expect_err("refused");
+        let refused = try_open(&disk, small()).expect_err("refused");
         let OpenError::Io { path, .. } = &refused else { panic!("{refused}") };
         assert!(path.starts_with(dir()), "{refused}");
         let (log, report) = open(&disk, small());
@@ -479,8 +421,7 @@ fn the_index_file_of_another_segment_is_ignored() {
 fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
     let mut torn = 0;
     for seed in 0..100 {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         wait(|done| log.purge_to(Term(1), RaftIndex(5), Some(Offset(0)), done)).expect("purged");
         // The test makes the next purge fail halfway. The purge records the last purged entry in the file `purged`, but
         // does not create the segment that follows this entry. The log is then reopened, and must survive a crash in
@@ -490,12 +431,8 @@ fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
         let killed = disk.kill();
         log.close();
         let (log, _) = open(&killed, small());
-        killed.block_syncs();
         let batches = vec![records(7, 1, 1, 700), records(8, 1, 1, 700)];
-        log.append(batches, Box::new(|_| {})).expect("accepted");
-        killed.wait_for_blocked_sync();
-        let crashed = killed.crash(seed);
-        killed.unblock_syncs();
+        let crashed = crash_during_append(&killed, &log, batches, seed);
         let (log, report) = open(&crashed, small());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
         let bounds = log.bounds();
@@ -512,7 +449,7 @@ fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
 /// were truncated earlier must not reappear after the new ones.
 fn check_truncation_persists(disk: &MemoryDisk, options: &LogOptions, seed: u64) {
     let (log, _) = open(disk, options.clone());
-    let next = log.bounds().last.map_or(0, |(_, last)| last.0 + 1);
+    let next = next_index(&log);
     for index in next..next + 4 {
         append(&log, vec![records(index, 2, 1, 900)]).expect("written");
     }
@@ -523,8 +460,7 @@ fn check_truncation_persists(disk: &MemoryDisk, options: &LogOptions, seed: u64)
 }
 
 fn log_of_twelve(options: &LogOptions, synced: u64) -> (MemoryDisk, Log) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, options.clone());
+    let (disk, log) = new_log(options.clone());
     for index in 0..12 {
         append(&log, vec![records(index, 1, 1, 900)]).expect("written");
         if index + 1 == synced {
@@ -539,13 +475,13 @@ fn an_unsynced_truncation_persists_with_deferred_syncs() {
     let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small() };
     for seed in 0..100 {
         let (disk, log) = log_of_twelve(&options, 12);
-        disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+        disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
         assert!(truncate(&log, Some(0)).is_err());
         let mut disk = disk.kill();
         if seed % 2 == 0 {
             // For half of the seeds, the next start also fails to sync the truncation, and the process dies again. The
             // truncated entries must not come back in this case either.
-            disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+            disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
             let opened =
                 Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
             assert!(opened.is_err(), "the truncation is synced at the start");
@@ -562,7 +498,7 @@ fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
     for seed in 0..300 {
         let (disk, _log) = log_of_twelve(&options, 1);
         let disk = disk.crash(seed);
-        disk.fail_always(&["sync"], FIRST, io::ErrorKind::Other);
+        disk.fail_always(&["sync"], SEGMENT, io::ErrorKind::Other);
         let opened = Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
         let is_truncated = disk.take_trace().iter().any(|op| op.to_string().starts_with("size"));
         assert!(opened.is_err() || !is_truncated, "seed {seed}: the truncation is synced");
@@ -583,10 +519,9 @@ fn segments_that_a_purge_failed_to_remove_do_not_reappear() {
         let purge_to = |done| log.purge_to(Term(1), RaftIndex(30), Some(Offset(end_offset)), done);
         assert!(wait(purge_to).is_err());
         let new: Vec<_> = (31..60).map(|index| records(index, 1, 2, 20)).collect();
-        if try_append(&log, &new) {
+        if log.health() == LogHealth::Writable && append(&log, new.clone()).is_ok() {
             log.close();
-            let (log, report) = open(&disk, small_segments());
-            assert!(report.is_clean(), "{report:?}");
+            let log = open_clean(&disk, small_segments());
             let read = read_intact(&log);
             assert!(read.len() == new.len() && read[0].header.base_offset == Offset(end_offset));
         } else {
@@ -601,15 +536,13 @@ fn segments_that_a_purge_failed_to_remove_do_not_reappear() {
 
 #[test]
 fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     // Make a sync fail halfway through the purge: after the purge is recorded in the file `purged`, but before the next
     // segment is created.
-    disk.fail("sync", FIRST, 0, io::ErrorKind::Other);
+    disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
     log.close();
-    let (log, report) = open(&disk, small());
-    assert!(report.is_clean(), "{report:?}");
+    let log = open_clean(&disk, small());
     append(&log, vec![records(1, 1, 1, 10)]).expect("appended");
     truncate(&log, Some(0)).expect("truncated");
     let bounds = log.bounds();
@@ -619,13 +552,12 @@ fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
 
 #[test]
 fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, (0..4).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     disk.fail("create", "30.log", 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(9), Some(Offset(30)), done)).is_err());
     log.close();
-    let path = dir().join(FIRST);
+    let path = dir().join(SEGMENT);
     disk.truncate(&path, disk.contents(&path).expect("exists").len() - 10);
     let (log, report) = open(&disk, small());
     assert!(report.torn.is_some(), "{report:?}");
@@ -636,18 +568,13 @@ fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
     assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(30), Offset(30)));
 }
 
-fn try_append(log: &Log, batches: &[Batch]) -> bool {
-    log.health() == LogHealth::Writable && append(log, batches.to_vec()).is_ok()
-}
-
 #[test]
 fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, (0..10).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     purge(&log, 7).expect("purged");
     log.close();
-    let path = dir().join(FIRST);
+    let path = dir().join(SEGMENT);
     let size = disk.contents(&path).expect("exists").len();
     // Truncate the file so that it holds the entries 0 to 3, and a part of entry 4.
     disk.truncate(&path, size * 4 / 10 + 100);

@@ -77,7 +77,7 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
         assert_eq!(batch.header.base_offset, Offset(records_before(index)));
         assert_eq!(batch.records().count() as u64, u64::from(entry(index).header.records));
     }
-    assert_eq!(log.read_vote().expect("readable"), Some(b"vote of version 1".to_vec()));
+    assert_eq!(log.read_vote(), Some(b"vote of version 1".to_vec()));
     assert_eq!(log.read_committed(), Some(b"committed 59".to_vec()));
     let checkpoint = log.read_checkpoint().expect("readable");
     assert_eq!(checkpoint, Some((RaftIndex(50), b"checkpoint of version 1".to_vec())));
@@ -93,7 +93,6 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
 
 #[test]
 fn version_1_index_files_match_rebuilt_ones() {
-    let with = copy_fixture();
     let without = copy_fixture();
     let index_files = |dir: &Path| -> Vec<(PathBuf, Vec<u8>)> {
         let files = std::fs::read_dir(dir).expect("exists").map(|f| f.expect("readable").path());
@@ -106,7 +105,7 @@ fn version_1_index_files_match_rebuilt_ones() {
         found.sort();
         found
     };
-    let before = index_files(with.path());
+    let before = index_files(&fixture_dir());
     assert!(before.len() >= 2);
     for (name, _) in &before {
         std::fs::remove_file(without.path().join(name)).expect("removed");

@@ -22,17 +22,17 @@ use std::path::Path;
 
 use aklight_common::record::RecordBatch;
 use aklight_common::{RaftIndex, Term};
-use aklight_log::{Batch, BatchKind, Fsync, Log, LogOptions, MemoryDisk};
+use aklight_log::{Batch, BatchKind, Fsync, Log, LogHealth, LogOptions, MemoryDisk};
 
 use crate::support::*;
 
-struct Script {
+struct ScriptRunner {
     disk: MemoryDisk,
     options: LogOptions,
     log: Option<Log>,
 }
 
-impl Script {
+impl ScriptRunner {
     fn log(&self) -> &Log {
         self.log.as_ref().expect("the script opens the log first")
     }
@@ -40,18 +40,9 @@ impl Script {
     /// Returns a batch of one record, whose body is `bytes` filler bytes. Its index is the log's next index plus
     /// `ahead`.
     fn batch(&self, ahead: u64, bytes: usize) -> Batch {
-        let last = self.log().bounds().last;
-        Batch::new(
-            RaftIndex(last.map_or(0, |last| last.1.0 + 1) + ahead),
-            Term(1),
-            BatchKind::Records,
-            RecordBatch {
-                records: 1,
-                first_time_us: 1,
-                last_time_us: 1,
-                bytes: vec![b'x'; bytes].into(),
-            },
-        )
+        let bytes = vec![b'x'; bytes].into();
+        let body = RecordBatch { records: 1, first_time_us: 1, last_time_us: 1, bytes };
+        Batch::new(RaftIndex(next_index(self.log()) + ahead), Term(1), BatchKind::Records, body)
     }
 
     fn set(&mut self, option: &str) {
@@ -84,46 +75,30 @@ impl Script {
     fn run(&mut self, command: &str) {
         let words: Vec<_> = command.split_whitespace().collect();
         let sizes = || words[1..].iter().map(|word| number(word) as usize).collect::<Vec<_>>();
-        let result = match words[0] {
-            "options" => {
-                words[1..].iter().for_each(|option| self.set(option));
-                Ok(())
-            }
+        let mut result = Ok(());
+        match words[0] {
+            "options" => words[1..].iter().for_each(|option| self.set(option)),
             "begin" => {
                 self.log = Some(open(&self.disk, self.options.clone()).0);
                 self.disk.take_trace();
-                Ok(())
             }
-            "open" => {
-                self.log = Some(open(&self.disk, self.options.clone()).0);
-                Ok(())
-            }
-            "close" => {
-                self.log().close();
-                Ok(())
-            }
+            "open" => self.log = Some(open(&self.disk, self.options.clone()).0),
+            "close" => self.log().close(),
             "kill" => {
                 let killed = self.disk.kill();
                 self.log().close();
                 self.disk = killed;
-                Ok(())
             }
             "append" => {
                 let batches = (0..).zip(sizes()).map(|(ahead, bytes)| self.batch(ahead, bytes));
                 let batches = batches.collect();
-                wait(|done| self.log().append_inline(batches, done).expect("the log takes them"))
+                result = wait(|done| self.log().append_inline(batches, done).expect("accepted"));
             }
-            "blank" => {
-                let blank = blank(self.batch(0, 0).header.index.0, 1);
-                append(self.log(), vec![blank])
-            }
-            "group" => {
-                self.group(&sizes());
-                Ok(())
-            }
-            "truncate" => truncate(self.log(), words[1].parse().ok()),
-            "purge" => purge(self.log(), number(words[1])),
-            "vote" => wait(|done| self.log().save_vote(words[1].into(), done)),
+            "blank" => result = append(self.log(), vec![blank(next_index(self.log()), 1)]),
+            "group" => self.group(&sizes()),
+            "truncate" => result = truncate(self.log(), words[1].parse().ok()),
+            "purge" => result = purge(self.log(), number(words[1])),
+            "vote" => result = wait(|done| self.log().save_vote(words[1].into(), done)),
             "committed" => {
                 self.log().save_committed(words[1].into());
                 // `save_committed` does not wait until the log's thread has written the text to the file, so the test
@@ -132,27 +107,19 @@ impl Script {
                 let is_written = |bytes: Vec<u8>| {
                     bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
                 };
-                while !self.disk.contents(&path).is_some_and(is_written) {
-                    std::thread::yield_now();
-                }
-                Ok(())
+                until("it is written", || self.disk.contents(&path).is_some_and(is_written));
             }
-            "checkpoint" => self.log().save_checkpoint(RaftIndex(0), words[1].into()),
+            "checkpoint" => result = self.log().save_checkpoint(RaftIndex(0), words[1].into()),
             "fail" => {
                 let kind = ["write", "sync", "reserve"].into_iter().find(|kind| *kind == words[1]);
                 let kind = kind.expect("a kind of disk operation");
                 self.disk.fail(kind, words[2], 0, std::io::ErrorKind::StorageFull);
-                Ok(())
             }
             other => panic!("no command {other}"),
-        };
-        if result.is_err() {
-            self.failed();
         }
-    }
-
-    fn failed(&self) {
-        assert_ne!(self.log().health(), aklight_log::LogHealth::Writable, "refused for good");
+        if result.is_err() {
+            assert_ne!(self.log().health(), LogHealth::Writable, "refused for good");
+        }
     }
 }
 
@@ -162,7 +129,8 @@ fn number(text: &str) -> u64 {
 
 /// Runs the commands of a script. Returns the script with the disk operations that they caused.
 fn run(script: &str) -> String {
-    let mut state = Script { disk: MemoryDisk::new(), options: LogOptions::default(), log: None };
+    let mut state =
+        ScriptRunner { disk: MemoryDisk::new(), options: LogOptions::default(), log: None };
     let mut output = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
@@ -172,11 +140,7 @@ fn run(script: &str) -> String {
             for op in disk.take_trace() {
                 writeln!(output, "  {op}").expect("a string");
             }
-            if state
-                .log
-                .as_ref()
-                .is_some_and(|log| log.health() != aklight_log::LogHealth::Writable)
-            {
+            if state.log.as_ref().is_some_and(|log| log.health() != LogHealth::Writable) {
                 writeln!(output, "  (refuses writes)").expect("a string");
             }
         } else if line.starts_with('#') || line.is_empty() {

@@ -1,21 +1,20 @@
 //! Tests appends that are written, and sometimes synced, in the thread of the caller.
 
-use std::io::{self, IoSlice};
-use std::path::Path;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use aklight_common::clock::{Clock, ManualClock, SystemClock};
+use aklight_common::clock::{Clock, ManualClock};
 use aklight_common::{Offset, RaftIndex};
-use aklight_log::disk::{DiskFile, DiskLock};
-use aklight_log::{Batch, Disk, Fsync, Log, LogHealth, LogOptions, MemoryDisk};
+use aklight_log::{Batch, Fsync, Log, LogHealth, LogOptions, MemoryDisk};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use crate::support::*;
 
-const SEGMENT: &str = "00000000000000000000.log";
+/// How long a test waits to see that nothing happens.
+const QUIET_TIME: Duration = Duration::from_millis(20);
 
 /// The completions in order: the index of the append, the thread that ran the callback, and whether the append
 /// succeeded.
@@ -38,6 +37,13 @@ impl Completions {
         })
     }
 
+    /// Appends entry `next` with `append_inline`, and increments `next`. Returns whether it completed in this thread.
+    fn append_next(&self, log: &Log, next: &mut u64) -> bool {
+        log.append_inline(record(*next), self.done(*next)).expect("accepted");
+        *next += 1;
+        self.is_inline(*next - 1)
+    }
+
     /// Checks that the append of `index` succeeded. Returns whether it completed in this thread.
     fn is_inline(&self, index: u64) -> bool {
         let (completed, thread, is_ok) = self.received.recv_timeout(TIMEOUT).expect("completed");
@@ -46,89 +52,33 @@ impl Completions {
     }
 }
 
-/// A disk on which each write takes `write_us` microseconds and each sync takes `sync_us` microseconds.
+/// Makes each write take `write_us` microseconds and each sync `sync_us` microseconds.
 /// The time passes on a manual clock.
-struct Latency {
-    disk: Arc<dyn Disk>,
+struct DiskLatency {
     clock: Arc<ManualClock>,
     write_us: AtomicU64,
     sync_us: AtomicU64,
 }
 
-struct SlowFile(Arc<dyn DiskFile>, Arc<Latency>);
+impl FileHooks for DiskLatency {
+    fn before_write(&self) {
+        self.clock.advance_us(self.write_us.load(Ordering::SeqCst));
+    }
 
-/// A shared handle of the slow disk, so that the disk's files can refer to the disk too.
-struct SlowDisk(Arc<Latency>);
-
-impl SlowDisk {
-    fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(SlowFile(file, self.0.clone()))
+    fn before_sync(&self) {
+        self.clock.advance_us(self.sync_us.load(Ordering::SeqCst));
     }
 }
 
-impl Disk for SlowDisk {
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.disk.create_dir_all(dir)
-    }
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.disk.list(dir)
-    }
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.file(self.0.disk.open(path)?))
-    }
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.file(self.0.disk.create(path)?))
-    }
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.disk.remove(path)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.disk.rename(from, to)
-    }
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.0.disk.sync_dir(dir)
-    }
-    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        self.0.disk.free_bytes(dir)
-    }
-    fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        self.0.disk.lock(path)
-    }
-}
-
-impl DiskFile for SlowFile {
-    fn size(&self) -> io::Result<u64> {
-        self.0.size()
-    }
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        self.0.read_at(buffer, at)
-    }
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
-        self.1.clock.advance_us(self.1.write_us.load(Ordering::SeqCst));
-        self.0.write_at(parts, at)
-    }
-    fn sync(&self) -> io::Result<()> {
-        self.1.clock.advance_us(self.1.sync_us.load(Ordering::SeqCst));
-        self.0.sync()
-    }
-    fn set_size(&self, bytes: u64) -> io::Result<()> {
-        self.0.set_size(bytes)
-    }
-    fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
-        self.0.preallocate(from, bytes)
-    }
-}
-
-fn on_slow_disk(fsync: Fsync) -> (Log, Arc<Latency>) {
+fn on_slow_disk(fsync: Fsync) -> (Log, Arc<DiskLatency>) {
     let clock = ManualClock::at(1_000_000);
-    let slow = Arc::new(Latency {
-        disk: MemoryDisk::new().shared(),
+    let slow = Arc::new(DiskLatency {
         clock: clock.clone(),
         write_us: AtomicU64::new(0),
         sync_us: AtomicU64::new(0),
     });
     let options = LogOptions { fsync, ..LogOptions::default() };
-    let disk = Arc::new(SlowDisk(slow.clone()));
+    let disk = HookedDisk::shared(&MemoryDisk::new(), slow.clone());
     let (log, _) = Log::open(disk, dir(), options, clock).expect("opens");
     (log, slow)
 }
@@ -141,27 +91,13 @@ fn record(index: u64) -> Vec<Batch> {
 /// idle. Returns the index for the next entry.
 fn warm_up(log: &Log, completions: &Completions) -> u64 {
     let mut next = 0;
-    until("an append runs inline", || {
-        log.append_inline(record(next), completions.done(next)).expect("accepted");
-        next += 1;
-        completions.is_inline(next - 1)
-    });
+    until("an append runs inline", || completions.append_next(log, &mut next));
     next
-}
-
-fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = SystemClock::new();
-    while !condition() {
-        assert!(started.monotonic_us() < TIMEOUT.as_micros() as u64, "{description}");
-        std::thread::yield_now();
-    }
 }
 
 #[test]
 fn an_append_without_a_sync_completes_inline() {
-    let disk = MemoryDisk::new();
-    let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
-    let (log, _) = open(&disk, options);
+    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
     until("the next one too", || {
@@ -177,9 +113,7 @@ fn an_append_without_a_sync_completes_inline() {
 
 #[test]
 fn appends_queue_in_order_while_the_writer_thread_is_busy() {
-    let disk = MemoryDisk::new();
-    let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
-    let (log, _) = open(&disk, options);
+    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
     let completions = Completions::new();
     let first = warm_up(&log, &completions);
     disk.block_syncs();
@@ -197,9 +131,7 @@ fn appends_queue_in_order_while_the_writer_thread_is_busy() {
     // again writes directly in the calling thread.
     let mut next = first + 3;
     until("the thread is done, and writes are inline again", || {
-        log.append_inline(record(next), completions.done(next)).expect("accepted");
-        next += 1;
-        completions.is_inline(next - 1)
+        completions.append_next(&log, &mut next)
     });
 }
 
@@ -291,9 +223,7 @@ fn appends_do_not_wait_for_a_background_sync() {
 
 #[test]
 fn each_waiter_gets_the_result_of_its_own_sync() {
-    let disk = MemoryDisk::new();
-    let options = LogOptions { fsync: Fsync::Never, ..small() };
-    let (log, _) = open(&disk, options);
+    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..small() });
     let save = |log: &Log| {
         let log = log.clone();
         std::thread::spawn(move || log.save_checkpoint(RaftIndex(0), Vec::new()))
@@ -328,10 +258,7 @@ fn a_stalled_sync_blocks_further_writes() {
         .expect("accepted");
     let written = || disk.contents(&dir().join(SEGMENT)).expect("exists").len();
     let before = written();
-    let real = SystemClock::new();
-    while real.monotonic_us() < 20_000 {
-        std::thread::yield_now();
-    }
+    std::thread::sleep(QUIET_TIME);
     assert!(receiver.is_empty() && written() == before, "nothing more is written");
     disk.unblock_syncs();
     receiver.recv_timeout(TIMEOUT).expect("completed").expect("written");
@@ -381,13 +308,10 @@ fn a_fast_sync_runs_inline() {
     let mut next = 1;
     until("syncs are known to be quick", || {
         slow.clock.advance_us(PAUSE_US);
-        log.append_inline(record(next), completions.done(next)).expect("accepted");
-        next += 1;
-        completions.is_inline(next - 1)
+        completions.append_next(&log, &mut next)
     });
-    log.append_inline(record(next), completions.done(next)).expect("accepted");
-    assert!(!completions.is_inline(next), "after a sync, others may want to share the next one");
-    next += 1;
+    let is_inline = completions.append_next(&log, &mut next);
+    assert!(!is_inline, "after a sync, others may want to share the next one");
     slow.clock.advance_us(PAUSE_US);
     log.append(record(next), completions.done(next)).expect("accepted");
     assert!(!completions.is_inline(next), "a plain append is never inline");
@@ -406,9 +330,7 @@ fn inline_writes_pause_when_the_disk_becomes_slow() {
         let mut next = 0;
         let mut append = || {
             slow.clock.advance_us(PAUSE_US);
-            log.append_inline(record(next), completions.done(next)).expect("accepted");
-            next += 1;
-            completions.is_inline(next - 1)
+            completions.append_next(&log, &mut next)
         };
         until("quick at first", &mut append);
         slow.write_us.store(3_000, Ordering::SeqCst);
@@ -423,15 +345,12 @@ fn inline_writes_pause_when_the_disk_becomes_slow() {
 
 #[test]
 fn the_hint_records_an_inline_write_once_it_is_committed() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
-    let (log, _) = open(&disk, options.clone());
+    let (disk, log) = new_log(options.clone());
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
     until("one write records both positions", || {
-        log.append_inline(record(next), completions.done(next)).expect("accepted");
-        let is_inline = completions.is_inline(next);
-        next += 1;
+        let is_inline = completions.append_next(&log, &mut next);
         disk.take_trace();
         log.save_committed(b"all".to_vec());
         let trace: Vec<_> = disk.take_trace().iter().map(ToString::to_string).collect();
@@ -471,10 +390,8 @@ fn after_a_failed_sync_the_thread_is_idle() {
     manual.advance_us(5_000);
     until("the sync has failed", || log.health() != LogHealth::Writable);
     until("the clock is no longer read", || {
-        let (real, before) = (SystemClock::new(), clock.1.load(Ordering::SeqCst));
-        while real.monotonic_us() < 20_000 {
-            std::thread::yield_now();
-        }
+        let before = clock.1.load(Ordering::SeqCst);
+        std::thread::sleep(QUIET_TIME);
         clock.1.load(Ordering::SeqCst) == before
     });
 }

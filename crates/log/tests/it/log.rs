@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use aklight_common::clock::{Clock, ManualClock};
+use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Disk, DiskFile, DiskSpaceError, Fsync, Log, LogError, LogHealth, LogOptions, MemoryDisk,
-    OpenError, ReadError, Retention,
+    DiskSpaceError, Fsync, Log, LogError, LogHealth, LogOptions, MemoryDisk, OpenError, ReadError,
+    Retention,
 };
 
 use crate::support::*;
@@ -32,6 +32,13 @@ fn filled(log: &Log) -> Vec<aklight_log::Batch> {
     batches
 }
 
+/// Closes a log and opens it again. Nothing may be reported as lost.
+#[track_caller]
+fn reopen(log: &Log, disk: &MemoryDisk) -> Log {
+    log.close();
+    open_clean(disk, small())
+}
+
 #[test]
 fn what_was_appended_is_read_back_before_and_after_opening_again() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -43,10 +50,8 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
         assert!(report.is_clean());
         let batches = filled(&log);
         log.check_space(1 << 20).expect("a disk has a mebibyte");
-        assert!(
-            matches!(log.check_space(1 << 60), Err(DiskSpaceError::Full { .. })),
-            "but no exbibyte"
-        );
+        let refused = log.check_space(1 << 60);
+        assert!(matches!(refused, Err(DiskSpaceError::Full { .. })), "but no exbibyte");
         for round in 0..3 {
             let (log, report) = match round {
                 0 => (log.clone(), None),
@@ -68,10 +73,7 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
             let bounds = log.bounds();
             assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(0), Offset(120)));
             assert_eq!(bounds.last, Some((Term(4), RaftIndex(43))));
-            assert_eq!(
-                (bounds.flushed, bounds.written),
-                (Some(RaftIndex(43)), Some(RaftIndex(43)))
-            );
+            assert_eq!([bounds.flushed, bounds.written], [Some(RaftIndex(43)); 2]);
             if let Some(report) = report {
                 assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
                 assert!(report.segments > 3 && report.indexes_rebuilt.is_empty());
@@ -85,8 +87,7 @@ fn what_was_appended_is_read_back_before_and_after_opening_again() {
 
 #[test]
 fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_watermark() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (_, log) = new_log(small());
     filled(&log);
     for from in 0..120 {
         let read = log.read_offsets(Offset(from), Offset(120), 1).expect("read");
@@ -102,10 +103,8 @@ fn a_read_by_offset_begins_with_the_batch_that_holds_it_and_ends_at_the_high_wat
     // If the range to read ends within a batch, the batch is not returned.
     assert_eq!(log.read_offsets(Offset(57), Offset(59), 1 << 20).expect("read"), []);
     assert_eq!(log.read_offsets(Offset(120), Offset(120), 1).expect("read"), []);
-    assert!(matches!(
-        log.read_offsets(Offset(121), Offset(130), 1),
-        Err(ReadError::BeyondEnd { requested: 121, end: Offset(120) })
-    ));
+    let refused = log.read_offsets(Offset(121), Offset(130), 1);
+    assert!(matches!(refused, Err(ReadError::BeyondEnd { requested: 121, end: Offset(120) })));
 }
 
 #[test]
@@ -136,13 +135,12 @@ fn appends_must_be_contiguous() {
 
 #[test]
 fn many_appends_share_a_sync_and_complete_in_order() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions::default());
+    let (disk, log) = new_log(LogOptions::default());
     disk.block_syncs();
     let (sender, results) = crossbeam_channel::unbounded();
     for index in 0..100 {
         let sender = sender.clone();
-        let done = Box::new(move |result: std::io::Result<()>| {
+        let done = Box::new(move |result: io::Result<()>| {
             sender.send((index, result.is_ok())).expect("the test waits");
         });
         log.append(vec![records(index, 1, 1, 10)], done).expect("accepted");
@@ -164,8 +162,7 @@ fn many_appends_share_a_sync_and_complete_in_order() {
 #[test]
 fn a_truncation_reuses_offsets_and_is_durable() {
     for last in [None, Some(0), Some(7), Some(12), Some(20), Some(42), Some(43), Some(99)] {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         let batches = filled(&log);
         truncate(&log, last).expect("truncated");
         let retained = last.map_or(0, |last| (last as usize + 1).min(batches.len()));
@@ -177,15 +174,11 @@ fn a_truncation_reuses_offsets_and_is_durable() {
             assert_eq!(log.bounds().end_offset, end);
         };
         check(&log, retained);
-        log.close();
-        let (log, report) = open(&disk, small());
-        assert!(report.is_clean(), "{report:?}");
+        let log = reopen(&log, &disk);
         check(&log, retained);
         append(&log, batches[retained..].to_vec()).expect("appended");
         check(&log, batches.len());
-        log.close();
-        let (log, report) = open(&disk, small());
-        assert!(report.is_clean(), "{report:?}");
+        let log = reopen(&log, &disk);
         check(&log, batches.len());
     }
 }
@@ -203,26 +196,19 @@ fn an_append_may_be_queued_right_after_a_truncation() {
 #[test]
 fn a_purge_drops_entries_and_removes_whole_segments() {
     for upto in [0, 1, 12, 13, 30, 43] {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         let batches = filled(&log);
         let before = log.bounds();
         let start = read_intact(&log)[upto as usize].header.end_offset();
         purge(&log, upto).expect("purged");
         let check = |log: &Log| {
             let bounds = log.bounds();
-            assert_eq!(bounds.purged.map(|purged| purged.1), Some(RaftIndex(upto)));
-            assert_eq!(
-                bounds.purged.map(|purged| purged.0),
-                Some(batches[upto as usize].header.term)
-            );
+            assert_eq!(bounds.purged, Some((batches[upto as usize].header.term, RaftIndex(upto))));
             assert_eq!((bounds.start_offset, bounds.end_offset), (start, before.end_offset));
             assert_eq!(bounds.last, before.last);
             assert_eq!(read_intact(log).len(), batches.len() - upto as usize - 1);
-            assert!(matches!(
-                log.read_indexes(RaftIndex(upto), RaftIndex(44), 1),
-                Err(ReadError::Purged { .. })
-            ));
+            let refused = log.read_indexes(RaftIndex(upto), RaftIndex(44), 1);
+            assert!(matches!(refused, Err(ReadError::Purged { .. })));
             if start > Offset(0) {
                 let refused = log.read_offsets(Offset(0), bounds.end_offset, 1);
                 assert!(matches!(refused, Err(ReadError::Purged { first, .. }) if first == start));
@@ -230,9 +216,7 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
         };
         check(&log);
         assert_eq!(log.bounds().bytes < before.bytes, upto > 9, "purged up to {upto}");
-        log.close();
-        let (log, report) = open(&disk, small());
-        assert!(report.is_clean(), "{report:?}");
+        let log = reopen(&log, &disk);
         check(&log);
         append(&log, vec![records(44, 9, 1, 10)]).expect("appended");
         assert!(purge(&log, 3).is_ok(), "an older purge changes nothing");
@@ -246,34 +230,21 @@ fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
     // offset. A lower offset is possible, because entries that were never committed may have held more
     // records than the entries that replaced them.
     for end_offset in [120, 500, 50, 0] {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         filled(&log);
         let end = Offset(end_offset);
         wait(|done| log.purge_to(Term(7), RaftIndex(60), Some(end), done)).expect("purged");
         for round in 0..2 {
-            let (log, report) = if round == 0 {
-                (log.clone(), None)
-            } else {
-                log.close();
-                let (log, report) = open(&disk, small());
-                (log, Some(report))
-            };
-            assert!(report.is_none_or(|report| report.is_clean()), "{end_offset}");
+            let log = if round == 0 { log.clone() } else { reopen(&log, &disk) };
             let bounds = log.bounds();
             assert_eq!(bounds.purged, Some((Term(7), RaftIndex(60))));
             assert_eq!(bounds.last, bounds.purged);
             assert_eq!((bounds.start_offset, bounds.end_offset), (end, end));
         }
-        let (log, _) = {
-            log.close();
-            open(&disk, small())
-        };
+        let log = reopen(&log, &disk);
         append(&log, vec![records(61, 8, 2, 10)]).expect("appended");
         assert_eq!(read_intact(&log)[0].header.base_offset, end);
-        log.close();
-        let (log, report) = open(&disk, small());
-        assert!(report.is_clean(), "{end_offset}: {report:?}");
+        let log = reopen(&log, &disk);
         assert_eq!(log.bounds().end_offset, Offset(end_offset + 2));
     }
 }
@@ -290,7 +261,7 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
     // 15, and entry 43 at offset 120. Entry 60 is past the log's end, so its end offset must be given.
     for (upto, end) in [(5, Some(16)), (43, Some(119)), (60, None)] {
         let refused = purge_to(upto, end).expect_err("refused");
-        assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput, "{upto}");
+        assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "{upto}");
         assert_eq!(log.bounds(), before, "{upto}");
     }
     purge_to(5, Some(15)).expect("agreed");
@@ -302,49 +273,43 @@ fn a_purge_that_disagrees_about_offsets_is_refused_and_changes_nothing() {
 
 #[test]
 fn segments_without_records_get_names_of_their_own() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { segment_bytes: 256, ..small() });
+    let (disk, log) = new_log(LogOptions { segment_bytes: 256, ..small() });
     for index in 0..20 {
         append(&log, vec![blank(index, 1)]).expect("appended");
     }
     log.close();
-    let mut names = disk.shared().list(dir()).expect("listed");
-    names.retain(|name| name.ends_with(".log"));
+    let names = segment_paths(&disk);
     assert_eq!(names.len(), 5, "{names:?}");
-    let (log, report) = open(&disk, LogOptions { segment_bytes: 256, ..small() });
-    assert!(report.is_clean());
+    let log = open_clean(&disk, LogOptions { segment_bytes: 256, ..small() });
     assert_eq!(read_intact(&log).len(), 20);
 }
 
 #[test]
 fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { fsync: Fsync::Never, ..small() };
-    let (log, _) = open(&disk, options.clone());
-    assert_eq!(log.read_vote().expect("readable"), None);
+    let (disk, log) = new_log(options.clone());
+    assert_eq!(log.read_vote(), None);
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
     wait(|done| log.save_vote(b"broker 2, term 7".to_vec(), done)).expect("saved");
     assert!(wait(|done| log.save_vote(vec![0; 65], done)).is_err());
     let only_the_vote = disk.crash(11);
     log.save_checkpoint(RaftIndex(0), Vec::new()).expect("saved");
     let (log, _) = open(&only_the_vote, options.clone());
-    assert_eq!(log.read_vote().expect("readable"), Some(b"broker 2, term 7".to_vec()));
+    assert_eq!(log.read_vote(), Some(b"broker 2, term 7".to_vec()));
     let (log, _) = open(&disk.crash(11), options);
-    assert_eq!(log.read_vote().expect("readable"), Some(b"broker 2, term 7".to_vec()));
+    assert_eq!(log.read_vote(), Some(b"broker 2, term 7".to_vec()));
     assert_eq!(read_intact(&log).len(), 1);
 }
 
 #[test]
 fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     assert_eq!((log.read_committed(), log.read_checkpoint().expect("readable")), (None, None));
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.save_committed(b"up to 0".to_vec());
     log.save_checkpoint(RaftIndex(0), b"state".to_vec()).expect("saved");
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
-    log.close();
-    let (log, _) = open(&disk, small());
+    let log = reopen(&log, &disk);
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
     let checkpoint = log.read_checkpoint().expect("readable");
     assert_eq!(checkpoint, Some((RaftIndex(0), b"state".to_vec())));
@@ -352,8 +317,7 @@ fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
 
 #[test]
 fn a_reused_search_finds_newly_appended_records() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
+    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
     // A search caches what it knows about one segment. The test reuses two searches while the log grows: `from_start`
     // always begins at the start of the log, and `from_end` begins close to the end. Both must give the same results as
@@ -368,26 +332,18 @@ fn a_reused_search_finds_newly_appended_records() {
             assert_eq!(search.next(from, end), expected, "from {from} to {end}");
         }
     }
-    let sealed =
-        disk.files().iter().filter(|(path, _)| path.extension() == Some("index".as_ref())).count();
-    assert!(sealed > 1, "segments were begun meanwhile");
+    assert!(paths_with(&disk, "index").len() > 1, "segments were begun meanwhile");
 }
 
 #[test]
 fn topics_and_times_are_found_by_the_indexes() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { segment_bytes: 60_000, ..small() });
+    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small() });
     for index in 0..300 {
         let topic = if index == 200 { "rare/a" } else { "usual/b" };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
     }
     for round in 0..2 {
-        let log = if round == 0 {
-            log.clone()
-        } else {
-            log.close();
-            open(&disk, small()).0
-        };
+        let log = if round == 0 { log.clone() } else { reopen(&log, &disk) };
         let rare = |topic: &str| topic == "rare/a";
         let next = |from: u64, to: u64| log.next_with_topics(Offset(from), Offset(to), &rare).0;
         assert!((360..=400).contains(&next(0, 600)), "{}", next(0, 600));
@@ -412,8 +368,7 @@ fn topics_and_times_are_found_by_the_indexes() {
 
 #[test]
 fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_index() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { segment_bytes: 400_000, ..small() });
+    let (_, log) = new_log(LogOptions { segment_bytes: 400_000, ..small() });
     let rare = |topic: &str| topic == "rare/a";
     // In term 2, the test replaces the batches with batches of different sizes. The segment names stay the same.
     for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
@@ -440,17 +395,14 @@ fn a_scan_from_a_time_finds_its_batches_in_more_segments_than_have_a_cached_inde
         assert!(unsearched >= 5, "{unsearched} scans began without an index");
         let mut search = log.topic_search(&rare);
         search.start_short_scan(Offset(0), 0);
-        assert!(
-            (58..=60).contains(&search.next(Offset(30), Offset(800)).0),
-            "later blocks are skipped"
-        );
+        let next = search.next(Offset(30), Offset(800));
+        assert!((58..=60).contains(&next.0), "later blocks are skipped");
     }
 }
 
 #[test]
 fn retention_names_the_last_entry_of_a_sealed_segment() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (_, log) = new_log(small());
     filled(&log);
     let none = Retention::default();
     assert_eq!(log.expired(&none), None);
@@ -476,7 +428,7 @@ fn retention_names_the_last_entry_of_a_sealed_segment() {
 
 /// Appends records that fill more than one segment, with timestamps from `at_us` on.
 fn append_burst(log: &Log, at_us: u64) {
-    let from = log.bounds().last.map_or(0, |last| last.1.0 + 1);
+    let from = next_index(log);
     let batches = (from..from + 60).map(|index| {
         let mut batch = records(index, 1, 1, 100);
         batch.header.first_time_us = at_us + index * 1000;
@@ -490,8 +442,7 @@ fn append_burst(log: &Log, at_us: u64) {
 fn clock_jumps_do_not_expire_records() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     const NOW_US: u64 = 20_000 * DAY_US;
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     let week = Retention { age_us: Some(7 * DAY_US), ..Retention::default() };
     let hour = Retention { age_us: Some(DAY_US / 24), ..Retention::default() };
     // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
@@ -501,8 +452,7 @@ fn clock_jumps_do_not_expire_records() {
         assert_eq!(log.expired(&week), None, "{at_us}");
         assert_eq!(log.expired(&hour), None, "{at_us}");
     }
-    log.close();
-    let (log, _) = open(&disk, small());
+    let log = reopen(&log, &disk);
     assert_eq!(log.expired(&hour), None);
     // The clock has jumped back and forth above. Records must still expire when time really passes. The log measures
     // time by the timestamps of new records, so 70 minutes of appends make the first records more than an hour old.
@@ -516,18 +466,12 @@ fn clock_jumps_do_not_expire_records() {
 #[test]
 fn timestamps_rise_within_a_range_and_each_range_is_searched_separately() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     for at_us in [10 * DAY_US, 20 * DAY_US, 11 * DAY_US] {
         append_burst(&log, at_us);
     }
     for reopened in [false, true] {
-        let log = if reopened {
-            log.close();
-            open(&disk, small()).0
-        } else {
-            log.clone()
-        };
+        let log = if reopened { reopen(&log, &disk) } else { log.clone() };
         let times = log.timestamp_ranges();
         let begins: Vec<_> = times.iter().map(|t| (t.from.0, t.begin_us / DAY_US)).collect();
         assert_eq!(begins, [(0, 10), (120, 11)]);
@@ -545,21 +489,13 @@ fn interval_mode_acknowledges_first_and_syncs_after_the_interval() {
     let (log, _) = Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens");
     disk.take_trace();
     append(&log, vec![blank(0, 1)]).expect("appended");
-    let synced = |disk: &MemoryDisk| {
-        disk.take_trace().iter().any(|op| op.to_string() == "sync 00000000000000000000.log")
-    };
-    assert!(!synced(&disk), "acknowledged once written");
+    assert!(!was_synced(&disk), "acknowledged once written");
     clock.advance_us(5_000);
-    let started = aklight_common::clock::SystemClock::new();
-    while !synced(&disk) {
-        assert!(started.monotonic_ms() < 60_000, "synced when the interval is over");
-        std::thread::yield_now();
-    }
+    until("synced when the interval is over", || was_synced(&disk));
 }
 
 #[test]
 fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
-    const SEGMENT: &str = "00000000000000000000.log";
     let interval = Duration::from_millis(5);
     let options = LogOptions { fsync: Fsync::Interval(interval), ..small() };
     let disk = MemoryDisk::new();
@@ -584,11 +520,7 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     );
     append(&log, vec![records(2, 1, 2, 10)]).expect("written");
     clock.advance_us(5_000);
-    let started = aklight_common::clock::SystemClock::new();
-    while !disk.take_trace().iter().any(|op| op.to_string() == format!("sync {SEGMENT}")) {
-        assert!(started.monotonic_ms() < 60_000, "synced when the interval is over");
-        std::thread::yield_now();
-    }
+    until("synced when the interval is over", || was_synced(&disk));
     for seed in 0..20 {
         let (log, report) = open(&disk.crash(seed), options.clone());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
@@ -598,9 +530,8 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
 
 #[test]
 fn available_space_is_preallocated_or_free_space() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 1000, preallocate_bytes: 4096, ..small() };
-    let (log, _) = open(&disk, options);
+    let (disk, log) = new_log(options);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
     disk.set_capacity(0);
     log.check_space(3000).expect("the file has it already");
@@ -614,11 +545,9 @@ fn available_space_is_preallocated_or_free_space() {
 
 #[test]
 fn the_reserve_is_not_preallocated() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { reserve_bytes: 5000, preallocate_bytes: 4096, ..small() };
-    let (log, _) = open(&disk, options);
-    let used: u64 = disk.files().iter().map(|(_, bytes)| bytes).sum();
-    disk.set_capacity(used + 8000);
+    let (disk, log) = new_log(options);
+    disk.set_capacity(used_bytes(&disk) + 8000);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
     log.check_space(1000).expect("the reserve is still there");
 }
@@ -653,8 +582,7 @@ fn a_closed_log_refuses_writes_and_can_still_be_read() {
 
 #[test]
 fn a_callback_may_drop_the_last_handle() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     let handle = Arc::new(std::sync::Mutex::new(Some(log.clone())));
     let dropped = Arc::new(AtomicBool::new(false));
     let (holder, flag) = (handle.clone(), dropped.clone());
@@ -666,17 +594,12 @@ fn a_callback_may_drop_the_last_handle() {
     log.append(vec![blank(0, 1)], done).expect("accepted");
     drop(log);
     disk.unblock_syncs();
-    let started = aklight_common::clock::SystemClock::new();
-    while !dropped.load(Ordering::SeqCst) {
-        assert!(started.monotonic_ms() < 60_000, "the writer thread must not wait for itself");
-        std::thread::yield_now();
-    }
+    until("the writer thread must not wait for itself", || dropped.load(Ordering::SeqCst));
 }
 
 #[test]
 fn a_writer_panic_releases_waiters_and_the_directory_lock() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     log.append(vec![blank(0, 1)], Box::new(|_| panic!("injected"))).expect("accepted");
     let (sender, receiver) = crossbeam_channel::bounded(1);
     log.save_vote(vec![1], Box::new(move |result| sender.send(result).expect("the test waits")));
@@ -774,8 +697,7 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
 
 #[test]
 fn what_is_not_written_yet_is_not_skipped_by_topic() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small());
+    let (disk, log) = new_log(small());
     append(&log, vec![records_on("usual/b", 0, 1, 2, 10)]).expect("appended");
     disk.block_syncs();
     for index in 1..4 {
@@ -791,12 +713,7 @@ fn what_is_not_written_yet_is_not_skipped_by_topic() {
     assert!(other < Offset(8), "records without an index may match: {other}");
 }
 
-/// A disk that can pause the reads of the test's `reader` thread.
-struct PausableDisk {
-    disk: Arc<dyn Disk>,
-    pause: Arc<ReadPause>,
-}
-
+/// Pauses the reads of the test's `reader` thread.
 #[derive(Default)]
 struct ReadPause {
     /// The state is 0 if reads proceed, 1 if they are paused, and 2 if they are paused and a reader waits.
@@ -816,64 +733,13 @@ impl ReadPause {
     }
 }
 
-struct PausableFile(Arc<dyn DiskFile>, Arc<ReadPause>);
-
-impl Disk for PausableDisk {
-    fn create_dir_all(&self, dir: &std::path::Path) -> std::io::Result<()> {
-        self.disk.create_dir_all(dir)
-    }
-    fn list(&self, dir: &std::path::Path) -> std::io::Result<Vec<String>> {
-        self.disk.list(dir)
-    }
-    fn open(&self, path: &std::path::Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(PausableFile(self.disk.open(path)?, self.pause.clone())))
-    }
-    fn create(&self, path: &std::path::Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(PausableFile(self.disk.create(path)?, self.pause.clone())))
-    }
-    fn remove(&self, path: &std::path::Path) -> std::io::Result<()> {
-        self.disk.remove(path)
-    }
-    fn rename(&self, from: &std::path::Path, to: &std::path::Path) -> std::io::Result<()> {
-        self.disk.rename(from, to)
-    }
-    fn sync_dir(&self, dir: &std::path::Path) -> std::io::Result<()> {
-        self.disk.sync_dir(dir)
-    }
-    fn free_bytes(&self, dir: &std::path::Path) -> std::io::Result<u64> {
-        self.disk.free_bytes(dir)
-    }
-    fn lock(
-        &self,
-        path: &std::path::Path,
-    ) -> std::io::Result<Box<dyn aklight_log::disk::DiskLock>> {
-        self.disk.lock(path)
-    }
-}
-
-impl DiskFile for PausableFile {
-    fn size(&self) -> std::io::Result<u64> {
-        self.0.size()
-    }
-    fn read_at(&self, buffer: &mut [u8], at: u64) -> std::io::Result<usize> {
+impl FileHooks for ReadPause {
+    fn before_read(&self) {
         let is_reader = std::thread::current().name() == Some("reader");
-        if is_reader && *self.1.state.lock().expect("unpoisoned") == 1 {
-            self.1.set(2);
-            self.1.wait_for(0);
+        if is_reader && *self.state.lock().expect("unpoisoned") == 1 {
+            self.set(2);
+            self.wait_for(0);
         }
-        self.0.read_at(buffer, at)
-    }
-    fn write_at(&self, parts: &[std::io::IoSlice<'_>], at: u64) -> std::io::Result<usize> {
-        self.0.write_at(parts, at)
-    }
-    fn sync(&self) -> std::io::Result<()> {
-        self.0.sync()
-    }
-    fn set_size(&self, bytes: u64) -> std::io::Result<()> {
-        self.0.set_size(bytes)
-    }
-    fn preallocate(&self, from: u64, bytes: u64) -> std::io::Result<()> {
-        self.0.preallocate(from, bytes)
     }
 }
 
@@ -881,8 +747,8 @@ impl DiskFile for PausableFile {
 fn a_read_that_races_with_a_truncation_is_retried() {
     let pause = Arc::new(ReadPause::default());
     let disk = MemoryDisk::new();
-    let pausable = Arc::new(PausableDisk { disk: disk.shared(), pause: pause.clone() });
-    let (log, _) = open_on(pausable, dir(), small());
+    let pausable = HookedDisk::shared(&disk, pause.clone());
+    let (log, _) = Log::open(pausable, dir(), small(), ManualClock::at(1)).expect("opens");
     append(&log, (0..5).map(|index| records(index, 1, 1, 100)).collect()).expect("appended");
     pause.set(1);
     let reader = log.clone();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Batch, BatchKind, Corruption, Fsync, Log, LogOptions, MemoryDisk, repair};
+use aklight_log::{Batch, BatchKind, Fsync, Log, LogOptions, MemoryDisk, repair};
 use proptest::prelude::*;
 
 use crate::support::*;
@@ -65,16 +65,8 @@ fn mutating_step() -> impl Strategy<Value = Step> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let kind = prop::sample::select(vec![
-        "write",
-        "sync",
-        "create",
-        "remove",
-        "rename",
-        "size",
-        "reserve",
-        "sync names",
-    ]);
+    let kinds = ["write", "sync", "create", "remove", "rename", "size", "reserve", "sync names"];
+    let kind = prop::sample::select(kinds.to_vec());
     let fault = (kind, 0_usize..4, mutating_step(), prop::option::of(any::<u64>())).prop_map(
         |(kind, after, work, crash)| Step::Fault { kind, after, work: Box::new(work), crash },
     );
@@ -132,7 +124,7 @@ impl Model {
 }
 
 /// The log and the disk it is on.
-struct Harness {
+struct TestedLog {
     disk: MemoryDisk,
     log: Log,
     options: LogOptions,
@@ -140,7 +132,7 @@ struct Harness {
     durable: usize,
 }
 
-impl Harness {
+impl TestedLog {
     fn open(disk: MemoryDisk, options: LogOptions, durable: usize) -> Self {
         let (log, report) = open(&disk, options.clone());
         assert!(report.corruptions.is_empty(), "{:?}", report.corruptions);
@@ -166,7 +158,7 @@ impl Harness {
             .expect("readable");
         let counted: u64 = by_offset.iter().map(|batch| u64::from(batch.header.records)).sum();
         assert_eq!(counted, bounds.end_offset.0 - bounds.start_offset.0);
-        assert_eq!(self.log.read_vote().expect("readable"), model.vote);
+        assert_eq!(self.log.read_vote(), model.vote);
     }
 
     /// Opens the log after a crash. Returns the model in `possible` that matches the log.
@@ -175,7 +167,7 @@ impl Harness {
         *self = Self::open(disk, self.options.clone(), self.durable);
         let bounds = self.log.bounds();
         let end = bounds.last.map_or(0, |last| last.1.0 + 1);
-        let vote = self.log.read_vote().expect("readable");
+        let vote = self.log.read_vote();
         let found = possible.iter().find(|model| {
             model.entries.len() as u64 == end
                 && model.purged as u64 == first_index(&bounds).0
@@ -252,20 +244,11 @@ impl Harness {
         assert!((self.durable..=model.entries.len()).contains(&end), "{end} of {}", self.durable);
         model.entries.truncate(end);
         if !report.corruptions.is_empty() {
-            let batches = model.batches();
-            let run = |gap: &Corruption| -> Vec<Batch> {
-                let range = gap.from_index.0.saturating_sub(1)..=gap.resume_index.0;
-                batches.iter().filter(|b| range.contains(&b.header.index.0)).cloned().collect()
-            };
             let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("read through");
-            let runs: Vec<_> = gaps_report.remaining.iter().map(run).collect();
+            let runs = runs_for(&gaps_report, &model.batches());
             let repaired = repair(&disk, dir(), &runs, RaftIndex(0)).expect("repaired");
-            assert_eq!(
-                (repaired.remaining, repaired.missing_tail),
-                (Vec::new(), None),
-                "{:?}",
-                report.corruptions
-            );
+            let missing = (repaired.remaining, repaired.missing_tail);
+            assert_eq!(missing, (Vec::new(), None), "{:?}", report.corruptions);
         }
         // The next entries get a new term, because a broker must win a new election after a power loss.
         model.term += 1;
@@ -290,9 +273,9 @@ impl Harness {
         let after = self.step(step, model);
         let only_appended =
             after.purged == before.purged && after.entries.starts_with(&before.entries);
-        // All entries count as durable after a step that removes entries (`!goes_on`) or reopens the log (`syncs`).
-        // Removing entries syncs the log, and so does closing it. After a power loss, all remaining entries are on the
-        // disk.
+        // All entries count as durable after a step that removes entries (`!only_appended`) or reopens the log
+        // (`syncs`). Removing entries syncs the log, and so does closing it. After a power loss, all remaining entries
+        // are on the disk.
         let syncs = matches!(
             step,
             Step::Reopen | Step::Crash(_) | Step::PowerLoss(_) | Step::AppendAndCrash(..)
@@ -410,10 +393,10 @@ proptest! {
             fsync,
             ..LogOptions::default()
         };
-        let mut harness = Harness::open(MemoryDisk::new(), options, 0);
+        let mut tested = TestedLog::open(MemoryDisk::new(), options, 0);
         let mut model = Model { term: 1, ..Model::default() };
         for step in &steps {
-            model = harness.run(step, model);
+            model = tested.run(step, model);
         }
     }
 }

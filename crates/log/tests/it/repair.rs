@@ -4,7 +4,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
     Batch, Corruption, HEADER_BYTES, Log, LogOptions, LogPosition, MemoryDisk, MissingTail,
@@ -12,10 +11,6 @@ use aklight_log::{
 };
 
 use crate::support::*;
-
-fn small_segments() -> LogOptions {
-    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
-}
 
 /// Returns `count` batches in rising terms, six in each term. Most have 2 records, and some are blank. About six
 /// batches fit into a segment.
@@ -30,14 +25,7 @@ fn batches(count: u64) -> Vec<Batch> {
 /// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
 /// acknowledged separately, and the log was closed properly.
 fn filled() -> (MemoryDisk, Vec<Batch>) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
-    for batch in batches(20) {
-        append(&log, vec![batch]).expect("appended");
-    }
-    let stored = read_intact(&log);
-    log.close();
-    (disk, stored)
+    build_log(&small_segments(), &batches(20))
 }
 
 fn quarantined(disk: &MemoryDisk) -> Vec<(PathBuf, Option<Vec<u8>>)> {
@@ -57,16 +45,12 @@ fn scan_gaps(disk: &MemoryDisk) -> RepairReport {
     repair_with(disk, &[]).expect("read through")
 }
 
-/// Returns the entries from `replica` that fill a gap in the log, together with the entries
-/// directly before and after the gap.
-fn run_for(gap: &Corruption, replica: &[Batch]) -> Vec<Batch> {
-    let range = gap.from_index.0.saturating_sub(1)..=gap.resume_index.0;
-    replica.iter().filter(|batch| range.contains(&batch.header.index.0)).cloned().collect()
-}
-
-/// Returns the entries from `replica` that fill each gap in `report`.
-fn runs_for(report: &RepairReport, replica: &[Batch]) -> Vec<Vec<Batch>> {
-    report.remaining.iter().map(|gap| run_for(gap, replica)).collect()
+/// Opens a log that must not lack any entry.
+#[track_caller]
+fn open_complete(disk: &MemoryDisk, context: &str) -> Log {
+    let (log, report) = open(disk, small_segments());
+    assert!(report.is_clean() && report.missing_tail.is_none(), "{context}: {report:?}");
+    log
 }
 
 /// Opens a repaired log. Checks that it holds the batches in `healthy`, and that more can be
@@ -74,11 +58,8 @@ fn runs_for(report: &RepairReport, replica: &[Batch]) -> Vec<Vec<Batch>> {
 fn check_intact(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
-        assert!(
-            report.is_clean() && report.missing_tail.is_none(),
-            "{context}, {round}: {report:?}"
-        );
-        assert!(report.torn.is_none(), "{context}: {report:?}");
+        let is_complete = report.is_clean() && report.missing_tail.is_none();
+        assert!(is_complete && report.torn.is_none(), "{context}, {round}: {report:?}");
         assert_eq!(read_intact(&log), healthy, "{context}");
         let last = healthy[healthy.len() - 1].header;
         let bounds = log.bounds();
@@ -105,12 +86,10 @@ fn repair_and_check(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
     let repaired = repair_with(disk, &runs_for(&before, healthy)).unwrap_or_else(|error| {
         panic!("{context}: {error} {before:?}");
     });
-    let range = |gap: &aklight_log::Corruption| (gap.from_index, gap.resume_index, gap.resume);
-    assert_eq!(
-        repaired.repaired.iter().map(range).collect::<Vec<_>>(),
-        before.remaining.iter().map(range).collect::<Vec<_>>(),
-        "{context}"
-    );
+    let ranges = |gaps: &[Corruption]| -> Vec<_> {
+        gaps.iter().map(|gap| (gap.from_index, gap.resume_index, gap.resume)).collect()
+    };
+    assert_eq!(ranges(&repaired.repaired), ranges(&before.remaining), "{context}");
     assert_eq!(repaired.remaining, [], "{context}");
     assert_eq!(repaired.missing_tail, None, "{context}");
     check_intact(disk, healthy, context);
@@ -120,8 +99,7 @@ fn repair_and_check(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
 #[test]
 fn a_loss_is_reported_even_if_a_power_loss_left_the_hint_stale() {
     for seed in 0..40 {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, small());
+        let (disk, log) = new_log(small());
         for batch in batches(4) {
             append(&log, vec![batch]).expect("appended");
         }
@@ -238,8 +216,7 @@ fn a_purged_log_is_repaired_after_the_purge_mark() {
         let before = scan_gaps(&corrupted);
         let repaired = repair_with(&corrupted, &runs_for(&before, &healthy)).expect("repaired");
         assert!(repaired.remaining.is_empty(), "{repaired:?}");
-        let (log, report) = open(&corrupted, small_segments());
-        assert!(report.is_clean() && report.missing_tail.is_none(), "{first}: {report:?}");
+        let log = open_complete(&corrupted, &first.to_string());
         assert_eq!(read_intact(&log), retained, "{first}");
         assert_eq!(log.bounds().start_offset, retained[0].header.base_offset);
     }
@@ -277,8 +254,7 @@ fn a_lost_acknowledged_tail_is_reported_and_repaired() {
 
 #[test]
 fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
+    let (disk, log) = new_log(small_segments());
     for batch in batches(20) {
         append(&log, vec![batch]).expect("appended");
     }
@@ -300,7 +276,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
         for step in 0.. {
             let trial = start.kill();
             trial.stop_after(step);
-            let opened = Log::open(trial.shared(), dir(), small_segments(), ManualClock::at(1));
+            let opened = try_open(&trial, small_segments());
             for seed in 0..12 {
                 let context = format!("{left} bytes left, step {step}, seed {seed}");
                 let after = trial.crash(seed);
@@ -325,8 +301,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
 
 #[test]
 fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, LogOptions { preallocate_bytes: 0, ..small() });
+    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small() });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
     // Normally the header of a later batch proves that an earlier batch was synced. These five batches are deliberately
     // written together, so that no header proves it for any of them. Corruption to one of them must still be reported,
@@ -342,12 +317,8 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
     for seed in 0..64 {
         let after = start.crash(seed);
         let (log, report) = open(&after, small());
-        let end = log.bounds().last;
-        assert_eq!(
-            (report.corruptions.len(), end),
-            (1, Some((Term(1), RaftIndex(5)))),
-            "seed {seed}"
-        );
+        assert_eq!(report.corruptions.len(), 1, "seed {seed}");
+        assert_eq!(log.bounds().last, Some((Term(1), RaftIndex(5))), "seed {seed}");
         log.close();
         repair_and_check(&after, &healthy, &format!("seed {seed}"));
     }
@@ -355,8 +326,7 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
 
 #[test]
 fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
+    let (disk, log) = new_log(small_segments());
     append(&log, (0..3).map(|n| blank(n, 1)).collect()).expect("appended");
     let healthy = read_intact(&log);
     log.close();
@@ -384,16 +354,11 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
 
 #[test]
 fn lost_blank_entries_are_reported_if_their_segment_is_missing() {
-    let disk = MemoryDisk::new();
     let options = LogOptions { segment_bytes: 200, ..small_segments() };
-    let (log, _) = open(&disk, options.clone());
-    for n in 0..8 {
-        append(&log, vec![blank(n, 1)]).expect("appended");
-    }
-    let healthy = read_intact(&log);
-    log.close();
+    let blanks: Vec<_> = (0..8).map(|n| blank(n, 1)).collect();
+    let (disk, healthy) = build_log(&options, &blanks);
     let paths = segment_paths(&disk);
-    let first = paths.iter().find(|path| path.ends_with("00000000000000000000.log"));
+    let first = paths.iter().find(|path| path.ends_with(SEGMENT));
     remove_file(&disk, first.expect("exists"));
     assert!(!verify(&disk, dir()).expect("read").problems.is_empty());
     let (log, report) = open(&disk, options);
@@ -405,8 +370,7 @@ fn lost_blank_entries_are_reported_if_their_segment_is_missing() {
 /// Returns the entries of the healthy log before `from`, followed by `count` entries of a later
 /// term. This is the log after a new leader has replaced the remaining entries.
 fn replaced_from(healthy: &[Batch], from: u64, count: u64, term: u64) -> Vec<Batch> {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
+    let (_, log) = new_log(small_segments());
     let retained = batches(20).into_iter().take(from as usize);
     let new = (from..from + count).map(|n| records(n, term, 1, 10));
     append(&log, retained.chain(new).collect()).expect("appended");
@@ -563,11 +527,7 @@ fn conflicting_entries_around_a_gap_are_removed() {
                     }
                 };
                 assert_eq!((done.remaining, done.missing_tail), (vec![], None), "{context}");
-                let (log, report) = open(&corrupted, small_segments());
-                assert!(
-                    report.is_clean() && report.missing_tail.is_none(),
-                    "{context}: {report:?}"
-                );
+                let log = open_complete(&corrupted, &context);
                 let retained = read_intact(&log);
                 log.close();
                 match done.replaced.map(|index| index.0) {
@@ -636,8 +596,7 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
                 found = scan_gaps(&after);
                 again += 1;
             }
-            let (log, report) = open(&after, small_segments());
-            assert!(report.is_clean() && report.missing_tail.is_none(), "{step}: {report:?}");
+            let log = open_complete(&after, &format!("{step}"));
             let retained = read_intact(&log);
             assert_eq!(retained, committed[..retained.len()], "step {step}, {seed}");
             assert!(retained.len() as u64 >= gap.resume_index.0, "step {step}, {seed}");
@@ -669,7 +628,7 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
         for seed in 0..8 {
             let after = if seed == 0 { trial.kill() } else { trial.crash(seed) };
             let found = scan_gaps(&after);
-            let is_known = |gap: &&aklight_log::Corruption| {
+            let is_known = |gap: &&Corruption| {
                 let indexes = (gap.from_index, gap.resume_index);
                 before.remaining.iter().any(|b| (b.from_index, b.resume_index) == indexes)
             };
@@ -717,9 +676,9 @@ fn a_second_corruption_at_one_position_gets_its_own_quarantine_file() {
         disk.flip_bit(path, bit);
         let gaps_report = scan_gaps(&disk);
         let corrupted = disk.contents(path).expect("exists");
-        let (at, len) =
-            (gaps_report.remaining[0].position as usize, gaps_report.remaining[0].bytes as usize);
-        let replica = disk.contents(&gaps_report.remaining[0].file).expect("quarantined");
+        let gap = &gaps_report.remaining[0];
+        let (at, len) = (gap.position as usize, gap.bytes as usize);
+        let replica = disk.contents(&gap.file).expect("quarantined");
         assert_eq!(replica, corrupted[at..at + len], "round {round}");
         assert_eq!(quarantined(&disk).len(), round + 1);
         repair_and_check(&disk, &healthy, "again");
@@ -736,16 +695,10 @@ fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
             let done = truncate(&log, Some(retained)).is_ok();
             for seed in 0..8 {
                 let after = if seed == 0 { disk.kill() } else { disk.crash(seed) };
-                let (log, report) = open(&after, small_segments());
-                assert!(
-                    report.is_clean() && report.missing_tail.is_none(),
-                    "{retained} {step}: {report:?}"
-                );
+                let log = open_complete(&after, &format!("{retained} {step}"));
                 let last = log.bounds().last.expect("some").1.0;
-                assert!(
-                    (retained..20).contains(&last) && (!done || last == retained),
-                    "{retained} {step}"
-                );
+                assert!((retained..20).contains(&last), "{retained} {step}");
+                assert!(!done || last == retained, "{retained} {step}");
                 // New entries are appended in place of the removed ones. A later loss of the new entries must be
                 // detected.
                 let new = (last + 1..last + 4).map(|n| records(n, 9, 1, 10)).collect();
@@ -785,7 +738,7 @@ fn a_log_on_a_real_disk_is_repaired() {
     assert_eq!(report.corruptions.len(), 2);
     assert!(report.missing_tail.is_some());
     log.close();
-    let (healthy, _): (Log, _) = open_real(healthy_dir.path(), small_segments());
+    let (healthy, _) = open_real(healthy_dir.path(), small_segments());
     let replica = read_intact(&healthy);
     let runs: Vec<_> = report.corruptions.iter().map(|gap| run_for(gap, &replica)).collect();
     let report = repair(&aklight_log::RealDisk, dir.path(), &runs, RaftIndex(0)).expect("repaired");

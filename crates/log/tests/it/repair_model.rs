@@ -65,17 +65,6 @@ fn scenario(rng: &mut SeededRng) -> Scenario {
     Scenario { own, committed, divergence }
 }
 
-fn build_log(options: &LogOptions, entries: &[Batch]) -> (MemoryDisk, Vec<Batch>) {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, options.clone());
-    for entry in entries {
-        append(&log, vec![entry.clone()]).expect("appended");
-    }
-    let stored = read_intact(&log);
-    log.close();
-    (disk, stored)
-}
-
 fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
     for _ in 0..=rng.below(4) {
         let paths = segment_paths(disk);
@@ -142,13 +131,8 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
             break;
         }
         let runs = gaps_report.remaining.iter().enumerate().map(|(position, gap)| {
-            fetch_from_peer(
-                &gaps_report,
-                gap,
-                if position == 0 { overlap } else { 1 },
-                peer,
-                committed,
-            )
+            let overlap = if position == 0 { overlap } else { 1 };
+            fetch_from_peer(&gaps_report, gap, overlap, peer, committed)
         });
         let runs: Vec<_> = runs.collect();
         match repair_with(&runs) {

@@ -2,21 +2,17 @@
 //! anything. It must report every real problem, and no false ones.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
-    Batch, Disk, DiskFile, EntryDigest, EntryScanner, Log, LogOptions, MemoryDisk, OpenError,
-    ProblemKind, RealDisk, VerifyReport, verify,
+    Batch, Disk, DiskFile, EntryDigest, EntryScanner, Log, LogOptions, LogProblemKind, MemoryDisk,
+    OpenError, RealDisk, VerifyReport, verify,
 };
 
 use crate::support::*;
-
-fn small_segments() -> LogOptions {
-    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small() }
-}
 
 fn batches(count: u64, term: u64) -> Vec<Batch> {
     (0..count).map(|n| if n == 4 { blank(n, term) } else { records(n, term, 2, 20) }).collect()
@@ -25,8 +21,7 @@ fn batches(count: u64, term: u64) -> Vec<Batch> {
 /// Returns a disk with a log of twenty batches. Each was acknowledged on its own, and the log was
 /// closed properly.
 fn filled(term: u64) -> MemoryDisk {
-    let disk = MemoryDisk::new();
-    let (log, _) = open(&disk, small_segments());
+    let (disk, log) = new_log(small_segments());
     for batch in batches(20, term) {
         append(&log, vec![batch]).expect("appended");
     }
@@ -37,16 +32,11 @@ fn filled(term: u64) -> MemoryDisk {
     disk
 }
 
-fn segment_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
-    let files = disk.files().into_iter().map(|(path, _)| path);
-    files.filter(|path| path.extension().is_some_and(|e| e == "log")).collect()
-}
-
 fn verify_log(disk: &MemoryDisk) -> VerifyReport {
     verify(&*disk.shared(), dir()).expect("there is a log")
 }
 
-fn kinds(disk: &MemoryDisk) -> Vec<ProblemKind> {
+fn kinds(disk: &MemoryDisk) -> Vec<LogProblemKind> {
     verify_log(disk).problems.into_iter().map(|problem| problem.kind).collect()
 }
 
@@ -66,7 +56,8 @@ fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
         let found = verify_log(&disk);
         assert_eq!(found.problems, []);
         assert_eq!((found.entries, found.records), (12, 24));
-        assert_eq!(found.bounds, log.bounds_after_purge(found.bounds.bytes));
+        // Both the log and `verify` include purged entries in the size as long as these are still in a segment.
+        assert_eq!(found.bounds, log.bounds());
         assert_eq!(found.committed, Some(b"so far".to_vec()));
         assert!(disk.take_trace().is_empty());
         log.close();
@@ -74,20 +65,6 @@ fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
     }
     let nothing = verify(&MemoryDisk::new(), dir());
     assert!(matches!(nothing, Err(OpenError::Io { .. })), "{nothing:?}");
-}
-
-trait BoundsOf {
-    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::LogBounds;
-}
-
-impl BoundsOf for aklight_log::Log {
-    /// Returns the bounds of the log, and checks that its size is `bytes`. Both the log and `verify` include purged
-    /// entries in the size as long as these are still in a segment.
-    fn bounds_after_purge(&self, bytes: u64) -> aklight_log::LogBounds {
-        let bounds = self.bounds();
-        assert_eq!(bounds.bytes, bytes);
-        bounds
-    }
 }
 
 #[test]
@@ -107,7 +84,7 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
             }
             reported += 1;
             let problem = &found.problems[0];
-            assert_eq!((problem.kind.clone(), &problem.file), (ProblemKind::Corrupt, &path));
+            assert_eq!((problem.kind.clone(), &problem.file), (LogProblemKind::Corrupt, &path));
             let reach = problem.position..problem.position + problem.bytes;
             assert!(reach.contains(&(byte as u64)), "{byte}: {problem}");
             let lost = whole.iter().find(|entry| entry.index == problem.from.0).expect("one");
@@ -125,8 +102,11 @@ fn missing_and_truncated_segments_are_reported() {
     for (number, path) in paths.iter().enumerate() {
         let corrupted = disk.kill();
         corrupted.shared().remove(path).expect("removed");
-        let expect =
-            if number + 1 == paths.len() { ProblemKind::MissingTail } else { ProblemKind::Missing };
+        let expect = if number + 1 == paths.len() {
+            LogProblemKind::MissingTail
+        } else {
+            LogProblemKind::Missing
+        };
         assert_eq!(kinds(&corrupted), [expect], "segment {number}");
         for left in (0..500).step_by(23) {
             let corrupted = disk.kill();
@@ -137,22 +117,13 @@ fn missing_and_truncated_segments_are_reported() {
     for path in &paths {
         disk.shared().remove(path).expect("removed");
     }
-    assert_eq!(kinds(&disk), [ProblemKind::MissingTail]);
+    assert_eq!(kinds(&disk), [LogProblemKind::MissingTail]);
 }
 
 #[test]
 fn a_torn_write_after_the_acknowledged_end_is_not_a_problem() {
     for seed in 0..60 {
-        let disk = MemoryDisk::new();
-        let (log, _) = open(&disk, LogOptions { preallocate_bytes: 4096, ..small() });
-        append(&log, vec![records(0, 1, 2, 400), records(1, 1, 2, 400)]).expect("appended");
-        disk.block_syncs();
-        let more: Vec<_> = (2..5).map(|index| records(index, 1, 2, 300)).collect();
-        log.append(more, Box::new(|_| {})).expect("accepted");
-        disk.wait_for_blocked_sync();
-        let after = disk.crash(seed);
-        disk.unblock_syncs();
-        let found = verify_log(&after);
+        let found = verify_log(&with_torn_write(seed));
         assert_eq!(found.problems, [], "seed {seed}");
         assert!(found.entries >= 2);
     }
@@ -169,9 +140,9 @@ fn segments_of_another_log_do_not_pass() {
         file.write_at(&[std::io::IoSlice::new(&content)], 0).expect("written");
         kinds(&disk)
     };
-    assert_eq!(put(&paths[1], &old, &paths[1]), [ProblemKind::TermRegression]);
+    assert_eq!(put(&paths[1], &old, &paths[1]), [LogProblemKind::TermRegression]);
     let again = put(&paths[2], &new, &paths[1]);
-    assert_eq!(again, [ProblemKind::OutOfOrder, ProblemKind::Missing]);
+    assert_eq!(again, [LogProblemKind::OutOfOrder, LogProblemKind::Missing]);
 }
 
 #[test]
@@ -179,18 +150,16 @@ fn corrupt_metadata_files_are_reported() {
     let disk = filled(1);
     for name in ["vote", "purged", "committed"] {
         let corrupted = disk.kill();
-        for slot in [0, 4096] {
-            corrupted.flip_bit(&dir().join(name), (slot + 5) * 8);
-        }
+        corrupt_both_slots(&corrupted, name);
         let found = verify_log(&corrupted);
         assert_eq!(found.problems.len(), 1, "{name}: {found:?}");
-        assert_eq!(found.problems[0].kind, ProblemKind::MetadataFile);
+        assert_eq!(found.problems[0].kind, LogProblemKind::MetadataFile);
         assert_eq!(found.problems[0].file, dir().join(name));
         corrupted.shared().remove(&dir().join(name)).expect("removed");
-        assert_eq!(kinds(&corrupted), [ProblemKind::MetadataFile]);
+        assert_eq!(kinds(&corrupted), [LogProblemKind::MetadataFile]);
     }
     disk.flip_bit(&dir().join("checkpoint"), 200);
-    assert_eq!(kinds(&disk), [ProblemKind::MetadataFile]);
+    assert_eq!(kinds(&disk), [LogProblemKind::MetadataFile]);
     disk.shared().remove(&dir().join("checkpoint")).expect("removed");
     assert_eq!(kinds(&disk), [], "a checkpoint is optional");
 }
@@ -263,7 +232,7 @@ impl Disk for InterferingDisk {
 fn concurrent_changes_are_not_problems_but_corruption_is() {
     type Interference = fn(&Log);
     let more = |log: &Log, term| {
-        let next = log.bounds().last.map_or(0, |last| last.1.0 + 1);
+        let next = next_index(log);
         append(log, (next..next + 15).map(|n| records(n, term, 1, 60)).collect())
             .expect("appended");
     };

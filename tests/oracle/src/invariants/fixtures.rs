@@ -4,7 +4,7 @@
 use aklight_common::{BrokerId, Offset, PartitionId};
 
 use crate::{
-    Event, Limits, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, RecordId, Rule,
+    Event, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, RecordId, Rule, TimeLimits,
 };
 
 pub(crate) const CONVERGE_US: u64 = 1000;
@@ -140,7 +140,8 @@ impl HistoryBuilder {
         self.replica(1, records).replica(2, records)
     }
 
-    /// Sets whether all replicas must end at the same offset. If not, violations of `Rule::Replicas` are ignored.
+    /// Sets whether all replicas must end at the same offset. If not, violations of `Rule::ReplicaAgreement` are
+    /// ignored.
     pub(crate) fn equal_ends(mut self, equal: bool) -> Self {
         self.equal_ends = equal;
         self
@@ -150,7 +151,7 @@ impl HistoryBuilder {
 /// Passes the events of `history` to the oracle, and asserts that it reports violations of exactly the given `rules`.
 pub(crate) fn expect(rules: &[Rule], history: HistoryBuilder) {
     let mut oracle =
-        Oracle::new(Limits { converge_us_max: CONVERGE_US, retention_us: RETENTION_US });
+        Oracle::new(TimeLimits { converge_us_max: CONVERGE_US, retention_us: RETENTION_US });
     for event in &history.events {
         oracle.observe(event);
     }
@@ -159,7 +160,7 @@ pub(crate) fn expect(rules: &[Rule], history: HistoryBuilder) {
     found.sort();
     found.dedup();
     if !history.equal_ends {
-        found.retain(|rule| *rule != Rule::Replicas);
+        found.retain(|rule| *rule != Rule::ReplicaAgreement);
     }
     let mut rules = rules.to_vec();
     rules.sort();

@@ -9,15 +9,11 @@ use std::collections::BTreeMap;
 
 use aklight_common::{BrokerId, Offset, PartitionId};
 
-use super::Invariant;
-use crate::event::ProduceOutcome;
+use super::{Invariant, REQUESTS_MAX};
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
-/// The maximum number of open requests that are remembered. It is limited because some requests get no response.
-const REQUESTS_MAX: usize = 1024;
-
-type ByPartition = BTreeMap<PartitionId, Offset>;
+type OffsetsByPartition = BTreeMap<PartitionId, Offset>;
 
 #[derive(Default)]
 pub(super) struct HighWatermarks {
@@ -25,12 +21,12 @@ pub(super) struct HighWatermarks {
     /// starts, because the offset may decrease after a restart.
     last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
     /// The highest end offset that was ever reported for each partition.
-    highest: ByPartition,
+    highest: OffsetsByPartition,
     /// For each partition, the offset after the newest record that a broker has acknowledged or sent to any client.
-    known: ByPartition,
+    known: OffsetsByPartition,
     /// For each request, the end offsets that clients already knew when it was sent. The broker's response must not
     /// report lower ones.
-    requests: BTreeMap<u64, ByPartition>,
+    requests: BTreeMap<u64, OffsetsByPartition>,
 }
 
 impl HighWatermarks {
@@ -49,9 +45,7 @@ impl HighWatermarks {
             violations.add(Rule::HighWatermarks, text);
         }
     }
-}
 
-impl HighWatermarks {
     fn advance_known(&mut self, partition: PartitionId, offset: Offset) {
         let end = self.known.entry(partition).or_default();
         *end = (*end).max(offset.next());
@@ -59,13 +53,11 @@ impl HighWatermarks {
 }
 
 impl Invariant for HighWatermarks {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
+        if let Some((_, partition, offset)) = event.acked() {
+            self.advance_known(partition, offset);
+        }
         match event {
-            Event::ProduceCompleted {
-                outcome: ProduceOutcome::Acked(partition, offset), ..
-            } => {
-                self.advance_known(*partition, *offset);
-            }
             Event::Read(seen) | Event::Delivered { seen, .. } => {
                 self.advance_known(seen.partition, seen.offset);
             }
@@ -94,7 +86,7 @@ impl Invariant for HighWatermarks {
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for (partition, highest) in &self.highest {
             if let Some(end) = history.end(*partition).filter(|end| end < highest) {
                 let text = format!(
@@ -120,17 +112,9 @@ mod tests {
 
     #[test]
     fn a_decreasing_high_watermark_is_found() {
-        expect(
-            &[],
-            HistoryBuilder::new()
-                .event(end(1, 5, None))
-                .event(end(1, 5, None))
-                .event(end(2, 3, None)),
-        );
-        expect(
-            &[Rule::HighWatermarks],
-            HistoryBuilder::new().event(end(1, 5, None)).event(end(1, 4, None)),
-        );
+        let history = || HistoryBuilder::new().event(end(1, 5, None));
+        expect(&[], history().event(end(1, 5, None)).event(end(2, 3, None)));
+        expect(&[Rule::HighWatermarks], history().event(end(1, 4, None)));
     }
 
     #[test]

@@ -1,38 +1,24 @@
 //! Checks that committed records never change. Every read of an offset, from any broker and at any time, must
 //! return the record that was first seen at this offset, or that was acknowledged with this offset.
 
-use aklight_common::{Offset, PartitionId};
-
 use super::Invariant;
-use crate::event::{ProduceOutcome, RecordId};
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 pub(super) struct Immutability;
 
 impl Invariant for Immutability {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
-        let (partition, offset, record) = match event {
-            Event::ProduceCompleted {
-                record,
-                outcome: ProduceOutcome::Acked(partition, offset),
-                ..
-            } => (*partition, *offset, *record),
-            _ => match event.seen() {
-                Some(seen) => (seen.partition, seen.offset, seen.record),
-                None => return,
-            },
-        };
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
+        let seen = event.seen().map(|seen| (seen.record, seen.partition, seen.offset));
+        let Some((record, partition, offset)) = event.acked().or(seen) else { return };
         let Some(previous) = history.at(partition, offset).filter(|previous| *previous != record)
         else {
             return;
         };
         // If a replica holds another record in place of an acknowledged one, nothing is reported here. The module
-        // `durable` already reports the acknowledged record as lost.
-        let is_acked = |id: RecordId, position: (PartitionId, Offset)| {
-            history.record(id).is_some_and(|r| r.acked() == Some(position))
-        };
-        if matches!(event, Event::Stored { .. }) && is_acked(previous, (partition, offset)) {
+        // `durability` already reports the acknowledged record as lost.
+        if matches!(event, Event::Stored { .. }) && history.is_acked_at(previous, partition, offset)
+        {
             return;
         }
         let observer = match event {

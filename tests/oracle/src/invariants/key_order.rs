@@ -8,24 +8,22 @@ use std::collections::HashMap;
 use aklight_common::PartitionId;
 
 use super::Invariant;
+use crate::EventHistory;
 use crate::event::RecordId;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
 
 pub(super) struct KeyOrder;
 
 impl Invariant for KeyOrder {
-    fn observe(&mut self, _event: &Event, _history: &History, _violations: &mut Violations) {}
-
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        let mut partitions: HashMap<u32, PartitionId> = HashMap::new();
-        for (partition, ledger) in history.ledgers() {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        let mut key_partitions: HashMap<u32, PartitionId> = HashMap::new();
+        for (partition, records) in history.partitions() {
             let mut last: HashMap<(u32, u32), RecordId> = HashMap::new();
-            for (offset, id) in ledger.iter() {
+            for (offset, id) in records.iter() {
                 let Some(record) = history.record(id).filter(|record| record.key != 0) else {
                     continue;
                 };
-                let key_partition = *partitions.entry(record.key).or_insert(partition);
+                let key_partition = *key_partitions.entry(record.key).or_insert(partition);
                 if key_partition != partition {
                     let text = format!(
                         "key {} belongs to partition {key_partition}, but {id} with that key is stored at offset {offset} of partition {partition}",
@@ -61,26 +59,16 @@ mod tests {
         expect(&[], same_key().acked(0, 0).acked(1, 1).replicas(&[0, 1]));
         expect(&[Rule::KeyOrder], same_key().acked(0, 1).acked(1, 0).replicas(&[1, 0]));
         expect(&[Rule::KeyOrder], same_key().unknown(0).acked(1, 0).replicas(&[1, 0]));
-        expect(
-            &[],
-            HistoryBuilder::new().sent(1).sent(2).acked(0, 1).acked(1, 0).replicas(&[1, 0]),
-        );
-        expect(
-            &[],
-            HistoryBuilder::new().sent(0).sent(0).acked(0, 1).acked(1, 0).replicas(&[1, 0]),
-        );
+        for (first, second) in [(1, 2), (0, 0)] {
+            let unordered = HistoryBuilder::new().sent(first).sent(second);
+            expect(&[], unordered.acked(0, 1).acked(1, 0).replicas(&[1, 0]));
+        }
     }
 
     #[test]
     fn a_repeat_may_come_later() {
-        let history = HistoryBuilder::new()
-            .sent_once(1)
-            .unknown(0)
-            .sent_once(1)
-            .acked(1, 0)
-            .resent(0)
-            .acked(0, 1);
-        expect(&[], history.replicas(&[1, 0]));
+        let history = HistoryBuilder::new().sent_once(1).unknown(0).sent_once(1).acked(1, 0);
+        expect(&[], history.resent(0).acked(0, 1).replicas(&[1, 0]));
     }
 
     #[test]

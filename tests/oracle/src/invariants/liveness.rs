@@ -2,24 +2,23 @@
 //! records, new records are acknowledged, and consumers have caught up.
 
 use super::Invariant;
-use crate::limits::Limits;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory, TimeLimits};
 
 pub(super) struct Liveness {
-    limits: Limits,
+    limits: TimeLimits,
     healed_at: Option<u64>,
     converged: bool,
 }
 
 impl Liveness {
-    pub(super) fn new(limits: Limits) -> Self {
+    pub(super) fn new(limits: TimeLimits) -> Self {
         Self { limits, healed_at: None, converged: false }
     }
 }
 
 impl Invariant for Liveness {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
             Event::Healed { at_us } => {
                 self.healed_at = Some(*at_us);
@@ -38,7 +37,7 @@ impl Invariant for Liveness {
         }
     }
 
-    fn finish(&mut self, _history: &History, violations: &mut Violations) {
+    fn finish(&mut self, _history: &EventHistory, violations: &mut Violations) {
         if self.healed_at.is_some() && !self.converged {
             violations.add(Rule::Liveness, "the repaired cluster did not settle".to_owned());
         }

@@ -1,54 +1,54 @@
 //! The guarantees of the cluster that the oracle checks, one per file. Each check sees every event as it comes, and the
 //! complete history at the end.
 
-mod delivered;
-mod dense;
-mod durable;
+mod at_least_once;
+mod consumer_positions;
+mod contiguous_offsets;
+mod durability;
 mod high_watermark;
 mod immutability;
 mod key_order;
-mod leaders;
 mod liveness;
 mod no_phantom_records;
-mod positions;
+mod one_leader_per_term;
 mod queues;
 mod read_freshness;
-mod replicas;
+mod replica_agreement;
 mod retention;
 mod stored_once;
 
-use crate::limits::Limits;
 use crate::violation::Violations;
-use crate::{Event, History};
+use crate::{Event, EventHistory, TimeLimits};
+
+/// The maximum number of open requests that a check remembers. It is limited because some requests get no response.
+const REQUESTS_MAX: usize = 1024;
 
 /// A guarantee that the oracle checks.
 pub(crate) trait Invariant: Send {
     /// Checks the next event. `history` does not contain it yet.
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations);
+    fn observe(&mut self, _event: &Event, _history: &EventHistory, _violations: &mut Violations) {}
 
     /// Checks the complete history after the last event.
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        let _ = (history, violations);
-    }
+    fn finish(&mut self, _history: &EventHistory, _violations: &mut Violations) {}
 }
 
 /// Returns one checker for each guarantee that the cluster must keep.
-pub(crate) fn all(limits: Limits) -> Vec<Box<dyn Invariant>> {
+pub(crate) fn all(limits: TimeLimits) -> Vec<Box<dyn Invariant>> {
     let mut all: Vec<Box<dyn Invariant>> = vec![
-        Box::new(durable::Durable),
+        Box::new(durability::Durability),
         Box::new(immutability::Immutability),
-        Box::new(dense::Dense::default()),
-        Box::new(leaders::Leaders::default()),
+        Box::new(contiguous_offsets::ContiguousOffsets::default()),
+        Box::new(one_leader_per_term::OneLeaderPerTerm::default()),
         Box::new(high_watermark::HighWatermarks::default()),
         Box::new(read_freshness::ReadFreshness::default()),
         Box::new(key_order::KeyOrder),
         Box::new(stored_once::StoredOnce),
         Box::new(no_phantom_records::NoPhantomRecords),
-        Box::new(positions::Positions::default()),
-        Box::new(delivered::Delivered::default()),
-        Box::new(retention::RetentionHonored::new(limits)),
+        Box::new(consumer_positions::ConsumerPositions::default()),
+        Box::new(at_least_once::AtLeastOnce::default()),
+        Box::new(retention::MinimumRetention::new(limits)),
         Box::new(liveness::Liveness::new(limits)),
-        Box::new(replicas::Replicas::default()),
+        Box::new(replica_agreement::ReplicaAgreement::default()),
     ];
     all.extend(queues::all());
     all

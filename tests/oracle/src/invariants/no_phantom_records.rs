@@ -3,12 +3,12 @@
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 pub(super) struct NoPhantomRecords;
 
 impl Invariant for NoPhantomRecords {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Some(seen) = event.seen().filter(|seen| !seen.record.is_foreign()) else { return };
         let position = format_args!("offset {} of partition {}", seen.offset, seen.partition);
         match history.record(seen.record) {
@@ -27,9 +27,9 @@ impl Invariant for NoPhantomRecords {
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        for (partition, ledger) in history.ledgers() {
-            for (offset, id) in ledger.iter() {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        for (partition, records) in history.partitions() {
+            for (offset, id) in records.iter() {
                 if history.record(id).is_some_and(|sent| sent.refused && !sent.resent) {
                     let text = format!(
                         "{id} was refused but is stored at offset {offset} of partition {partition}"

@@ -8,22 +8,18 @@ use std::collections::BTreeMap;
 
 use aklight_common::{Offset, PartitionId};
 
-use super::Invariant;
-use crate::event::ProduceOutcome;
+use super::{Invariant, REQUESTS_MAX};
 use crate::violation::{Rule, Violations};
-use crate::{Event, History, ObservedRecord};
-
-/// The maximum number of open requests that are remembered. It is limited because some requests get no response.
-const REQUESTS_MAX: usize = 1024;
+use crate::{Event, EventHistory, ObservedRecord};
 
 /// For each topic and partition, the highest offset that a broker has acknowledged or sent to any client.
-type Highest = BTreeMap<(u16, PartitionId), Offset>;
+type HighestOffsets = BTreeMap<(u16, PartitionId), Offset>;
 
 #[derive(Default)]
 pub(super) struct ReadFreshness {
-    known: Highest,
+    known: HighestOffsets,
     /// For each open request for the newest records: the highest offsets that were known when the client sent it.
-    requests: BTreeMap<u64, Highest>,
+    requests: BTreeMap<u64, HighestOffsets>,
 }
 
 impl ReadFreshness {
@@ -39,8 +35,7 @@ impl ReadFreshness {
         violations: &mut Violations,
     ) {
         for ((topic, partition), known) in self.requests.get(&request_id).into_iter().flatten() {
-            let shown = newest.iter().find(|seen| seen.topic == *topic);
-            let shown = match shown {
+            let shown = match newest.iter().find(|seen| seen.topic == *topic) {
                 None => "none".to_owned(),
                 Some(seen) if seen.partition == *partition && seen.offset < *known => {
                     format!("offset {}", seen.offset)
@@ -56,17 +51,13 @@ impl ReadFreshness {
 }
 
 impl Invariant for ReadFreshness {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
+        if let Some((record, partition, offset)) = event.acked()
+            && let Some(sent) = history.record(record)
+        {
+            self.advance_known(sent.topic, partition, offset);
+        }
         match event {
-            Event::ProduceCompleted {
-                record,
-                outcome: ProduceOutcome::Acked(partition, offset),
-                ..
-            } => {
-                if let Some(sent) = history.record(*record) {
-                    self.advance_known(sent.topic, *partition, *offset);
-                }
-            }
             Event::Read(seen) | Event::Delivered { seen, .. } => {
                 self.advance_known(seen.topic, seen.partition, seen.offset);
             }

@@ -6,24 +6,23 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use super::Invariant;
-use crate::limits::Limits;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History, ProduceOutcome};
+use crate::{Event, EventHistory, ProduceOutcome, TimeLimits};
 
-pub(super) struct RetentionHonored {
+pub(super) struct MinimumRetention {
     retention_us: u64,
     acked: BTreeMap<PartitionId, BTreeMap<Offset, u64>>,
     starts: BTreeMap<PartitionId, Offset>,
 }
 
-impl RetentionHonored {
-    pub(super) const fn new(limits: Limits) -> Self {
+impl MinimumRetention {
+    pub(super) const fn new(limits: TimeLimits) -> Self {
         Self { retention_us: limits.retention_us, acked: BTreeMap::new(), starts: BTreeMap::new() }
     }
 }
 
-impl Invariant for RetentionHonored {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+impl Invariant for MinimumRetention {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
             Event::ProduceCompleted {
                 outcome: ProduceOutcome::Acked(partition, offset),
@@ -38,11 +37,8 @@ impl Invariant for RetentionHonored {
             }
             Event::Converged { at_us } => {
                 for (partition, start) in &self.starts {
-                    let deleted = self
-                        .acked
-                        .get(partition)
-                        .into_iter()
-                        .flat_map(|acked| acked.range(..start));
+                    let Some(acked) = self.acked.get(partition) else { continue };
+                    let deleted = acked.range(..start);
                     let Some((offset, acked_us)) = deleted.max_by_key(|(_, acked_us)| **acked_us)
                     else {
                         continue;
@@ -76,12 +72,8 @@ mod tests {
         let history = |at_us| {
             let begins = Event::ReplicaStart { broker, partition, start: Offset(1) };
             let ends = Event::ReplicaEnd { broker, partition, end: Offset(1) };
-            HistoryBuilder::new()
-                .sent(1)
-                .acked(0, 0)
-                .event(begins)
-                .event(ends)
-                .event(Event::Converged { at_us })
+            let acked = HistoryBuilder::new().sent(1).acked(0, 0);
+            acked.event(begins).event(ends).event(Event::Converged { at_us })
         };
         expect(&[Rule::Retention], history(RETENTION_US - 1));
         expect(&[], history(RETENTION_US));

@@ -5,25 +5,18 @@
 use aklight_common::Offset;
 
 use super::Invariant;
-use crate::event::{ProduceOutcome, RecordId};
-use crate::ledger::OffsetSet;
+use crate::event::RecordId;
+use crate::offset_maps::OffsetSet;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 pub(super) struct StoredOnce;
 
 impl Invariant for StoredOnce {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
-        let Event::ProduceCompleted {
-            record: id,
-            outcome: ProduceOutcome::Acked(partition, offset),
-            ..
-        } = event
-        else {
-            return;
-        };
-        let first = history.record(*id).and_then(|record| record.acked());
-        if let Some(first) = first.filter(|first| *first != (*partition, *offset)) {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
+        let Some((id, partition, offset)) = event.acked() else { return };
+        let first = history.record(id).and_then(|record| record.acked());
+        if let Some(first) = first.filter(|first| *first != (partition, offset)) {
             let text = format!(
                 "{id} was acknowledged at offset {} of partition {}, then at offset {offset} of partition {partition}",
                 first.1, first.0
@@ -32,11 +25,11 @@ impl Invariant for StoredOnce {
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         // `OffsetSet` serves here as a set of record ids, so each id is wrapped in an `Offset`.
         let mut stored = OffsetSet::default();
-        for (partition, ledger) in history.ledgers() {
-            for (offset, id) in ledger.iter().filter(|(_, id)| !id.is_foreign()) {
+        for (partition, records) in history.partitions() {
+            for (offset, id) in records.iter().filter(|(_, id)| !id.is_foreign()) {
                 if !stored.insert(Offset(id.0)) {
                     let how = match history.record(id) {
                         Some(record) if record.is_idempotent => "sent by PRODUCE_ONCE",
@@ -53,11 +46,11 @@ impl Invariant for StoredOnce {
     }
 }
 
-fn first_position(history: &History, id: RecordId) -> String {
+fn first_position(history: &EventHistory, id: RecordId) -> String {
     history
-        .ledgers()
-        .find_map(|(partition, ledger)| {
-            let (offset, _) = ledger.iter().find(|(_, record)| *record == id)?;
+        .partitions()
+        .find_map(|(partition, records)| {
+            let (offset, _) = records.iter().find(|(_, record)| *record == id)?;
             Some(format!("offset {offset} of partition {partition}"))
         })
         .unwrap_or_default()

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use aklight_common::{BrokerId, Offset, PartitionId};
 use aklight_oracle::{Event, ObservedRecord, ProduceOutcome};
@@ -20,19 +21,14 @@ pub type AuditStatus = Arc<Mutex<String>>;
 const FETCH_RECORDS: u64 = 500;
 
 type OffsetRanges = Vec<(PartitionId, Offset, Offset)>;
-type Replicas = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
+type ReplicaContents = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
 
 /// Waits until the cluster is healthy. Then reads every replica on `brokers` and reports its contents to the test
 /// oracle, which checks them.
 pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
     while !ctx.progress.is_drained() {
-        set_status(
-            &status,
-            format!(
-                "{} producers, senders or workers",
-                ctx.progress.producing.load(std::sync::atomic::Ordering::Relaxed)
-            ),
-        );
+        let producing = ctx.progress.producing.load(Ordering::Relaxed);
+        set_status(&status, format!("{producing} producers, senders or workers"));
         ctx.pause_ms(100, 100).await;
     }
     for broker in &brokers {
@@ -114,9 +110,9 @@ async fn same_ends(ctx: &mut ClientContext, brokers: &[u64]) -> Result<OffsetRan
 async fn read_all(
     ctx: &mut ClientContext,
     brokers: &[u64],
-) -> Result<(OffsetRanges, Replicas), String> {
+) -> Result<(OffsetRanges, ReplicaContents), String> {
     let ends = same_ends(ctx, brokers).await?;
-    let mut replicas = Replicas::new();
+    let mut replicas = ReplicaContents::new();
     for broker in brokers {
         for (partition, start, end) in &ends {
             let replica = read_replica(ctx, *broker, *partition, (*start, *end)).await;
@@ -155,7 +151,7 @@ async fn read_replica(
 }
 
 /// Returns a description of a persistent consumer that has not received all its records yet, if there is one.
-fn lagging_consumer(ctx: &ClientContext, replicas: &Replicas) -> Option<String> {
+fn lagging_consumer(ctx: &ClientContext, replicas: &ReplicaContents) -> Option<String> {
     for (consumer, state) in ctx.progress.delivered.lock().iter() {
         for ((_, partition), records) in replicas {
             let is_subscribed = |seen: &&ObservedRecord| {
@@ -176,7 +172,7 @@ fn lagging_consumer(ctx: &ClientContext, replicas: &Replicas) -> Option<String> 
     None
 }
 
-fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &Replicas) {
+fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &ReplicaContents) {
     for ((broker, partition), records) in replicas {
         let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else { continue };
         let (broker, partition) = (BrokerId(*broker), *partition);

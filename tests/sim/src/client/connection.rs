@@ -21,7 +21,6 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The maximum length of a line that a simulated client receives, in bytes.
 const LINE_BYTES_MAX: usize = 1 << 16;
 
-/// The error for a connection that is lost.
 #[derive(Debug)]
 pub struct ConnectionLost;
 
@@ -30,7 +29,6 @@ pub struct Connection {
     stream: DuplexStream,
     decoder: LineDecoder,
     lines: VecDeque<Bytes>,
-    /// The id of the broker.
     pub broker: u64,
     /// How many times the broker had been started when the connection was opened.
     pub incarnation: u32,
@@ -49,7 +47,6 @@ impl Connection {
         Self::connect(ctx, broker)
     }
 
-    /// Connects to the broker with the id `broker`.
     pub fn connect(ctx: &ClientContext, broker: u64) -> Option<Self> {
         let (stream, incarnation) = ctx.listeners.connect(broker, Protocol::Line)?;
         Some(Self {
@@ -130,7 +127,6 @@ pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
 /// The result of a FETCH.
 #[derive(Debug, Default)]
 pub struct FetchResult {
-    /// The records.
     pub seen: Vec<ObservedRecord>,
     /// The offset at which the next FETCH continues.
     pub next: Option<Offset>,
@@ -164,9 +160,7 @@ impl Connection {
         max: u64,
         wait_ms: u64,
     ) -> Result<Option<FetchResult>, ConnectionLost> {
-        let requested_partition = Some(partition);
-        let fetch =
-            Command::Fetch { pattern, offset, partition: requested_partition, max, wait_ms };
+        let fetch = Command::Fetch { pattern, offset, partition: Some(partition), max, wait_ms };
         self.send(&[fetch]).await?;
         let mut fetched = FetchResult::default();
         loop {

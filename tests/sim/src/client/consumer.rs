@@ -13,8 +13,7 @@ use super::{ClientContext, topic_name};
 
 /// The settings of a consumer.
 #[derive(Debug, Clone)]
-pub struct Consumer {
-    /// The number that identifies the consumer.
+pub struct ConsumerSpec {
     pub number: u32,
     /// The topics that the consumer reads, each with its own subscription; `None` for one subscription to all topics.
     pub topics: Option<Vec<u16>>,
@@ -26,8 +25,8 @@ pub struct Consumer {
 /// received records with a probability of one half.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-struct Session {
-    consumer: Consumer,
+struct ConsumerSession {
+    consumer: ConsumerSpec,
     ctx: ClientContext,
     connection: Connection,
     /// The last record of each partition that was received and not yet acknowledged.
@@ -35,13 +34,13 @@ struct Session {
     /// The acknowledgements that are not yet confirmed as stored. The broker confirms them by responding to a PING
     /// with a PONG.
     acked: Vec<(PartitionId, Offset)>,
-    /// The outstanding PINGs. Each item holds the token of a PING, and the acknowledgements that its PONG will confirm.
-    pings: Vec<(u64, Vec<(PartitionId, Offset)>)>,
+    /// For the token of each outstanding PING, the acknowledgements that its PONG will confirm.
+    pings: BTreeMap<u64, Vec<(PartitionId, Offset)>>,
     tokens: u64,
 }
 
 /// Consumes records until the simulation ends.
-pub async fn consume(consumer: Consumer, mut ctx: ClientContext) {
+pub async fn consume(consumer: ConsumerSpec, mut ctx: ClientContext) {
     let mut last_broker = None;
     loop {
         let Some(connection) = Connection::connect_any(&mut ctx, last_broker) else {
@@ -49,13 +48,13 @@ pub async fn consume(consumer: Consumer, mut ctx: ClientContext) {
             continue;
         };
         last_broker = Some(connection.broker);
-        let mut session = Session {
+        let mut session = ConsumerSession {
             consumer: consumer.clone(),
             ctx: ctx.clone(),
             connection,
             newest: BTreeMap::new(),
             acked: Vec::new(),
-            pings: Vec::new(),
+            pings: BTreeMap::new(),
             tokens: 0,
         };
         // The error is ignored, because it does not matter why the session ended. However it ends, an ACK counts as
@@ -66,7 +65,7 @@ pub async fn consume(consumer: Consumer, mut ctx: ClientContext) {
     }
 }
 
-impl Session {
+impl ConsumerSession {
     async fn run(&mut self) -> Result<(), ConnectionLost> {
         self.register().await?;
         let patterns = match &self.consumer.topics {
@@ -117,15 +116,12 @@ impl Session {
                 if self.ctx.rng.one_in(12) {
                     self.acknowledge().await?;
                 }
-                Ok(())
             }
-            Ok(Reply::Pong(token)) => {
-                self.confirm(super::parse_number(token, "", 0));
-                Ok(())
-            }
-            Ok(Reply::Ok) => Ok(()),
-            _ => Err(ConnectionLost),
+            Ok(Reply::Pong(token)) => self.confirm(super::parse_number(token, "", 0)),
+            Ok(Reply::Ok) => {}
+            _ => return Err(ConnectionLost),
         }
+        Ok(())
     }
 
     fn deliver(&mut self, seen: ObservedRecord) {
@@ -152,19 +148,15 @@ impl Session {
         let names: Vec<_> = newest.values().map(|seen| (topic_name(seen.topic), *seen)).collect();
         let mut commands = Vec::new();
         for (topic, ObservedRecord { partition, offset, .. }) in &names {
-            let (partition, upto) = (*partition, *offset);
-            self.ctx.recorder.observe(&Event::Acking {
-                consumer: self.consumer.number,
-                partition,
-                upto,
-            });
+            let (consumer, partition, upto) = (self.consumer.number, *partition, *offset);
+            self.ctx.recorder.observe(&Event::Acking { consumer, partition, upto });
             self.acked.push((partition, upto));
             commands.push(Command::Ack { topic, offset: upto, partition });
         }
         let token = (self.tokens + 1).to_string();
         if !self.acked.is_empty() && self.ctx.rng.below(3) > 0 {
             self.tokens += 1;
-            self.pings.push((self.tokens, self.acked.clone()));
+            self.pings.insert(self.tokens, self.acked.clone());
             commands.push(Command::Ping { token: token.as_bytes() });
         }
         self.connection.send(&commands).await
@@ -172,15 +164,9 @@ impl Session {
 
     fn confirm(&mut self, token: u64) {
         let consumer = self.consumer.number;
-        for (ping_token, acked) in std::mem::take(&mut self.pings) {
-            if ping_token != token {
-                self.pings.push((ping_token, acked));
-                continue;
-            }
-            for (partition, upto) in acked {
-                self.acked.retain(|other| *other != (partition, upto));
-                self.ctx.recorder.observe(&Event::Confirmed { consumer, partition, upto });
-            }
+        for (partition, upto) in self.pings.remove(&token).into_iter().flatten() {
+            self.acked.retain(|other| *other != (partition, upto));
+            self.ctx.recorder.observe(&Event::Confirmed { consumer, partition, upto });
         }
     }
 }

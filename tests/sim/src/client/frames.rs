@@ -42,11 +42,8 @@ pub async fn run_sessions(
         if let Some((stream, _)) =
             ctx.rng.pick(&brokers).and_then(|id| ctx.listeners.connect(*id, protocol))
         {
-            let frames = FramedConnection {
-                stream,
-                unread: Vec::new(),
-                number: ctx.recorder.next_connection_id(),
-            };
+            let number = ctx.recorder.next_connection_id();
+            let frames = FramedConnection { stream, unread: Vec::new(), number };
             match session(ctx, frames).await {
                 Ok(true) => break,
                 Err(SessionError::Violation(description)) => {
@@ -62,11 +59,8 @@ pub async fn run_sessions(
 
 impl FramedConnection {
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
-        timeout(RESPONSE_TIMEOUT, self.stream.write_all(bytes))
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(SessionError::Lost)
+        let written = timeout(RESPONSE_TIMEOUT, self.stream.write_all(bytes)).await;
+        written.ok().and_then(Result::ok).ok_or(SessionError::Lost)
     }
 
     /// Returns the next frame. The function `length` computes the length of a frame from its first bytes.
@@ -80,10 +74,8 @@ impl FramedConnection {
             if let Some(length) = length.filter(|length| *length <= self.unread.len()) {
                 return Ok(self.unread.drain(..length).collect());
             }
-            if !matches!(
-                timeout(RESPONSE_TIMEOUT, self.stream.read_buf(&mut self.unread)).await,
-                Ok(Ok(1..))
-            ) {
+            let read = timeout(RESPONSE_TIMEOUT, self.stream.read_buf(&mut self.unread)).await;
+            if !matches!(read, Ok(Ok(1..))) {
                 return Err(SessionError::Lost);
             }
         }

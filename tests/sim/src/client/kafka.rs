@@ -23,7 +23,7 @@ const TOPIC: (u16, &str) = (3, "t.3");
 const IN_FLIGHT_MAX: usize = 4;
 
 #[derive(Default)]
-struct Client {
+struct KafkaClient {
     partition: i32,
     sequence: i32,
     /// The batches without an acknowledgement, each with its first sequence number.
@@ -37,7 +37,7 @@ struct Client {
 
 /// Writes to a partition and reads it, until the simulation stops the clients.
 pub async fn run(partition: i32, mut ctx: ClientContext) {
-    let mut client = Client { partition, committed: -1, ..Client::default() };
+    let mut client = KafkaClient { partition, committed: -1, ..KafkaClient::default() };
     run_sessions(&mut ctx, Protocol::Kafka, async move |ctx, mut frames| {
         for _ in 0..ctx.rng.between(1, 60) {
             client.produce(ctx, &mut frames).await?;
@@ -52,7 +52,7 @@ pub async fn run(partition: i32, mut ctx: ClientContext) {
     .await;
 }
 
-impl Client {
+impl KafkaClient {
     /// Sends a request about the client's partition. `head` writes the fields before the topic, and `tail` those after
     /// the partition's number.
     async fn send_request(
@@ -107,12 +107,9 @@ impl Client {
                 let text = record.0.to_string();
                 let (topic, payload, attributes) =
                     (&b""[..], text.as_bytes(), RecordAttributes::NONE);
-                batches.push(
-                    &mut bytes,
-                    offset,
-                    &RawRecord { time_us: 0, topic, key: b"", payload, sequence: None, attributes },
-                    false,
-                );
+                let record =
+                    RawRecord { time_us: 0, topic, key: b"", payload, sequence: None, attributes };
+                batches.push(&mut bytes, offset, &record, false);
             }
             batches.close(&mut bytes);
             self.send_request(
@@ -132,14 +129,9 @@ impl Client {
             if code != 0 {
                 return Err(SessionError::Lost);
             }
+            let partition = PartitionId(self.partition.cast_unsigned());
             for (offset, record) in (first.cast_unsigned()..).zip(records) {
-                ctx.recorder.complete(
-                    *record,
-                    ProduceOutcome::Acked(
-                        PartitionId(self.partition.cast_unsigned()),
-                        Offset(offset),
-                    ),
-                );
+                ctx.recorder.complete(*record, ProduceOutcome::Acked(partition, Offset(offset)));
             }
             self.unacknowledged.pop_front();
         }

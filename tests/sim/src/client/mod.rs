@@ -22,14 +22,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::{Offset, PartitionId};
 pub use auditor::{AuditStatus, audit};
-pub use consumer::{Consumer, consume};
+pub use consumer::{ConsumerSpec, consume};
 use parking_lot::Mutex;
-pub use producer::{Producer, produce};
-pub use queues::{QUEUES, Queue, create};
+pub use producer::{ProducerSpec, produce};
+pub use queues::{QUEUES, QueueSpec, create};
 pub use reader::read;
 pub use sender::send;
 use tokio::sync::watch;
-pub use worker::{Worker, work};
+pub use worker::{WorkerSpec, work};
 
 use crate::listeners::SimListeners;
 use crate::recorder::HistoryRecorder;
@@ -44,7 +44,7 @@ pub const KEYS: u32 = 12;
 
 /// The phase of a simulation, as clients see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub enum RunPhase {
     /// The normal phase: producers send new records, while the other clients consume and read them.
     Load,
     /// Producers send no new records. They only resend records whose result is still unknown.
@@ -56,23 +56,18 @@ pub enum Stage {
 /// The parts of the simulation that a client uses.
 #[derive(Clone)]
 pub struct ClientContext {
-    /// The client's random numbers.
     pub rng: SimRng,
-    /// The ports of the brokers.
     pub listeners: SimListeners,
-    /// Reports to the oracle what the client does and sees. The oracle checks these reports.
     pub recorder: HistoryRecorder,
-    /// The current phase of the simulation.
-    pub stage: watch::Receiver<Stage>,
-    /// The progress of all clients.
-    pub progress: Arc<Progress>,
+    pub stage: watch::Receiver<RunPhase>,
+    pub progress: Arc<ClientProgress>,
     /// Whether the run has queues. Retention then deletes records after a few seconds.
     pub has_queues: bool,
 }
 
 /// The progress of the clients, which decides when a simulation can end.
 #[derive(Default)]
-pub struct Progress {
+pub struct ClientProgress {
     /// The number of producers, senders and workers that may still cause a record to be written.
     pub producing: AtomicU64,
     /// The progress of each persistent consumer, by its number.
@@ -92,9 +87,8 @@ pub struct ConsumerProgress {
     pub highest: BTreeMap<PartitionId, Offset>,
 }
 
-impl Progress {
+impl ClientProgress {
     /// Whether all producers, senders and workers have ended.
-    #[must_use]
     pub fn is_drained(&self) -> bool {
         self.producing.load(Ordering::Relaxed) == 0
     }
@@ -102,7 +96,7 @@ impl Progress {
 
 impl ClientContext {
     fn is_draining(&self) -> bool {
-        *self.stage.borrow() >= Stage::Drain
+        *self.stage.borrow() >= RunPhase::Drain
     }
 
     async fn pause_ms(&mut self, low: u64, high: u64) {
@@ -111,7 +105,6 @@ impl ClientContext {
     }
 }
 
-/// The name of a topic.
 fn topic_name(topic: u16) -> String {
     format!("t/{topic}")
 }

@@ -26,7 +26,7 @@ const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 const IN_FLIGHT_MAX: u16 = 6;
 
 #[derive(Default)]
-struct Client {
+struct MqttClient {
     is_subscribed: bool,
     /// The published messages that are not complete yet, by packet identifier. The flag is true once the broker has
     /// responded with PUBREC.
@@ -40,7 +40,7 @@ struct Client {
 
 /// Publishes and receives until the simulation stops the clients.
 pub async fn run(mut ctx: ClientContext) {
-    let mut client = Client::default();
+    let mut client = MqttClient::default();
     run_sessions(&mut ctx, Protocol::Mqtt, async move |ctx, mut frames| {
         client.open(&mut frames).await?;
         for _ in 0..ctx.rng.between(1, 600) {
@@ -49,12 +49,8 @@ pub async fn run(mut ctx: ClientContext) {
             }
             let free = (1..=IN_FLIGHT_MAX).find(|id| !client.sent.contains_key(id));
             if let Some(id) = free.filter(|_| client.is_subscribed && !ctx.is_draining()) {
-                let record = ctx.recorder.send(
-                    frames.number,
-                    0,
-                    TOPIC,
-                    Some(ProducerSequence { producer: 101, sequence: 0 }),
-                );
+                let sequence = Some(ProducerSequence { producer: 101, sequence: 0 });
+                let record = ctx.recorder.send(frames.number, 0, TOPIC, sequence);
                 client.sent.insert(id, (record, false));
                 client.unread.push_back(record);
                 client.own.insert(record);
@@ -77,7 +73,7 @@ fn publish(id: u16, record: RecordId) -> Vec<u8> {
     [&[PUBLISH | 2 << 1, body.len() as u8], &body[..]].concat()
 }
 
-impl Client {
+impl MqttClient {
     async fn open(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
         frames.send(CONNECT_PACKET).await?;
         let [CONNACK, 2, is_present, 0] = frames.next(packet::frame_length).await?[..] else {
@@ -90,9 +86,8 @@ impl Client {
         let mut resends: Vec<_> = self.sent.iter().collect();
         resends.sort_by_key(|(_, (record, _))| *record);
         for (id, (record, is_received)) in resends {
-            frames
-                .send(&if *is_received { ack(PUBREL, *id) } else { publish(*id, *record) })
-                .await?;
+            let packet = if *is_received { ack(PUBREL, *id) } else { publish(*id, *record) };
+            frames.send(&packet).await?;
         }
         Ok(())
     }

@@ -16,8 +16,7 @@ const PIPELINE_MAX: u64 = 24;
 
 /// The settings of a producer.
 #[derive(Debug, Clone)]
-pub struct Producer {
-    /// The number that identifies the producer.
+pub struct ProducerSpec {
     pub number: u32,
     /// Whether the producer sends records with PRODUCE_ONCE, and repeats them if their result is unknown.
     pub is_idempotent: bool,
@@ -33,7 +32,7 @@ struct PendingRecord {
 }
 
 struct ProducerState {
-    producer: Producer,
+    producer: ProducerSpec,
     ctx: ClientContext,
     sequence: u64,
     /// The records to send again, in order.
@@ -44,8 +43,7 @@ struct ProducerState {
 
 /// Produces records until the simulation stops the clients. Returns when no record needs to be resent
 /// any more.
-pub async fn produce(producer: Producer, ctx: ClientContext) {
-    let progress = ctx.progress.clone();
+pub async fn produce(producer: ProducerSpec, ctx: ClientContext) {
     let mut run =
         ProducerState { producer, ctx, sequence: 0, retries: VecDeque::new(), last_acked: None };
     let mut last_broker = None;
@@ -64,7 +62,7 @@ pub async fn produce(producer: Producer, ctx: ClientContext) {
             run.ctx.pause_ms(10, 500).await;
         }
     }
-    progress.producing.fetch_sub(1, Ordering::Relaxed);
+    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
 impl ProducerState {
@@ -98,11 +96,8 @@ impl ProducerState {
             while sent.len() as u64 > in_flight_max || (sent.len() as u64) > PIPELINE_MAX - 8 {
                 self.receive_response(&mut connection, sent).await?;
             }
-            if self.ctx.rng.one_in(4) {
-                self.ctx.pause_ms(1, 200).await;
-            } else {
-                self.ctx.pause_ms(1, 20).await;
-            }
+            let pause_ms_max = if self.ctx.rng.one_in(4) { 200 } else { 20 };
+            self.ctx.pause_ms(1, pause_ms_max).await;
         }
         while !sent.is_empty() {
             self.receive_response(&mut connection, sent).await?;

@@ -9,10 +9,9 @@ use aklight_store::{StoreError, StoreHandle};
 
 /// A queue of the simulation, with its queue for dead letters.
 #[derive(Debug, Clone, Copy)]
-pub struct Queue {
+pub struct QueueSpec {
     /// The number by which the oracle knows the queue.
     pub number: u16,
-    /// The name.
     pub name: &'static str,
     /// The name of the queue that gets the dead letters.
     pub dead: &'static str,
@@ -21,13 +20,12 @@ pub struct Queue {
 }
 
 /// A queue with the default settings. It is created automatically when its first message is sent.
-const JOBS: Queue = Queue { number: 0, name: "jobs", dead: "jobs.dead", attempts: 5 };
+const JOBS: QueueSpec = QueueSpec { number: 0, name: "jobs", dead: "jobs.dead", attempts: 5 };
 
 /// A queue that is created with settings. It allows few delivery attempts, so that many messages become dead letters.
-const MAIL: Queue = Queue { number: 1, name: "mail", dead: "bounced", attempts: 2 };
+const MAIL: QueueSpec = QueueSpec { number: 1, name: "mail", dead: "bounced", attempts: 2 };
 
-/// All queues.
-pub const QUEUES: [Queue; 2] = [JOBS, MAIL];
+pub const QUEUES: [QueueSpec; 2] = [JOBS, MAIL];
 
 /// Creates the queues that do not have the default settings.
 ///
@@ -35,10 +33,9 @@ pub const QUEUES: [Queue; 2] = [JOBS, MAIL];
 /// When the cluster cannot store the settings now. The call can be repeated.
 pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
     let named = |name: &str| name.parse::<QueueName>().expect("the names above are valid");
-    let (attempts, dead) = (Some(MAIL.attempts), Some(named(MAIL.dead)));
     let limited = QueueSettings {
-        max_attempts: attempts,
-        dead_letter_queue: dead,
+        max_attempts: Some(MAIL.attempts),
+        dead_letter_queue: Some(named(MAIL.dead)),
         ..QueueSettings::default()
     };
     let unlimited = QueueSettings { max_attempts: None, ..QueueSettings::default() };

@@ -9,7 +9,7 @@ use aklight_oracle::QueueClientEvent;
 use aklight_protocol::wire::{Command, ProduceOptions, ProducerMode, Reply};
 
 use super::connection::{Connection, ConnectionLost};
-use super::{ClientContext, Queue, key_name};
+use super::{ClientContext, QueueSpec, key_name};
 
 /// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
 /// its group.
@@ -25,14 +25,14 @@ struct PendingMessage {
 }
 
 struct SenderState {
-    queue: Queue,
+    queue: QueueSpec,
     ctx: ClientContext,
     /// The messages that are not acknowledged, by their numbers.
     pending: BTreeMap<u64, PendingMessage>,
 }
 
 /// Sends messages until the simulation stops the clients, and all messages are acknowledged.
-pub async fn send(queue: Queue, ctx: ClientContext) {
+pub async fn send(queue: QueueSpec, ctx: ClientContext) {
     let mut run = SenderState { queue, ctx, pending: BTreeMap::new() };
     let mut last_broker = None;
     while !run.is_done() {

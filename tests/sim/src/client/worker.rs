@@ -13,7 +13,7 @@ use aklight_oracle::{QueueClientEvent, ReceivedMessage};
 use aklight_protocol::wire::{Command, ErrorCode, Reply};
 
 use super::connection::{Connection, ConnectionLost};
-use super::{ClientContext, Queue, Stage, parse_number};
+use super::{ClientContext, QueueSpec, RunPhase, parse_number};
 
 /// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
 /// become a dead letter.
@@ -24,16 +24,15 @@ const VISIBILITY_TIMEOUT_MS: (u64, u64) = (200, 6000);
 
 /// The settings of a worker.
 #[derive(Debug, Clone, Copy)]
-pub struct Worker {
-    /// The queue.
-    pub queue: Queue,
+pub struct WorkerSpec {
+    pub queue: QueueSpec,
     /// Whether the worker takes the queue's dead letters instead of its messages.
     pub is_dead: bool,
 }
 
 /// A message that the worker works on.
 #[derive(Debug, Clone, Copy)]
-struct Job {
+struct InFlightMessage {
     task: ReceivedMessage,
     visibility_timeout_ms: u32,
     /// When the worker next does something with the message.
@@ -41,17 +40,17 @@ struct Job {
 }
 
 struct WorkerState {
-    worker: Worker,
+    worker: WorkerSpec,
     /// The name of the queue from which the worker receives.
     queue: &'static str,
     ctx: ClientContext,
-    jobs: Vec<Job>,
+    jobs: Vec<InFlightMessage>,
     /// The messages whose DONE has no response yet.
     done: Vec<ReceivedMessage>,
 }
 
 /// Works until the queues are empty and every DONE has a response.
-pub async fn work(worker: Worker, ctx: ClientContext) {
+pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
     let queue = if worker.is_dead { worker.queue.dead } else { worker.queue.name };
     let mut run = WorkerState { worker, queue, ctx, jobs: Vec::new(), done: Vec::new() };
     // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
@@ -77,7 +76,7 @@ const fn receipt(task: ReceivedMessage) -> Receipt {
 
 impl WorkerState {
     fn is_done(&self) -> bool {
-        *self.ctx.stage.borrow() >= Stage::Audit && self.done.is_empty()
+        *self.ctx.stage.borrow() >= RunPhase::Audit && self.done.is_empty()
     }
 
     async fn run_session(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
@@ -116,10 +115,7 @@ impl WorkerState {
         connection.send(&[command]).await?;
         loop {
             let line = connection.read_response().await?;
-            self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive {
-                connection: connection.number,
-                requested_us,
-            });
+            self.report_alive(connection.number, requested_us);
             let (receipt, group, payload) = match Reply::decode(&line) {
                 Ok(Reply::Task { receipt, group, payload, .. }) => (receipt, group, payload),
                 Ok(Reply::End { .. }) => return Ok(()),
@@ -144,21 +140,25 @@ impl WorkerState {
                 at_us,
             });
             let is_slow = !self.ctx.is_draining() && self.ctx.rng.one_in(12);
-            self.schedule(Job { task, visibility_timeout_ms, due_us: at_us }, is_slow);
+            self.schedule(InFlightMessage { task, visibility_timeout_ms, due_us: at_us }, is_slow);
         }
     }
 
     /// Simulates work on a message by scheduling the worker's next action on it. The action is due at once or, if
     /// `is_slow` is set, after up to one and a half visibility timeouts.
-    fn schedule(&mut self, job: Job, is_slow: bool) {
+    fn schedule(&mut self, job: InFlightMessage, is_slow: bool) {
         let longest_us = if is_slow { u64::from(job.visibility_timeout_ms) * 1500 } else { 0 };
         let due_us = self.ctx.recorder.now_us() + self.ctx.rng.below(longest_us);
-        self.jobs.push(Job { due_us, ..job });
+        self.jobs.push(InFlightMessage { due_us, ..job });
     }
 
     /// Decides at random whether to finish a message, return it, extend its timeout or forget it.
-    async fn act(&mut self, connection: &mut Connection, job: Job) -> Result<(), ConnectionLost> {
-        let Job { task, visibility_timeout_ms, .. } = job;
+    async fn act(
+        &mut self,
+        connection: &mut Connection,
+        job: InFlightMessage,
+    ) -> Result<(), ConnectionLost> {
+        let InFlightMessage { task, visibility_timeout_ms, .. } = job;
         let (queue, receipt, at_us) = (self.queue, receipt(task), self.ctx.recorder.now_us());
         let is_poison = !task.is_dead && task.message.is_multiple_of(POISON_EVERY);
         let mut happens = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
@@ -168,11 +168,8 @@ impl WorkerState {
         }
         if extends {
             self.schedule(job, true);
-            if self
-                .request(connection, Command::Hold { queue, receipt, visibility_timeout_ms })
-                .await?
-                == Some(true)
-            {
+            let hold = Command::Hold { queue, receipt, visibility_timeout_ms };
+            if self.request(connection, hold).await? == Some(true) {
                 self.ctx.recorder.queue(QueueClientEvent::Extended { task, requested_us: at_us });
             }
         } else if is_poison || fails {
@@ -199,10 +196,8 @@ impl WorkerState {
             let Some(is_done) = self.receive_response(connection, at_us).await? else { continue };
             self.done.retain(|other| *other != task);
             if is_done {
-                self.ctx.recorder.queue(QueueClientEvent::AckConfirmed {
-                    task,
-                    at_us: self.ctx.recorder.now_us(),
-                });
+                let at_us = self.ctx.recorder.now_us();
+                self.ctx.recorder.queue(QueueClientEvent::AckConfirmed { task, at_us });
             }
         }
         Ok(())
@@ -226,15 +221,16 @@ impl WorkerState {
         requested_us: u64,
     ) -> Result<Option<bool>, ConnectionLost> {
         let line = connection.read_response().await?;
-        self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive {
-            connection: connection.number,
-            requested_us,
-        });
+        self.report_alive(connection.number, requested_us);
         match Reply::decode(&line) {
             Ok(Reply::Ok) => Ok(Some(true)),
             Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => Ok(Some(false)),
             _ => self.after_error().await.map(|()| None),
         }
+    }
+
+    fn report_alive(&self, connection: u32, requested_us: u64) {
+        self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive { connection, requested_us });
     }
 
     /// Pauses after an error. The worker usually keeps its connection, so that its messages stay in flight during an

@@ -9,7 +9,7 @@ use aklight_common::BrokerId;
 use aklight_common::clock::{ManualClock, SharedClock};
 use aklight_line::LineServer;
 use aklight_log::{Log, LogOptions, MemoryDisk, Retention};
-use aklight_net::Limits;
+use aklight_net::ClientLimits;
 use aklight_store::transport::{NoPeers, Peer};
 use aklight_store::{
     AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, OpenLog, PeerRpcHandler, Store,
@@ -24,21 +24,18 @@ use crate::frozen_clock::BEGIN_S;
 const ID: BrokerId = BrokerId(1);
 
 /// A broker and its runtime.
-pub struct Broker {
-    /// The runtime on which the broker runs.
+pub struct InMemoryBroker {
     pub runtime: Runtime,
-    /// The store of the broker.
     pub store: Arc<Store>,
     /// The entry point for client connections.
     pub server: Arc<LineServer>,
     _node: Node,
 }
 
-impl Broker {
+impl InMemoryBroker {
     /// Starts a broker on an empty disk. It keeps the last `tail_cache_bytes` bytes of each log in memory.
     pub fn start(tail_cache_bytes: usize) -> anyhow::Result<Self> {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build()?;
+        let runtime = crate::paused_runtime()?;
         let clock: SharedClock = ManualClock::at(u64::from(BEGIN_S) * 1_000_000);
         let disk = MemoryDisk::new();
         let environment = NodeEnvironment {
@@ -52,15 +49,11 @@ impl Broker {
             AdvertisedAddresses { client: "here:7000".into(), ..AdvertisedAddresses::default() };
         let server = Arc::new(PeerRpcHandler::new(ID, Arc::new(FaultInjector::new(false))));
         let config = config(tail_cache_bytes);
-        let node = runtime.block_on(Node::start(
-            config,
-            addresses,
-            environment,
-            server,
-            Telemetry::new(clock.clone()),
-        ))?;
+        let telemetry = Telemetry::new(clock.clone());
+        let node =
+            runtime.block_on(Node::start(config, addresses, environment, server, telemetry))?;
         let store = node.store().clone();
-        let limits = Limits {
+        let limits = ClientLimits {
             line_bytes_max: 1 << 20,
             connections_max: 64,
             stall_timeout: Duration::from_secs(30),

@@ -7,7 +7,7 @@ use aklight_net::connection_limit::ConnectionPermit;
 use anyhow::ensure;
 use tokio::io::AsyncWriteExt as _;
 
-use super::broker::Broker;
+use super::broker::InMemoryBroker;
 use super::load::{self, QUARTER};
 use super::stream::{RepeatReader, TailWriter};
 
@@ -23,7 +23,7 @@ const WHOLE_TAIL: usize = 64 << 20;
 /// Sends records to a broker, which stores them and acknowledges each with a separate line. Returns the number of
 /// records.
 pub fn ingest(rounds: u64) -> anyhow::Result<u64> {
-    let broker = Broker::start(WHOLE_TAIL)?;
+    let broker = InMemoryBroker::start(WHOLE_TAIL)?;
     send(&broker, SENT, rounds)?;
     Ok(rounds * SENT)
 }
@@ -39,7 +39,7 @@ pub fn filter(rounds: u64) -> anyhow::Result<u64> {
 }
 
 fn fetch(pattern: &str, matching: u64, rounds: u64) -> anyhow::Result<u64> {
-    let broker = Broker::start(0)?;
+    let broker = InMemoryBroker::start(0)?;
     send(&broker, STORED, 1)?;
     let request = RepeatReader::new(format!("FETCH|{pattern}|0|*|{STORED}|0\n"), rounds);
     let output = run_session(&broker, request)?;
@@ -50,7 +50,7 @@ fn fetch(pattern: &str, matching: u64, rounds: u64) -> anyhow::Result<u64> {
 
 /// Measures how a broker pushes records from memory to a consumer that was disconnected when they were stored.
 pub fn push(rounds: u64) -> anyhow::Result<u64> {
-    let broker = Broker::start(WHOLE_TAIL)?;
+    let broker = InMemoryBroker::start(WHOLE_TAIL)?;
     const REGISTER: &str = "REGISTER_CONSUMER|reader|1\n";
     run_session(&broker, RepeatReader::new(REGISTER, 1))?;
     send(&broker, STORED, 1)?;
@@ -62,7 +62,7 @@ pub fn push(rounds: u64) -> anyhow::Result<u64> {
                 Box::new(server_end),
                 Box::new(TailWriter::default()),
                 broker.server.clone(),
-                permit(),
+                Arc::new(ConnectionPermit::unlimited()),
             );
             let session = tokio::spawn(session);
             client.write_all(format!("{REGISTER}SUBSCRIBE|metrics/#\n").as_bytes()).await?;
@@ -77,24 +77,20 @@ pub fn push(rounds: u64) -> anyhow::Result<u64> {
     Ok(rounds * STORED)
 }
 
-fn permit() -> Arc<ConnectionPermit> {
-    Arc::new(ConnectionPermit::unlimited())
-}
-
-fn send(broker: &Broker, records: u64, times: u64) -> anyhow::Result<()> {
+fn send(broker: &InMemoryBroker, records: u64, times: u64) -> anyhow::Result<()> {
     run_session(broker, RepeatReader::new(load::lines(records), times))?;
     let stored = broker.store.stats().records_stored.get();
     ensure!(stored == records * times, "{stored} records were stored");
     Ok(())
 }
 
-fn run_session(broker: &Broker, lines: RepeatReader) -> anyhow::Result<TailWriter> {
+fn run_session(broker: &InMemoryBroker, lines: RepeatReader) -> anyhow::Result<TailWriter> {
     let output = TailWriter::default();
     let session = serve_connection(
         Box::new(lines),
         Box::new(output.clone()),
         broker.server.clone(),
-        permit(),
+        Arc::new(ConnectionPermit::unlimited()),
     );
     broker.runtime.block_on(session)?;
     let refused = broker.store.stats().commands_refused.get();

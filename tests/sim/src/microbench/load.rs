@@ -13,7 +13,6 @@ use crate::frozen_clock::BEGIN_S;
 /// The number of topics. The records use them in turn.
 pub const TOPICS: u64 = 1000;
 
-/// The number of bytes in a payload.
 const PAYLOAD_BYTES: usize = 100;
 
 /// The names of the metrics that each simulated container reports.
@@ -30,32 +29,25 @@ pub const BATCH_RECORDS: u64 = 100;
 
 /// Returns the default options of a log, but without preallocation. The in-memory disk fills preallocated
 /// space with zeros, which would add a cost that real disks do not have.
-#[must_use]
 pub fn log_options() -> LogOptions {
     LogOptions { preallocate_bytes: 0, ..LogOptions::default() }
 }
 
 /// Returns the options of `log_options`, but without syncs, because a disk in memory would copy the data at each sync.
-#[must_use]
 pub fn unsynced() -> LogOptions {
     LogOptions { fsync: Fsync::Never, ..log_options() }
 }
 
-/// The topic of a record.
-#[must_use]
 pub fn topic(n: u64) -> String {
     let topic = n % TOPICS;
     format!("metrics/docker/web{}/{}", topic / 4, KINDS[topic as usize % 4])
 }
 
 /// Returns the key of record `n`. It is empty if `n` is even. The other records cycle through `web0`, `web1` and so on.
-#[must_use]
 pub fn key(n: u64) -> String {
     if n.is_multiple_of(2) { String::new() } else { format!("web{}", n % TOPICS / 4) }
 }
 
-/// The payload of a record.
-#[must_use]
 pub fn payload(n: u64) -> String {
     let mut text = format!("{n:016x}");
     while text.len() < PAYLOAD_BYTES {
@@ -67,7 +59,6 @@ pub fn payload(n: u64) -> String {
 }
 
 /// Returns the given number of records as PRODUCE lines.
-#[must_use]
 pub fn lines(records: u64) -> Bytes {
     let lines = (0..records).map(|n| format!("PRODUCE|{}|{}|{}\n", topic(n), key(n), payload(n)));
     Bytes::from(lines.collect::<String>())
@@ -75,7 +66,6 @@ pub fn lines(records: u64) -> Bytes {
 
 /// Returns consecutive batches that together contain one record for each topic. The first batch is entry 0 of
 /// the log.
-#[must_use]
 pub fn batches() -> Vec<Batch> {
     (0..TOPICS / BATCH_RECORDS).map(batch).collect()
 }

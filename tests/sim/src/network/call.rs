@@ -6,14 +6,14 @@ use aklight_store::transport::{Envelope, PeerError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Delivery, Inner, SimNetwork, trace_message};
+use super::{DueDelivery, NetworkState, SimNetwork, trace_message};
 use crate::trace::Trace;
 
 type CallResult = Result<Bytes, PeerError>;
 
 /// The calls (requests from one broker to another) that are in progress.
 #[derive(Default)]
-pub(crate) struct Calls {
+pub(crate) struct InFlightCalls {
     /// The messages and responses in transit, ordered by the time when they are due, then by the time when they were
     /// sent.
     packets: BTreeMap<(u64, u64), Packet>,
@@ -37,7 +37,7 @@ enum Packet {
     CallResult { id: u64, response: CallResult },
 }
 
-impl Inner {
+impl NetworkState {
     /// Sends a call (a request to another broker), and returns a receiver for its response.
     pub(super) fn send_call(
         &mut self,
@@ -80,7 +80,7 @@ impl Inner {
     }
 
     /// Delivers the responses that are due now, and returns the calls that are due.
-    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<Delivery> {
+    pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<DueDelivery> {
         self.calls.waiting.retain(|_, waiting| !waiting.response.is_closed());
         let later = self.calls.packets.split_off(&(now_us + 1, 0));
         let due = std::mem::replace(&mut self.calls.packets, later);
@@ -115,7 +115,7 @@ impl Inner {
         message: Envelope,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Delivery> {
+    ) -> Option<DueDelivery> {
         let (from, to) = (message.from, message.to);
         if self.link(from, to).is_cut {
             self.stats.lost += 1;
@@ -128,8 +128,7 @@ impl Inner {
             return None;
         }
         trace_message(trace, "call", &message);
-        self.stats.arrived += 1;
-        Some(Delivery::Call { id, to, message })
+        Some(DueDelivery::Call { id, to, message })
     }
 
     /// Sends the response to call `id` back to the calling broker.
@@ -159,10 +158,7 @@ impl Inner {
         if self.incarnation(waiting.from) != Some(waiting.from_incarnation) {
             return;
         }
-        let digest = match &response {
-            Ok(bytes) => u64::from(crc32c::crc32c(bytes)),
-            Err(_) => 1,
-        };
+        let digest = response.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
         trace.record("response", &[waiting.from, waiting.to, u64::from(waiting.kind), digest]);
         // The send fails if the caller no longer waits for the response.
         let _ = waiting.response.send(response);

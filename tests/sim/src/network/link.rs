@@ -7,7 +7,6 @@ use crate::rng::SimRng;
 pub struct Link {
     /// Whether the link is cut, so that no message passes.
     pub is_cut: bool,
-    /// The shortest delay.
     pub delay_us_min: u64,
     /// The longest normal delay of a message. A few messages are delayed further (see `late_one_in`).
     pub delay_us_max: u64,
@@ -37,7 +36,6 @@ impl Default for Link {
 }
 
 impl Link {
-    /// Returns the delay of the next message.
     pub fn delay_us(&self, rng: &mut SimRng) -> u64 {
         if happens(self.late_one_in, rng) {
             return rng.between(self.delay_us_min, self.late_us_max);

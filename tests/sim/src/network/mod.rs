@@ -4,7 +4,7 @@
 //! receiver's own runtime. Messages move only when the simulation calls [`SimNetwork::step`].
 //!
 //! ```text
-//! sender ── SimTransport ──▶ Inner { calls, streams } ──── step ──▶ receiver's PeerHandler
+//! sender ── SimTransport ──▶ NetworkState: in transit ──── step ──▶ receiver's PeerHandler
 //!    ▲                            │        ▲                                │
 //!    └─────────── step ───────────┘        └──────────── response ──────────┘
 //! ```
@@ -24,18 +24,24 @@ mod call;
 mod link;
 mod pipe;
 mod stream;
-mod transport;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use aklight_store::transport::{Envelope, PeerHandler};
-use call::Calls;
+use aklight_store::transport::{
+    Envelope, Peer, PeerError, PeerHandler, PeerTransport, ResponseStream, RpcKind,
+};
+use bytes::Bytes;
+use call::InFlightCalls;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 pub use link::Link;
 use parking_lot::Mutex;
-use stream::PeerStreams;
+use stream::PeerStream;
 use tokio::runtime::Handle;
-pub use transport::SimTransport;
+use tokio::time::timeout;
 
 use crate::injected_bugs::InjectedBug;
 use crate::rng::SimRng;
@@ -48,7 +54,7 @@ const DELAY_US_MIN: u64 = 1000;
 /// The network. Clones share it.
 #[derive(Clone)]
 pub struct SimNetwork {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<NetworkState>>,
     trace: Trace,
 }
 
@@ -60,28 +66,24 @@ pub(crate) struct Endpoint {
     handler: Arc<dyn PeerHandler>,
 }
 
-/// Statistics of the network: counts of successful and failed deliveries.
+/// Counts of what happened in the network.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NetworkStats {
-    /// The number of messages that arrived.
-    pub arrived: u64,
     /// The number of calls or responses that were lost.
     pub lost: u64,
     /// The number of calls that arrived twice.
     pub duplicated: u64,
-    /// The number of streams that broke.
-    pub broken: u64,
     /// The number of streams that were opened to send a snapshot.
     pub snapshots: u64,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct NetworkState {
     rng: SimRng,
     links: BTreeMap<(u64, u64), Link>,
     endpoints: BTreeMap<u64, Endpoint>,
     incarnations: BTreeMap<u64, u32>,
-    calls: Calls,
-    streams: PeerStreams,
+    calls: InFlightCalls,
+    streams: BTreeMap<u64, PeerStream>,
     stats: NetworkStats,
     bug: Option<InjectedBug>,
     next_id: u64,
@@ -89,22 +91,21 @@ pub(crate) struct Inner {
 
 /// A message or stream that is due. The simulation delivers it after it has released all locks, because the delivery
 /// may run code of brokers.
-pub(crate) enum Delivery {
+pub(crate) enum DueDelivery {
     Call { id: u64, to: u64, message: Envelope },
     Stream(stream::OpenedStream),
 }
 
 impl SimNetwork {
     /// Returns a network that delivers every message.
-    #[must_use]
     pub fn new(seed: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
-        let inner = Inner {
+        let inner = NetworkState {
             rng: SimRng::for_component(seed, "network"),
             links: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             incarnations: BTreeMap::new(),
-            calls: Calls::default(),
-            streams: PeerStreams::default(),
+            calls: InFlightCalls::default(),
+            streams: BTreeMap::new(),
             stats: NetworkStats::default(),
             bug,
             next_id: 0,
@@ -146,7 +147,6 @@ impl SimNetwork {
         }
     }
 
-    /// Sets the properties of the link from one broker to another.
     pub fn set_link(&self, from: u64, to: u64, link: Link) {
         self.inner.lock().links.insert((from, to), link);
     }
@@ -157,22 +157,16 @@ impl SimNetwork {
         inner.links.values_mut().for_each(|each| *each = link.clone());
     }
 
-    /// Returns the properties of the link from one broker to another.
-    #[must_use]
     pub fn link(&self, from: u64, to: u64) -> Link {
         self.inner.lock().link(from, to)
     }
 
-    /// Returns how many messages have arrived, been lost or been duplicated so far, and how many streams broke.
-    #[must_use]
     pub fn stats(&self) -> NetworkStats {
         self.inner.lock().stats
     }
 
-    /// Returns the transport for a broker's messages.
-    #[must_use]
     pub fn transport(&self, from: u64) -> Arc<SimTransport> {
-        Arc::new(SimTransport::new(self.clone(), from))
+        Arc::new(SimTransport { net: self.clone(), from })
     }
 
     /// Delivers the messages that are due.
@@ -186,8 +180,8 @@ impl SimNetwork {
         };
         for delivery in due {
             match delivery {
-                Delivery::Call { id, to, message } => self.dispatch_call(id, to, message),
-                Delivery::Stream(opened) => self.serve(opened),
+                DueDelivery::Call { id, to, message } => self.dispatch_call(id, to, message),
+                DueDelivery::Stream(opened) => self.serve(opened),
             }
         }
     }
@@ -199,7 +193,7 @@ impl SimNetwork {
     }
 }
 
-impl Inner {
+impl NetworkState {
     fn link(&self, from: u64, to: u64) -> Link {
         self.links.get(&(from, to)).cloned().unwrap_or_default()
     }
@@ -226,9 +220,47 @@ impl Inner {
 /// Records a message between brokers in the simulation's trace of events.
 fn trace_message(trace: &Trace, event: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
-    let numbers = [message.from, message.to, u64::from(message.group), u64::from(message.kind)];
-    let [from, to, group, kind] = numbers;
+    let (from, to, group, kind) =
+        (message.from, message.to, u64::from(message.group), u64::from(message.kind));
     trace.record(event, &[from, to, group, kind, message.body.len() as u64, digest]);
+}
+
+/// The transport that one broker uses to reach the others.
+pub struct SimTransport {
+    net: SimNetwork,
+    from: u64,
+}
+
+impl PeerTransport for SimTransport {
+    fn call(
+        &self,
+        to: &Peer,
+        message: Envelope,
+        ttl: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let net = self.net.clone();
+        debug_assert_eq!((message.from, message.to), (self.from, to.id.0), "as addressed");
+        async move {
+            let waiting = net.inner.lock().send_call(message, net.trace.now_us());
+            match timeout(ttl, waiting).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(_)) => Err(PeerError::Unreachable("the connection broke".to_owned())),
+                Err(_) => Err(PeerError::Unreachable("no response in time".to_owned())),
+            }
+        }
+        .boxed()
+    }
+
+    fn stream(
+        &self,
+        to: &Peer,
+        kind: RpcKind,
+        messages: BoxStream<'static, Envelope>,
+        ttl: Duration,
+    ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
+        let (net, from, to) = (self.net.clone(), self.from, to.id.0);
+        async move { net.open_stream(from, to, kind, messages, ttl).await }.boxed()
+    }
 }
 
 #[cfg(test)]

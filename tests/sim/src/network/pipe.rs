@@ -61,20 +61,14 @@ impl<T> Pipe<T> {
 
     /// Delivers the items that are due. Returns `true` if the end of the stream was among them.
     pub(super) fn deliver(&mut self, now_us: u64) -> bool {
-        while self.in_flight.front().is_some_and(|(due_us, _)| *due_us <= now_us) {
-            match self.in_flight.pop_front() {
-                Some((_, PipeItem::Data(data, permit))) => {
-                    if let Some(receiver) = &self.receiver {
-                        // The send fails if the receiver no longer exists. The error is ignored, because
-                        // other code detects that case.
-                        let _ = receiver.send((data, permit));
-                    }
-                }
-                Some((_, PipeItem::End)) => {
-                    self.close();
-                    return true;
-                }
-                None => {}
+        while let Some((_, item)) = self.in_flight.pop_front_if(|(due_us, _)| *due_us <= now_us) {
+            let PipeItem::Data(data, permit) = item else {
+                self.close();
+                return true;
+            };
+            if let Some(receiver) = &self.receiver {
+                // The send fails if the receiver no longer exists. Other code detects that case.
+                let _ = receiver.send((data, permit));
             }
         }
         false

@@ -5,7 +5,6 @@
 //! sender has learned that their result is unknown. A broker that handles this case incorrectly duplicates or reorders
 //! records.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::pipe::{Pipe, PipeItem};
-use super::{Delivery, Inner, SimNetwork, trace_message};
+use super::{DueDelivery, NetworkState, SimNetwork, trace_message};
 use crate::injected_bugs::{InjectedBug, with_changed_producer};
 use crate::trace::Trace;
 
@@ -31,12 +30,6 @@ const WINDOW: usize = 32;
 /// times out (10 s plus 5 s).
 const CUT_TIMEOUT_US: (u64, u64) = (500_000, 15_000_000);
 
-/// The open streams.
-#[derive(Default)]
-pub(crate) struct PeerStreams {
-    open: BTreeMap<u64, PeerStream>,
-}
-
 /// The state of one end of a stream: of the sender or of the receiver.
 struct StreamEnd {
     is_open: bool,
@@ -45,7 +38,7 @@ struct StreamEnd {
     timeout_us: u64,
 }
 
-struct PeerStream {
+pub(super) struct PeerStream {
     from: u64,
     to: u64,
     kind: RpcKind,
@@ -109,10 +102,8 @@ impl SimNetwork {
     ) -> Result<ResponseStream, PeerError> {
         let (responses_tx, responses) = mpsc::unbounded_channel();
         let (connecting, connected) = oneshot::channel();
-        let id = {
-            let now_us = self.trace.now_us();
-            self.inner.lock().new_stream(from, to, kind, now_us, connecting, responses_tx)
-        };
+        let now_us = self.trace.now_us();
+        let id = self.inner.lock().new_stream(from, to, kind, now_us, connecting, responses_tx);
         let mut guard = StreamGuard { net: self.clone(), id, pump: None };
         match timeout(ttl, connected).await {
             Ok(Ok(connected)) => connected?,
@@ -156,7 +147,7 @@ impl SimNetwork {
             net.inner.lock().send_backward(id, PipeItem::End, now_us);
         });
         let mut inner = self.inner.lock();
-        if let Some(stream) = inner.streams.open.get_mut(&id) {
+        if let Some(stream) = inner.streams.get_mut(&id) {
             stream.serving = Some(serving.abort_handle());
         }
     }
@@ -177,7 +168,7 @@ async fn pump(net: SimNetwork, id: u64, mut messages: BoxStream<'static, Envelop
     net.inner.lock().send_forward(id, PipeItem::End, now_us);
 }
 
-impl Inner {
+impl NetworkState {
     fn new_stream(
         &mut self,
         from: u64,
@@ -208,7 +199,7 @@ impl Inner {
             serving: None,
             cut_since_us: None,
         };
-        self.streams.open.insert(id, stream);
+        self.streams.insert(id, stream);
         id
     }
 
@@ -224,12 +215,12 @@ impl Inner {
     }
 
     fn send_forward(&mut self, id: u64, item: PipeItem<Envelope>, now_us: u64) -> bool {
-        let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else {
+        let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
         let due_us = now_us + self.delay_us(from, to);
         let swaps = self.bug == Some(InjectedBug::ReorderedMessages) && self.rng.one_in(8);
-        let Some(stream) = self.streams.open.get_mut(&id) else { return false };
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
         stream.forward.push(due_us, item);
         if swaps && stream.kind == RpcKind::Produce {
             stream.forward.swap_last();
@@ -243,48 +234,48 @@ impl Inner {
         item: PipeItem<Result<Bytes, PeerError>>,
         now_us: u64,
     ) -> bool {
-        let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else {
+        let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
         let due_us = now_us + self.delay_us(to, from);
-        let Some(stream) = self.streams.open.get_mut(&id) else { return false };
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
         stream.backward.push(due_us, item);
         stream.receiver.is_open
     }
 
     /// Closes the sender's end of a stream. The receiver learns of this later.
     fn close_sender(&mut self, id: u64, now_us: u64) {
-        let Some((from, to)) = self.streams.open.get(&id).map(|s| (s.from, s.to)) else { return };
+        let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else { return };
         let notified_at_us = now_us + self.delay_us(from, to);
-        let Some(stream) = self.streams.open.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.sender.is_open = false;
         stream.receiver.notify(notified_at_us);
     }
 
     /// Breaks the streams of a broker that has died. The brokers at the other ends learn of this later.
     pub(super) fn break_streams_of(&mut self, broker: u64, now_us: u64) {
-        for mut stream in std::mem::take(&mut self.streams.open) {
-            let (from, to) = (stream.1.from, stream.1.to);
+        for (id, mut stream) in std::mem::take(&mut self.streams) {
+            let (from, to) = (stream.from, stream.to);
             if from == broker {
-                stream.1.sender.is_open = false;
-                stream.1.receiver.notify(now_us + self.delay_us(from, to));
+                stream.sender.is_open = false;
+                stream.receiver.notify(now_us + self.delay_us(from, to));
             }
             if to == broker {
-                stream.1.receiver.is_open = false;
-                stream.1.serving = None;
-                stream.1.sender.notify(now_us + self.delay_us(to, from));
+                stream.receiver.is_open = false;
+                stream.serving = None;
+                stream.sender.notify(now_us + self.delay_us(to, from));
             }
-            self.streams.open.insert(stream.0, stream.1);
+            self.streams.insert(id, stream);
         }
     }
 
     /// Delivers the messages and responses that are due now. Returns the streams that have just opened.
-    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<Delivery> {
+    pub(super) fn step_streams(&mut self, now_us: u64, trace: &Trace) -> Vec<DueDelivery> {
         let mut deliveries = Vec::new();
-        for (id, mut stream) in std::mem::take(&mut self.streams.open) {
+        for (id, mut stream) in std::mem::take(&mut self.streams) {
             deliveries.extend(self.step_stream(id, &mut stream, now_us, trace));
             if stream.sender.is_open || stream.receiver.is_open {
-                self.streams.open.insert(id, stream);
+                self.streams.insert(id, stream);
             }
         }
         deliveries
@@ -296,21 +287,17 @@ impl Inner {
         stream: &mut PeerStream,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Delivery> {
+    ) -> Option<DueDelivery> {
         let (from, to) = (stream.from, stream.to);
         let (forward_cut, backward_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
         // A cut in either direction stops the stream, because TCP sends data in one direction and
         // acknowledgements in the other.
         let is_cut = forward_cut || backward_cut;
         stream.cut_since_us = is_cut.then(|| stream.cut_since_us.unwrap_or(now_us));
-        let mut opened = None;
-        if stream.connecting.is_some() {
-            opened = self.connect(id, stream, is_cut, now_us, trace);
-        }
+        let opened = self.connect(id, stream, is_cut, now_us, trace);
         if stream.receiver.is_open && !forward_cut && !self.is_paused(to) {
             for message in stream.forward.due(now_us) {
                 trace_message(trace, "stream", message);
-                self.stats.arrived += 1;
             }
             stream.forward.deliver(now_us);
         }
@@ -336,7 +323,7 @@ impl Inner {
         is_cut: bool,
         now_us: u64,
         trace: &Trace,
-    ) -> Option<Delivery> {
+    ) -> Option<DueDelivery> {
         if stream.opens_at_us > now_us || is_cut || self.is_paused(stream.to) {
             return None;
         }
@@ -351,7 +338,7 @@ impl Inner {
         self.stats.snapshots += u64::from(stream.kind == RpcKind::Snapshot);
         let _ = connecting.send(Ok(()));
         let messages = stream.messages.take()?;
-        Some(Delivery::Stream(OpenedStream { id, to: stream.to, messages: received(messages) }))
+        Some(DueDelivery::Stream(OpenedStream { id, to: stream.to, messages: received(messages) }))
     }
 
     /// Checks whether the sender or the receiver detects a failure of the stream now. If so, breaks the stream
@@ -373,7 +360,6 @@ impl Inner {
         if detects(&stream.sender) && !self.is_paused(from) {
             stream.sender.is_open = false;
             trace.record("broken for its sender", &[from, to, stream.kind as u64]);
-            self.stats.broken += 1;
             let error = PeerError::Unreachable("the connection broke".to_owned());
             stream.backward.fail(error);
             stream.receiver.notify(now_us + self.delay_us(from, to));

@@ -34,16 +34,11 @@ struct TwoBrokers {
     runtimes: [Runtime; 2],
 }
 
-fn runtime() -> Runtime {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_time().start_paused(true).build().expect("a runtime")
-}
-
 impl TwoBrokers {
     fn new(seed: u64) -> Self {
         let trace = Trace::new(false);
         let net = SimNetwork::new(seed, trace.clone(), None);
-        let runtimes = [runtime(), runtime()];
+        let runtimes = [(); 2].map(|()| crate::paused_runtime().expect("a runtime"));
         for (broker, runtime) in (1..).zip(&runtimes) {
             net.join(broker, runtime.handle().clone(), Arc::new(Echo));
         }

@@ -1,22 +1,20 @@
 //! Checks that a message arrives in the dead-letter queue only once. A second copy is recognized by its different id in
-//! that queue. The module `no_loss` checks that the message is not lost.
+//! that queue. The module `no_message_loss` checks that the message is not lost.
 
 use crate::invariants::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History, QueueClientEvent};
+use crate::{Event, EventHistory, QueueClientEvent};
 
 pub(super) struct DeadLetterOnce;
 
 impl Invariant for DeadLetterOnce {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Event::Queue(QueueClientEvent::Received { task, .. }) = event else { return };
-        let Some(message) = history.messages().get(task.message) else { return };
+        let Some(message) = history.messages.get(task.message) else { return };
         let first = message.deliveries.iter().find(|delivery| delivery.task.is_dead);
         if let Some(first) = first.filter(|first| task.is_dead && first.task.id != task.id) {
-            violations.add(
-                Rule::DeadLetterOnce,
-                format!("{task} also arrived with id {}", first.task.id),
-            );
+            let text = format!("{task} also arrived with id {}", first.task.id);
+            violations.add(Rule::DeadLetterOnce, text);
         }
     }
 }
@@ -30,10 +28,8 @@ mod tests {
     #[test]
     fn a_second_dead_letter_is_found() {
         let dead_lettered = || messages(1).received(dead(0, 8), 0, 1);
-        expect(
-            &[],
-            dead_lettered().received(ReceivedMessage { attempt: 2, ..dead(0, 8) }, 200, 201),
-        );
+        let second_attempt = ReceivedMessage { attempt: 2, ..dead(0, 8) };
+        expect(&[], dead_lettered().received(second_attempt, 200, 201));
         expect(&[Rule::DeadLetterOnce], dead_lettered().received(dead(0, 9), 200, 201));
     }
 }

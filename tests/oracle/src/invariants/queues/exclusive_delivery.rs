@@ -3,17 +3,15 @@
 //! A message is in flight until its visibility timeout passes, until the worker sends a RETURN, or until the connection
 //! that received the message ends. The timeout starts no earlier than the worker's RECEIVE or its last confirmed HOLD.
 
+use crate::EventHistory;
 use crate::invariants::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
 
 pub(super) struct ExclusiveDelivery;
 
 impl Invariant for ExclusiveDelivery {
-    fn observe(&mut self, _event: &Event, _history: &History, _violations: &mut Violations) {}
-
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        let messages = history.messages();
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        let messages = &history.messages;
         for (first, next) in messages.iter().flat_map(|(_, message)| message.pairs()) {
             let in_flight_us = messages.in_flight_until_us(first);
             if next.follows(first) && next.at_us < in_flight_us {
@@ -39,11 +37,9 @@ mod tests {
         expect(&[], in_flight().received(task(0, 2), 40, 100));
         expect(&[Rule::ExclusiveDelivery], in_flight().received(task(0, 2), 40, 98));
         expect(&[Rule::ExclusiveDelivery], in_flight().received(dead(0, 9), 40, 98));
-        expect(
-            &[Rule::ExclusiveDelivery],
-            in_flight().extended(task(0, 1), 80).received(task(0, 2), 40, 170),
-        );
-        expect(&[], in_flight().extended(task(0, 1), 80).received(task(0, 2), 40, 180));
+        let extended = || in_flight().extended(task(0, 1), 80);
+        expect(&[Rule::ExclusiveDelivery], extended().received(task(0, 2), 40, 170));
+        expect(&[], extended().received(task(0, 2), 40, 180));
     }
 
     #[test]

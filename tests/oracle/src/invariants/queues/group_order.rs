@@ -7,18 +7,16 @@
 
 use std::collections::BTreeMap;
 
+use crate::EventHistory;
 use crate::invariants::Invariant;
 use crate::messages::{Delivery, MessageHistory, SentMessage};
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
 
 pub(super) struct GroupOrder;
 
 impl Invariant for GroupOrder {
-    fn observe(&mut self, _event: &Event, _history: &History, _violations: &mut Violations) {}
-
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        let messages = history.messages();
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        let messages = &history.messages;
         let grouped = messages.iter().filter(|(_, message)| message.group != 0);
         let mut ordered: Vec<_> = grouped.filter(|(_, message)| message.id.is_some()).collect();
         ordered.sort_by_key(|(_, message)| message.id);

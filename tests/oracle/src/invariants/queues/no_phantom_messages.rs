@@ -4,14 +4,14 @@
 
 use crate::invariants::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History, QueueClientEvent};
+use crate::{Event, EventHistory, QueueClientEvent};
 
 pub(super) struct NoPhantomMessages;
 
 impl Invariant for NoPhantomMessages {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Event::Queue(QueueClientEvent::Received { task, .. }) = event else { return };
-        match history.messages().get(task.message) {
+        match history.messages.get(task.message) {
             None => violations.add(Rule::NoPhantomMessages, format!("{task} was never sent")),
             Some(sent) if (sent.queue, sent.group) != (task.queue, task.group) => {
                 let text = format!(
@@ -25,8 +25,8 @@ impl Invariant for NoPhantomMessages {
     }
 
     // A worker may receive a message before its sender has the acknowledgement, so ids are compared after the run.
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        for (_, message) in history.messages().iter() {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        for (_, message) in history.messages.iter() {
             let mut tasks = message.source_deliveries().map(|delivery| delivery.task);
             if let Some(id) = message.id
                 && let Some(task) = tasks.find(|task| task.id != id)

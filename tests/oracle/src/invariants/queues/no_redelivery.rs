@@ -5,17 +5,15 @@
 //! later attempt at all, and no dead letter. A DONE that arrives after the visibility timeout is confirmed too, but by
 //! then the message may have been delivered again or moved to the dead-letter queue.
 
+use crate::EventHistory;
 use crate::invariants::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
 
 pub(super) struct NoRedelivery;
 
 impl Invariant for NoRedelivery {
-    fn observe(&mut self, _event: &Event, _history: &History, _violations: &mut Violations) {}
-
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
-        let messages = history.messages();
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
+        let messages = &history.messages;
         for (done, other) in messages.iter().flat_map(|(_, message)| message.pairs()) {
             let Some(finished_us) = done.acked_us else { continue };
             let is_requested_later =

@@ -3,27 +3,24 @@
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
-pub(super) struct Durable;
+pub(super) struct Durability;
 
-impl Invariant for Durable {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+impl Invariant for Durability {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Event::Stored { broker, seen } = event else { return };
-        let position = (seen.partition, seen.offset);
         let Some(previous) = history.at(seen.partition, seen.offset) else { return };
-        if previous != seen.record
-            && history.record(previous).is_some_and(|r| r.acked() == Some(position))
-        {
+        if previous != seen.record && history.is_acked_at(previous, seen.partition, seen.offset) {
             let text = format!(
                 "{previous} was acknowledged at offset {} of partition {}, but broker {broker} holds {} there",
                 seen.offset, seen.partition, seen.record
             );
-            violations.add(Rule::Durable, text);
+            violations.add(Rule::Durability, text);
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for (id, record) in history.records() {
             let Some((partition, offset)) = record.acked() else { continue };
             if let Some(end) = history.end(partition)
@@ -32,7 +29,7 @@ impl Invariant for Durable {
                 let text = format!(
                     "{id} was acknowledged at offset {offset} of partition {partition}, but a replica ends at {end}"
                 );
-                violations.add(Rule::Durable, text);
+                violations.add(Rule::Durability, text);
             }
         }
     }
@@ -45,19 +42,16 @@ mod tests {
 
     #[test]
     fn an_acknowledged_record_that_no_replica_holds_is_lost() {
-        let lost = |history: HistoryBuilder| history.sent(1).acked(0, 0).sent(1).acked(1, 1);
-        expect(&[Rule::Durable], lost(HistoryBuilder::new()).replicas(&[0]));
-        expect(
-            &[Rule::Durable],
-            lost(HistoryBuilder::new()).replica(1, &[0, 1]).replica(2, &[0]).equal_ends(false),
-        );
-        expect(&[], lost(HistoryBuilder::new()).replicas(&[0, 1]));
+        let lost = || HistoryBuilder::new().sent(1).acked(0, 0).sent(1).acked(1, 1);
+        expect(&[Rule::Durability], lost().replicas(&[0]));
+        expect(&[Rule::Durability], lost().replica(1, &[0, 1]).replica(2, &[0]).equal_ends(false));
+        expect(&[], lost().replicas(&[0, 1]));
     }
 
     #[test]
     fn an_acknowledged_record_that_was_overwritten_is_lost() {
         expect(
-            &[Rule::Durable],
+            &[Rule::Durability],
             HistoryBuilder::new().sent(1).acked(0, 0).sent(1).unknown(1).replicas(&[1]),
         );
     }

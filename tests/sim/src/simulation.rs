@@ -9,24 +9,28 @@
 //! form the cluster ─▶ faults under load ─▶ heal ─▶ drain ─▶ audit ─▶ the oracle's report
 //! ```
 
-mod queues;
-
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use aklight_common::queue::QueueView;
 use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
-use aklight_oracle::{Event, QueueCounts, RecordCounts};
+use aklight_oracle::Event;
 use aklight_store::stats::WritePathCounts;
+use aklight_store::{StoreError, StoreHandle};
 use tokio::runtime::Runtime;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Duration, Instant};
 
-use crate::client::{self, AuditStatus, ClientContext, Consumer, Producer, Progress, Stage};
-use crate::host::{Host, RETENTION_US, SHORT_RETENTION_US, SimContext, peer};
+use crate::client::{
+    self, AuditStatus, ClientContext, ClientProgress, ConsumerSpec, ProducerSpec, QUEUES, RunPhase,
+    WorkerSpec,
+};
+use crate::host::{RETENTION_US, SHORT_RETENTION_US, SimContext, SimHost, peer};
 use crate::injected_bugs::InjectedBug;
 use crate::listeners::SimListeners;
-use crate::nemesis::{FaultCounts, Nemesis};
+use crate::nemesis::Nemesis;
 use crate::network::{Link, SimNetwork};
 use crate::recorder::{CONVERGE_US_MAX, HistoryRecorder};
 use crate::rng::SimRng;
@@ -52,6 +56,17 @@ const BACKUP_US: u64 = 3_000_000;
 /// How far the monotonic clock of a new leader jumps ahead, in microseconds, if the run includes the injected bug
 /// `early_visibility_timeout`. The jump is longer than any visibility timeout of a simulated worker.
 const LEAP_US: u64 = 10_000_000;
+
+/// How long the workers may take to empty the queues after the load, in microseconds. The limit allows for the longest
+/// delay, several visibility timeouts in a row, and a client's request that times out. It is short enough to leave time
+/// for the final audit.
+const EMPTY_US_MAX: u64 = 60_000_000;
+
+/// The interval between two requests for the queues' counts, in microseconds.
+const COUNT_US: u64 = 250_000;
+
+/// How long the simulation waits for the response to its own request, in microseconds. A broker takes at most 5 s.
+const REQUEST_US_MAX: u64 = 8_000_000;
 
 /// The kind of cluster and of clients that a run simulates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
@@ -93,35 +108,23 @@ pub struct RunReport {
     pub violations: Vec<String>,
     /// The digest of all events of the run. Two runs of one seed must have the same digest.
     pub digest: u64,
-    /// The simulated time that the run took.
-    pub simulated_us: u64,
-    /// How many records were sent by clients, acknowledged by brokers, and received by clients.
-    pub counts: RecordCounts,
-    /// How many messages of queues were sent, received and finished.
-    pub messages: QueueCounts,
-    /// The number of snapshots that leaders began to send.
-    pub snapshots: u64,
-    /// The number of faults that occurred.
-    pub faults: FaultCounts,
-    /// The number of successful changes to the cluster, such as adding a broker or moving a leader.
-    pub changes: u64,
-    /// The number of Raft terms that had a leader, summed over all partitions and the metadata.
-    pub elections: u64,
-    /// How often partitions with a single replica took each write path.
-    pub write_paths: WritePathCounts,
+    /// The name and the value of each counter, such as the number of records that were sent.
+    pub counters: Vec<(&'static str, u64)>,
 }
 
-struct World {
+struct Simulation {
     sim: SimContext,
-    hosts: Vec<Host>,
+    hosts: Vec<SimHost>,
     nemesis: Nemesis,
     clients: Runtime,
     clients_began: Instant,
     recorder: HistoryRecorder,
     rng: SimRng,
+    stage: watch::Sender<RunPhase>,
+    progress: Arc<ClientProgress>,
     has_queues: bool,
     has_kafka_mqtt: bool,
-    observed_terms: std::collections::BTreeSet<(u32, u64)>,
+    observed_terms: BTreeSet<(u32, u64)>,
 }
 
 /// Runs the simulation with one seed. If `verbose` is set, its events are printed to standard error.
@@ -139,12 +142,11 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let mut rng = SimRng::for_component(seed, "world");
     let several = if rng.one_in(3) { 5 } else { 3 };
     let brokers = if mode.single_replica { 1 } else { several };
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let clients = builder.enable_time().start_paused(true).build()?;
+    let clients = crate::paused_runtime()?;
     let clients_began = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
-    let hosts = (1..=brokers).map(|id| Host::new(sim.clone(), id, peers.clone())).collect();
-    let mut world = World {
+    let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
+    let mut simulation = Simulation {
         recorder: HistoryRecorder::new(trace, retention_us),
         nemesis: Nemesis::new(seed, brokers, bug),
         sim,
@@ -152,14 +154,16 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         clients,
         clients_began,
         rng,
+        stage: watch::Sender::new(RunPhase::Load),
+        progress: Arc::default(),
         has_queues,
         has_kafka_mqtt: mode.kafka_mqtt,
-        observed_terms: std::collections::BTreeSet::new(),
+        observed_terms: BTreeSet::new(),
     };
-    world.simulate(brokers)
+    simulation.simulate(brokers)
 }
 
-impl World {
+impl Simulation {
     fn simulate(&mut self, brokers: u64) -> std::io::Result<RunReport> {
         for from in 1..=brokers {
             for to in 1..=brokers {
@@ -175,9 +179,7 @@ impl World {
             }
             self.tick()?;
         }
-        let (stage, _) = watch::channel(Stage::Load);
-        let progress = Arc::new(Progress::default());
-        if self.has_queues && !self.start_queues(&stage, &progress)? {
+        if self.has_queues && !self.start_queues()? {
             return Ok(self.report(vec!["the queues were not created in time".to_owned()]));
         }
         // Kafka and MQTT clients need a newer version of the cluster's data format. The upgrade is done before the
@@ -189,7 +191,7 @@ impl World {
                 return Ok(self.report(vec!["the format version did not rise in time".to_owned()]));
             }
         }
-        self.start_clients(&stage, &progress);
+        self.start_clients();
         let until_us = self.now_us() + self.rng.between(8_000_000, 30_000_000);
         while self.now_us() < until_us {
             self.nemesis.step(&mut self.hosts, &self.sim)?;
@@ -207,14 +209,14 @@ impl World {
             pending_cleanup = self.nemesis.admin.clean_up(&mut self.hosts)?;
             self.tick()?;
         }
-        stage.send_replace(Stage::Drain);
+        self.stage.send_replace(RunPhase::Drain);
         let mut extra = Vec::new();
         if self.has_queues {
             extra.extend(self.empty_queues()?);
-            stage.send_replace(Stage::Audit);
+            self.stage.send_replace(RunPhase::Audit);
         }
         let audit = AuditStatus::default();
-        let ctx = self.client_context("auditor", &stage, &progress);
+        let ctx = self.client_context("auditor");
         let ids = self.hosts.iter().map(|host| host.id).collect();
         let auditing = self.clients.spawn(client::audit(ctx, ids, audit.clone()));
         while !auditing.is_finished() && self.now_us() < healed_us + CONVERGE_US_MAX {
@@ -226,7 +228,7 @@ impl World {
                 pending_cleanup.unwrap_or_else(|| audit.lock().clone())
             ));
         }
-        extra.append(&mut progress.violations.lock());
+        extra.append(&mut self.progress.violations.lock());
         Ok(self.report(extra))
     }
 
@@ -251,7 +253,7 @@ impl World {
             self.report_leaders();
         }
         if self.sim.bug == Some(InjectedBug::RestoredBackup) && now_us.is_multiple_of(BACKUP_US) {
-            self.hosts.iter_mut().for_each(Host::back_up);
+            self.hosts.iter_mut().for_each(SimHost::back_up);
         }
         Ok(())
     }
@@ -271,7 +273,7 @@ impl World {
                     ));
                     if self.sim.bug == Some(InjectedBug::EarlyVisibilityTimeout) && group.group > 0
                     {
-                        host.clock().leap(LEAP_US);
+                        host.clock.leap(LEAP_US);
                     }
                 }
                 let (term, broker) = (Term(group.term), BrokerId(host.id));
@@ -280,30 +282,25 @@ impl World {
         }
     }
 
-    fn client_context(
-        &self,
-        name: &str,
-        stage: &watch::Sender<Stage>,
-        progress: &Arc<Progress>,
-    ) -> ClientContext {
+    fn client_context(&self, name: &str) -> ClientContext {
         ClientContext {
             rng: SimRng::for_component(self.sim.seed, name),
             listeners: self.sim.listeners.clone(),
             recorder: self.recorder.clone(),
-            stage: stage.subscribe(),
-            progress: progress.clone(),
+            stage: self.stage.subscribe(),
+            progress: self.progress.clone(),
             has_queues: self.has_queues,
         }
     }
 
-    fn start_clients(&self, stage: &watch::Sender<Stage>, progress: &Arc<Progress>) {
-        let ctx = |name: String| self.client_context(&name, stage, progress);
+    fn start_clients(&self) {
+        let ctx = |name: String| self.client_context(&name);
         // In a run with queue, Kafka or MQTT clients, the ordinary clients only serve to mix other records into the
         // log. One of each kind is enough, and more would slow the run down.
         let (producers, consumers, readers) =
             if self.has_queues || self.has_kafka_mqtt { (1, 1, 1) } else { (4, 4, 2) };
         if self.has_kafka_mqtt {
-            progress.producing.fetch_add(3, Ordering::Relaxed);
+            self.progress.producing.fetch_add(3, Ordering::Relaxed);
             for partition in 0..2 {
                 self.clients
                     .spawn(client::kafka::run(partition, ctx(format!("kafka {partition}"))));
@@ -311,13 +308,13 @@ impl World {
             self.clients.spawn(client::mqtt::run(ctx("mqtt".to_owned())));
         }
         for number in 0..producers {
-            progress.producing.fetch_add(1, Ordering::Relaxed);
-            let producer = Producer { number, is_idempotent: number % 2 == 0 };
+            self.progress.producing.fetch_add(1, Ordering::Relaxed);
+            let producer = ProducerSpec { number, is_idempotent: number % 2 == 0 };
             self.clients.spawn(client::produce(producer, ctx(format!("producer {number}"))));
         }
         let subscriptions = [None, Some(vec![1]), Some(vec![0, 2]), None];
         for (number, topics) in (0..consumers).zip(subscriptions) {
-            let consumer = Consumer { number, topics, persistent: number < 3 };
+            let consumer = ConsumerSpec { number, topics, persistent: number < 3 };
             self.clients.spawn(client::consume(consumer, ctx(format!("consumer {number}"))));
         }
         for number in 0..readers {
@@ -338,17 +335,117 @@ impl World {
                 texts.push(format!("broker {} once refused to start: {reason}", host.id));
             }
         }
-        RunReport {
-            violations: texts,
-            digest: self.sim.trace.digest(),
-            simulated_us: self.now_us(),
-            counts,
-            messages,
-            snapshots: self.sim.net.stats().snapshots,
-            faults: self.nemesis.faults,
-            changes: self.nemesis.admin.succeeded,
-            elections: self.observed_terms.len() as u64,
-            write_paths: self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum(),
+        let faults = self.nemesis.faults;
+        let write_paths: WritePathCounts =
+            self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum();
+        let counters = vec![
+            ("simulated_us", self.now_us()),
+            ("sent", counts.sent),
+            ("acked", counts.acked),
+            ("refused", counts.refused),
+            ("unknown", counts.unknown),
+            ("delivered", counts.delivered),
+            ("read", counts.read),
+            ("crashes", faults.crashes),
+            ("network_partitions", faults.partitions),
+            ("pauses", faults.pauses),
+            ("disk_faults", faults.disks),
+            ("corruptions", faults.corruptions),
+            ("clock_skews", faults.clocks),
+            ("admin_changes", self.nemesis.admin.succeeded),
+            ("faults", faults.total),
+            ("elections", self.observed_terms.len() as u64),
+            ("snapshots", self.sim.net.stats().snapshots),
+            ("messages", messages.sent),
+            ("received", messages.received),
+            ("finished", messages.finished),
+            ("dead_lettered", messages.dead),
+            ("mailbox_inline", write_paths.mailbox_inline),
+            ("log_inline", write_paths.log_inline),
+            ("log_queued", write_paths.log_queued),
+        ];
+        RunReport { violations: texts, digest: self.sim.trace.digest(), counters }
+    }
+}
+
+/// The additional steps of a run with queues. The line protocol has no commands for settings and counts, so these steps
+/// call a broker's store directly.
+impl Simulation {
+    /// Creates the queues, and starts their senders and workers. Returns false if the queues cannot be created.
+    fn start_queues(&mut self) -> std::io::Result<bool> {
+        while self.request(|store| async move { client::create(&store).await })?.is_none() {
+            if self.now_us() > FORM_US_MAX {
+                return Ok(false);
+            }
         }
+        for queue in QUEUES {
+            let ctx = |name: &str| {
+                self.progress.producing.fetch_add(1, Ordering::Relaxed);
+                self.client_context(&format!("{name} of {}", queue.name))
+            };
+            self.clients.spawn(client::send(queue, ctx("sender")));
+            for (number, is_dead) in [false, false, false, true].into_iter().enumerate() {
+                let ctx = ctx(&format!("worker {number}"));
+                self.clients.spawn(client::work(WorkerSpec { queue, is_dead }, ctx));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Waits until both clients and brokers count all messages as finished. On a timeout, returns a text with the
+    /// counts.
+    fn empty_queues(&mut self) -> std::io::Result<Option<String>> {
+        let until_us = self.now_us() + EMPTY_US_MAX;
+        let (mut before, mut views) = (None, None);
+        while self.now_us() < until_us {
+            views = self.request(|store| async move { store.queues().await })?;
+            // Two consecutive responses must agree. A single response can miss a message that moves between partitions,
+            // because the partitions are queried at different times.
+            if views == before && views.as_ref().is_some_and(|views| self.are_empty(views)) {
+                return Ok(None);
+            }
+            before.clone_from(&views);
+            (0..COUNT_US / TICK_US).try_for_each(|_| self.tick())?;
+        }
+        let counts: Vec<_> =
+            views.iter().flatten().map(|view| (view.name.as_str(), view.counts)).collect();
+        let seen = self.recorder.queue_counts();
+        Ok(Some(format!(
+            "the queues did not become empty: clients count {seen:?}, brokers {counts:?}"
+        )))
+    }
+
+    /// Whether every message has left its queue, and brokers and clients agree about the number of messages.
+    fn are_empty(&self, views: &[QueueView]) -> bool {
+        let seen = self.recorder.queue_counts();
+        let sent: u64 = views.iter().map(|view| view.counts.sent).sum();
+        views.iter().all(|view| view.counts.done == view.counts.sent)
+            && (seen.finished, sent) == (seen.sent, seen.sent + seen.dead)
+    }
+
+    /// Makes a request at a random broker, and runs the simulation until it completes. Returns `None` if it fails.
+    fn request<T, F>(
+        &mut self,
+        make_request: impl FnOnce(StoreHandle) -> F,
+    ) -> std::io::Result<Option<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        let (response, mut receiver) = oneshot::channel();
+        let work = |store| {
+            let make_request = make_request(store);
+            async move { _ = response.send(make_request.await) }
+        };
+        let Some(host) = self.rng.pick(&self.hosts) else { return Ok(None) };
+        host.spawn(work);
+        for _ in 0..REQUEST_US_MAX / TICK_US {
+            self.tick()?;
+            match receiver.try_recv() {
+                Err(oneshot::error::TryRecvError::Empty) => {}
+                response => return Ok(response.ok().and_then(Result::ok)),
+            }
+        }
+        Ok(None)
     }
 }

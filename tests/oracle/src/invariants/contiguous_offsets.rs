@@ -6,15 +6,15 @@ use aklight_common::{BrokerId, Offset, PartitionId};
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 #[derive(Default)]
-pub(super) struct Dense {
+pub(super) struct ContiguousOffsets {
     /// The offset that the next record of each replica must have.
     next: BTreeMap<(BrokerId, PartitionId), Offset>,
 }
 
-impl Dense {
+impl ContiguousOffsets {
     fn step(
         &mut self,
         replica: (BrokerId, PartitionId),
@@ -28,26 +28,22 @@ impl Dense {
                 "partition {} of broker {} {description} {actual}, but the next offset is {next}",
                 replica.1, replica.0
             );
-            violations.add(Rule::Dense, text);
+            violations.add(Rule::ContiguousOffsets, text);
         }
         // The next expected offset follows `actual` even if `actual` was wrong, so that a gap is reported only once.
         *next = actual.next();
     }
 }
 
-impl Invariant for Dense {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+impl Invariant for ContiguousOffsets {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
             Event::ReplicaStart { broker, partition, start } => {
                 self.next.insert((*broker, *partition), *start);
             }
             Event::Stored { broker, seen } => {
-                self.step(
-                    (*broker, seen.partition),
-                    seen.offset,
-                    "has a record at offset",
-                    violations,
-                );
+                let replica = (*broker, seen.partition);
+                self.step(replica, seen.offset, "has a record at offset", violations);
             }
             Event::ReplicaEnd { broker, partition, end } => {
                 self.step((*broker, *partition), *end, "ends at offset", violations);
@@ -78,8 +74,8 @@ mod tests {
     #[test]
     fn gaps_are_found() {
         expect(&[], replica(&[5, 6, 7], 8));
-        expect(&[Rule::Dense], replica(&[5, 7, 8], 9));
-        expect(&[Rule::Dense], replica(&[6, 7, 8], 9));
-        expect(&[Rule::Dense], replica(&[5, 6, 7], 9));
+        expect(&[Rule::ContiguousOffsets], replica(&[5, 7, 8], 9));
+        expect(&[Rule::ContiguousOffsets], replica(&[6, 7, 8], 9));
+        expect(&[Rule::ContiguousOffsets], replica(&[5, 6, 7], 9));
     }
 }

@@ -38,11 +38,8 @@ fn build(form: &str, choices: &mut impl Iterator<Item = u8>, depth: u32) -> Stri
         None => c.to_string(),
         Some((_, forms)) => {
             let choice = choices.next().filter(|_| depth < 6).unwrap_or(0);
-            build(
-                forms.split(';').cycle().nth(choice.into()).unwrap_or_default(),
-                choices,
-                depth + 1,
-            )
+            let form = forms.split(';').cycle().nth(choice.into()).unwrap_or_default();
+            build(form, choices, depth + 1)
         }
     };
     form.chars().map(expand).collect()
@@ -88,15 +85,10 @@ fn queries() {
             let Ok(query) = Query::parse(text) else { continue };
             drop(query.instant_query(300_000, &mut FuzzQuerier(input)));
             if let Ok(results) = query.range_query(steps, &mut FuzzQuerier(input)) {
-                assert_eq!(
-                    results.iter().map(|it| &it.labels).collect::<BTreeSet<_>>().len(),
-                    results.len(),
-                    "{text}"
-                );
-                assert!(
-                    results.iter().all(|it| it.values.len() == steps.times().count()),
-                    "{text}"
-                );
+                let distinct: BTreeSet<_> = results.iter().map(|it| &it.labels).collect();
+                assert_eq!(distinct.len(), results.len(), "{text}");
+                let count = steps.times().count();
+                assert!(results.iter().all(|it| it.values.len() == count), "{text}");
             }
         }
     });

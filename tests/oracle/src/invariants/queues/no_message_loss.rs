@@ -4,21 +4,21 @@
 
 use crate::invariants::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
-pub(super) struct NoLoss;
+pub(super) struct NoMessageLoss;
 
-impl Invariant for NoLoss {
-    fn observe(&mut self, event: &Event, history: &History, violations: &mut Violations) {
+impl Invariant for NoMessageLoss {
+    fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
         let Event::Converged { .. } = event else { return };
-        for (number, message) in history.messages().iter() {
+        for (number, message) in history.messages.iter() {
             if let Some(id) = message.id.filter(|_| !message.is_finished()) {
                 let text = format!(
                     "message {number} of queue {} was acknowledged with id {id}, was received {} times, and was never finished",
                     message.queue,
                     message.deliveries.len()
                 );
-                violations.add(Rule::NoLoss, text);
+                violations.add(Rule::NoMessageLoss, text);
             }
         }
     }
@@ -34,8 +34,8 @@ mod tests {
     fn a_message_that_is_never_finished_is_lost() {
         let converged = || Event::Converged { at_us: 0 };
         let received = || messages(1).received(task(0, 1), 0, 1);
-        expect(&[Rule::NoLoss], messages(1).event(converged()));
-        expect(&[Rule::NoLoss], received().ack_sent(task(0, 1), 2).event(converged()));
+        expect(&[Rule::NoMessageLoss], messages(1).event(converged()));
+        expect(&[Rule::NoMessageLoss], received().ack_sent(task(0, 1), 2).event(converged()));
         expect(&[], received().finished(task(0, 1), 2).event(converged()));
         let dead_lettered = received().received(dead(0, 9), 200, 201).finished(dead(0, 9), 202);
         expect(&[], dead_lettered.event(converged()));

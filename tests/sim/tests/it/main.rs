@@ -1,5 +1,5 @@
 //! Tests whole runs of the simulation. The tests check that a seed always has the same trace,
-//! whether it runs by itself or alongside other seeds. They also check that the simulation finds a
+//! whether it runs by itself or alongside other seeds. They also check that the simulation finds an
 //! injected bug, and that each hot path in `microbench` can be run by itself. The tests run only a
 //! few seeds, because a seed is slow in a debug build.
 

@@ -11,22 +11,22 @@ use aklight_common::{Offset, PartitionId};
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
-type Key = (u32, PartitionId);
+type ConsumerPartition = (u32, PartitionId);
 
 #[derive(Default)]
-pub(super) struct Positions {
+pub(super) struct ConsumerPositions {
     /// For each consumer and partition, the offset after the last confirmed acknowledgement. An
     /// acknowledgement is confirmed by the PONG to a later PING.
-    confirmed: BTreeMap<Key, Offset>,
+    confirmed: BTreeMap<ConsumerPartition, Offset>,
     /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
     /// acknowledgement, this is the consumer's starting position.
-    acking: BTreeMap<Key, Offset>,
+    acking: BTreeMap<ConsumerPartition, Offset>,
     /// The cases in which a broker instructed a consumer to skip unacknowledged records, as (key, position given, first
     /// unacknowledged offset). Skipping is allowed only if retention deleted the records. The cases are checked at the
     /// end of the run, when the deletions are known.
-    ahead: Vec<(Key, Offset, Offset)>,
+    ahead: Vec<(ConsumerPartition, Offset, Offset)>,
 }
 
 /// The maximum number of suspicious consumer positions that are saved for a check at the end of the run. A position is
@@ -34,14 +34,19 @@ pub(super) struct Positions {
 /// show a bug.
 const AHEAD_MAX: usize = 100;
 
-impl Positions {
-    fn registered(&mut self, key: Key, position: Offset, violations: &mut Violations) {
+impl ConsumerPositions {
+    fn registered(
+        &mut self,
+        key: ConsumerPartition,
+        position: Offset,
+        violations: &mut Violations,
+    ) {
         if let Some(confirmed) = self.confirmed.get(&key).filter(|next| position < **next) {
             let text = format!(
                 "consumer {} had confirmed partition {} up to {confirmed} (not included), but was instructed to continue at {position}",
                 key.0, key.1
             );
-            violations.add(Rule::Positions, text);
+            violations.add(Rule::ConsumerPositions, text);
         }
         let first_unacked = *self.acking.entry(key).or_insert(position);
         if position > first_unacked && self.ahead.len() < AHEAD_MAX {
@@ -50,8 +55,8 @@ impl Positions {
     }
 }
 
-impl Invariant for Positions {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+impl Invariant for ConsumerPositions {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
             Event::Registered { consumer, positions, .. } => {
                 for (partition, position) in positions {
@@ -73,20 +78,20 @@ impl Invariant for Positions {
                         "consumer {consumer} was sent {} at offset {} of partition {} again, although it had confirmed it",
                         seen.record, seen.offset, seen.partition
                     );
-                    violations.add(Rule::Positions, text);
+                    violations.add(Rule::ConsumerPositions, text);
                 }
             }
             _ => {}
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for ((consumer, partition), position, first_unacked) in &self.ahead {
             if history.start(*partition).is_none_or(|start| position > &start) {
                 let text = format!(
                     "consumer {consumer} was instructed to continue at {position} of partition {partition}, but had acknowledged only up to {first_unacked} (not included)"
                 );
-                violations.add(Rule::Positions, text);
+                violations.add(Rule::ConsumerPositions, text);
             }
         }
     }
@@ -105,14 +110,14 @@ mod tests {
     #[test]
     fn a_position_behind_what_was_confirmed_is_found() {
         expect(&[], history().confirmed(0).registered(1).delivered(1, 1));
-        expect(&[Rule::Positions], history().confirmed(0).registered(0));
-        expect(&[Rule::Positions], history().confirmed(1).delivered(1, 1));
+        expect(&[Rule::ConsumerPositions], history().confirmed(0).registered(0));
+        expect(&[Rule::ConsumerPositions], history().confirmed(1).delivered(1, 1));
     }
 
     #[test]
     fn a_position_ahead_of_what_was_acknowledged_is_found() {
         expect(&[], history().acking(1).registered(1));
         expect(&[], history().acking(1).registered(2));
-        expect(&[Rule::Positions], history().acking(0).registered(2));
+        expect(&[Rule::ConsumerPositions], history().acking(0).registered(2));
     }
 }

@@ -7,20 +7,20 @@ use aklight_common::{BrokerId, Term};
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 #[derive(Default)]
-pub(super) struct Leaders {
+pub(super) struct OneLeaderPerTerm {
     by_term: BTreeMap<(u32, Term), BrokerId>,
 }
 
-impl Invariant for Leaders {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+impl Invariant for OneLeaderPerTerm {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         let Event::LeaderObserved { group, term, broker } = event else { return };
         let leader = self.by_term.entry((*group, *term)).or_insert(*broker);
         if leader != broker {
             let text = format!("term {term} of group {group} had two leaders: {leader}, {broker}");
-            violations.add(Rule::Leaders, text);
+            violations.add(Rule::OneLeaderPerTerm, text);
         }
     }
 }
@@ -42,6 +42,6 @@ mod tests {
         let history =
             || HistoryBuilder::new().event(led(1, 3, 1)).event(led(1, 4, 2)).event(led(2, 3, 2));
         expect(&[], history().event(led(1, 3, 1)));
-        expect(&[Rule::Leaders], history().event(led(1, 3, 2)));
+        expect(&[Rule::OneLeaderPerTerm], history().event(led(1, 3, 2)));
     }
 }

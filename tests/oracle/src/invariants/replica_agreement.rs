@@ -7,16 +7,16 @@ use aklight_common::{BrokerId, Offset, PartitionId, RaftIndex};
 
 use super::Invariant;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 #[derive(Default)]
-pub(super) struct Replicas {
+pub(super) struct ReplicaAgreement {
     entries: BTreeMap<(u32, RaftIndex), (u64, BrokerId)>,
     ends: BTreeMap<PartitionId, (Offset, BrokerId)>,
 }
 
-impl Invariant for Replicas {
-    fn observe(&mut self, event: &Event, _history: &History, violations: &mut Violations) {
+impl Invariant for ReplicaAgreement {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
             Event::Applied { broker, group, index, digest } => {
                 let first = *self.entries.entry((*group, *index)).or_insert((*digest, *broker));
@@ -25,7 +25,7 @@ impl Invariant for Replicas {
                         "entry {index} of group {group} differs between broker {broker} and broker {}",
                         first.1
                     );
-                    violations.add(Rule::Replicas, text);
+                    violations.add(Rule::ReplicaAgreement, text);
                 }
             }
             Event::ReplicaEnd { broker, partition, end } => {
@@ -35,7 +35,7 @@ impl Invariant for Replicas {
                         "partition {partition} ends at {} on broker {} and at {end} on broker {broker}",
                         first.0, first.1
                     );
-                    violations.add(Rule::Replicas, text);
+                    violations.add(Rule::ReplicaAgreement, text);
                 }
             }
             _ => {}
@@ -59,13 +59,16 @@ mod tests {
             digest,
         };
         expect(&[], HistoryBuilder::new().event(applied(1, 5)).event(applied(2, 5)));
-        expect(&[Rule::Replicas], HistoryBuilder::new().event(applied(1, 5)).event(applied(2, 6)));
+        expect(
+            &[Rule::ReplicaAgreement],
+            HistoryBuilder::new().event(applied(1, 5)).event(applied(2, 6)),
+        );
     }
 
     #[test]
     fn replicas_with_different_end_offsets_are_found() {
         let history = || HistoryBuilder::new().sent(1).unknown(0);
         expect(&[], history().replica(1, &[0]).replica(2, &[0]));
-        expect(&[Rule::Replicas], history().replica(1, &[0]).replica(2, &[]));
+        expect(&[Rule::ReplicaAgreement], history().replica(1, &[0]).replica(2, &[]));
     }
 }

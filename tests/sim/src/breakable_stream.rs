@@ -21,7 +21,6 @@ struct BreakerState {
 
 impl ConnectionBreaker {
     /// Whether the connection still exists.
-    #[must_use]
     pub fn is_used(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -44,8 +43,6 @@ pub struct BreakableStream {
 }
 
 impl BreakableStream {
-    /// Returns a connection, and the handle that breaks it.
-    #[must_use]
     pub fn new(stream: DuplexStream) -> (Self, ConnectionBreaker) {
         let breaker = ConnectionBreaker::default();
         (Self { stream, breaker: breaker.clone() }, breaker)

@@ -6,24 +6,24 @@ use std::collections::BTreeMap;
 use aklight_common::{Offset, PartitionId};
 
 use super::Invariant;
-use crate::ledger::OffsetSet;
+use crate::offset_maps::OffsetSet;
 use crate::violation::{Rule, Violations};
-use crate::{Event, History};
+use crate::{Event, EventHistory};
 
 #[derive(Default)]
-pub(super) struct Delivered {
-    consumers: BTreeMap<u32, Consumer>,
+pub(super) struct AtLeastOnce {
+    consumers: BTreeMap<u32, ConsumerDeliveries>,
 }
 
 #[derive(Default)]
-struct Consumer {
+struct ConsumerDeliveries {
     topics: Option<Vec<u16>>,
     begins: BTreeMap<PartitionId, Offset>,
     delivered: BTreeMap<PartitionId, OffsetSet>,
 }
 
-impl Consumer {
-    fn subscribes_to(&self, history: &History, record: crate::RecordId) -> bool {
+impl ConsumerDeliveries {
+    fn subscribes_to(&self, history: &EventHistory, record: crate::RecordId) -> bool {
         // A record that the test harness did not send need not be delivered. Its topic may begin with `$`, and the
         // pattern `#` does not match such a topic.
         let Some(sent) = history.record(record) else { return false };
@@ -31,11 +31,11 @@ impl Consumer {
     }
 }
 
-impl Invariant for Delivered {
-    fn observe(&mut self, event: &Event, _history: &History, _violations: &mut Violations) {
+impl Invariant for AtLeastOnce {
+    fn observe(&mut self, event: &Event, _history: &EventHistory, _violations: &mut Violations) {
         match event {
             Event::Registered { consumer, topics, positions } => {
-                self.consumers.entry(*consumer).or_insert_with(|| Consumer {
+                self.consumers.entry(*consumer).or_insert_with(|| ConsumerDeliveries {
                     topics: topics.clone(),
                     begins: positions.iter().copied().collect(),
                     delivered: BTreeMap::new(),
@@ -49,10 +49,10 @@ impl Invariant for Delivered {
         }
     }
 
-    fn finish(&mut self, history: &History, violations: &mut Violations) {
+    fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         let empty = OffsetSet::default();
         for (name, consumer) in &self.consumers {
-            for (partition, ledger) in history.ledgers() {
+            for (partition, records) in history.partitions() {
                 let delivered = consumer.delivered.get(&partition).unwrap_or(&empty);
                 let (Some(begin), Some(start), Some(end)) = (
                     consumer.begins.get(&partition),
@@ -61,7 +61,7 @@ impl Invariant for Delivered {
                 ) else {
                     continue;
                 };
-                let mut missing = ledger.iter().filter(|(offset, record)| {
+                let mut missing = records.iter().filter(|(offset, record)| {
                     let is_due = offset >= begin && *offset >= start && *offset < end;
                     is_due
                         && consumer.subscribes_to(history, *record)
@@ -72,7 +72,7 @@ impl Invariant for Delivered {
                     let text = format!(
                         "consumer {name} was never sent {record} at offset {offset} of partition {partition}, nor {more} later ones there"
                     );
-                    violations.add(Rule::Delivered, text);
+                    violations.add(Rule::AtLeastOnce, text);
                 }
             }
         }
@@ -89,7 +89,7 @@ mod tests {
         let history =
             || HistoryBuilder::new().sent(1).acked(0, 0).registered(1).sent(1).acked(1, 1);
         expect(&[], history().delivered(1, 1).replicas(&[0, 1]));
-        expect(&[Rule::Delivered], history().replicas(&[0, 1]));
+        expect(&[Rule::AtLeastOnce], history().replicas(&[0, 1]));
     }
 
     #[test]
@@ -97,6 +97,6 @@ mod tests {
         let history = || HistoryBuilder::new().registered_for(&[5], 0).sent(1).acked(0, 0);
         expect(&[], history().replicas(&[0]));
         let history = || HistoryBuilder::new().registered_for(&[0], 0).sent(1).acked(0, 0);
-        expect(&[Rule::Delivered], history().replicas(&[0]));
+        expect(&[Rule::AtLeastOnce], history().replicas(&[0]));
     }
 }

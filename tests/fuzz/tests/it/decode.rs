@@ -1,8 +1,8 @@
 //! Checks two properties of the decoders. They do not panic on any input. And a decoded value stays
 //! the same when it is encoded and decoded again.
 //!
-//! `cargo test` runs the committed corpus (`tests/__fuzz__/…/corpus`) and a few seconds of random
-//! bytes on stable; `cargo bolero test commands` fuzzes with coverage.
+//! `cargo test` runs the committed corpus (`tests/it/__fuzz__/…/corpus`) and a few seconds of random
+//! bytes on stable; `cargo bolero test decode::commands` fuzzes with coverage.
 
 use std::time::Duration;
 

@@ -17,12 +17,11 @@ const EMPTY: RecordId = RecordId(u64::MAX);
 
 /// The record that was seen at each offset of one partition.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct RecordsByOffset {
     pages: BTreeMap<u64, Box<[RecordId]>>,
 }
 
-impl Ledger {
-    /// Returns the record that was seen at an offset.
+impl RecordsByOffset {
     pub fn get(&self, offset: Offset) -> Option<RecordId> {
         let page = self.pages.get(&(offset.0 / PAGE_LEN))?;
         let position = usize::try_from(offset.0 % PAGE_LEN).ok()?;
@@ -70,7 +69,6 @@ impl OffsetSet {
         is_new
     }
 
-    /// Whether the set contains an offset.
     pub fn contains(&self, offset: Offset) -> bool {
         self.words.get(&(offset.0 / 64)).is_some_and(|word| word & (1 << (offset.0 % 64)) != 0)
     }
@@ -82,25 +80,21 @@ mod tests {
 
     #[test]
     fn the_first_observation_wins_and_iteration_is_ordered() {
-        let mut ledger = Ledger::default();
+        let mut records = RecordsByOffset::default();
         for offset in [9_000_000_000, 0, PAGE_LEN - 1, PAGE_LEN] {
-            ledger.insert(Offset(offset), RecordId(offset));
-            ledger.insert(Offset(offset), RecordId(7));
+            records.insert(Offset(offset), RecordId(offset));
+            records.insert(Offset(offset), RecordId(7));
         }
-        let all: Vec<_> = ledger.iter().map(|(offset, record)| (offset.0, record.0)).collect();
+        let all: Vec<_> = records.iter().map(|(offset, record)| (offset.0, record.0)).collect();
         let expect = [0, PAGE_LEN - 1, PAGE_LEN, 9_000_000_000].map(|offset| (offset, offset));
         assert_eq!(all, expect);
-        assert_eq!(ledger.get(Offset(1)), None);
+        assert_eq!(records.get(Offset(1)), None);
     }
 
     #[test]
     fn a_set_contains_its_offsets() {
         let mut offsets = OffsetSet::default();
         assert!(offsets.insert(Offset(64)) && !offsets.insert(Offset(64)));
-        assert!(
-            offsets.contains(Offset(64))
-                && !offsets.contains(Offset(0))
-                && !offsets.contains(Offset(128))
-        );
+        assert_eq!([64, 0, 128].map(|at| offsets.contains(Offset(at))), [true, false, false]);
     }
 }
