@@ -33,7 +33,7 @@ pub use early_assign::EarlyAssigner;
 pub use event::{IdRange, QueueEvent, RemovalReason};
 pub use message::{QueueTopic, SendOptions, carried_headers, moved_headers, original, size};
 pub use queue::{MessageSlice, Queue};
-pub use range::{ClockReading, Move};
+pub use range::{ClockReading, MessageMove};
 pub use select::MessageSelector;
 pub use table::QueueTable;
 

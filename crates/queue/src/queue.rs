@@ -12,7 +12,7 @@ use crate::event::{IdRange, QueueEvent, RemovalReason};
 use crate::failures::FailureLog;
 use crate::message::{SendOptions, group_of, size};
 use crate::range::{
-    ClockReading, MessageMeta, MessageRange, MessageState, Move, Visibility, size_class,
+    ClockReading, MessageMeta, MessageMove, MessageRange, MessageState, size_class,
 };
 use crate::range_index::{QueueLimits, RangeIndex};
 
@@ -58,7 +58,7 @@ pub struct MessageSlice {
     /// The time of the first delivery attempt in Unix milliseconds, or 0 if there has been none.
     pub first_delivered_ms: u64,
     /// The details of the move, if the messages are moving to another queue.
-    pub moving: Option<Arc<Move>>,
+    pub moving: Option<Arc<MessageMove>>,
 }
 
 impl Queue {
@@ -74,13 +74,8 @@ impl Queue {
     pub(crate) fn save(&self) -> QueueCheckpoint<&MessageRange> {
         let settings = serde_json::to_vec(&self.settings).unwrap_or_default();
         let ranges = self.ranges.by_id.iter().map(|(id, range)| (*id, range)).collect();
-        QueueCheckpoint(
-            self.name.clone(),
-            settings,
-            self.head.clone(),
-            self.failures.clone(),
-            ranges,
-        )
+        let (name, head) = (self.name.clone(), self.head.clone());
+        QueueCheckpoint(name, settings, head, self.failures.clone(), ranges)
     }
 
     pub(crate) fn restore(
@@ -164,7 +159,7 @@ impl Queue {
         self.ranges.insert(id, MessageRange { offset: id, count: 1, bytes, meta });
     }
 
-    /// Records that the record of a message was written again at offset `at`.
+    /// Records that the record of a message was written again at `offset`.
     pub(crate) fn relocate(&mut self, id: u64, offset: u64) {
         for (id, range) in self.ranges.extract(IdRange(id, 1).range(), |_| true) {
             self.ranges.insert(id, MessageRange { offset, ..range });
@@ -189,9 +184,9 @@ impl Queue {
     ) {
         match event {
             QueueEvent::Assign { messages, visibility_timeout_ms, .. } => {
-                messages
-                    .into_iter()
-                    .for_each(|receipt| self.assign(receipt, visibility_timeout_ms, time_ms, now));
+                for receipt in messages {
+                    self.assign(receipt, visibility_timeout_ms, time_ms, now);
+                }
             }
             QueueEvent::AssignNew { before, visibility_timeout_ms, .. } => {
                 for IdRange(distance, count) in before {
@@ -208,28 +203,21 @@ impl Queue {
             QueueEvent::Nack { messages, delay_ms, reason } => {
                 let reason = if reason.is_empty() { "returned" } else { &reason };
                 for receipt in messages {
-                    self.change(
-                        receipt.ids(),
-                        is_in_flight_for(receipt),
-                        now,
-                        |this, ids, meta| {
-                            this.failures.add(ids, receipt.attempt, time_ms, reason);
-                            meta.state = MessageState::Waiting;
-                            meta.delay(time_ms, delay_ms);
-                        },
-                    );
+                    let predicate = is_in_flight_for(receipt);
+                    self.change(receipt.ids(), predicate, now, |this, ids, meta| {
+                        this.failures.add(ids, receipt.attempt, time_ms, reason);
+                        meta.state = MessageState::Waiting;
+                        meta.delay(time_ms, delay_ms);
+                    });
                 }
             }
             QueueEvent::ChangeVisibility { messages, visibility_timeout_ms, any_attempt } => {
                 for receipt in messages {
-                    self.change(
-                        receipt.ids(),
-                        can_change_visibility(receipt, visibility_timeout_ms, any_attempt),
-                        now,
-                        |_, _, meta| {
-                            meta.state = MessageState::InFlight { visibility_timeout_ms };
-                        },
-                    );
+                    let predicate =
+                        can_change_visibility(receipt, visibility_timeout_ms, any_attempt);
+                    self.change(receipt.ids(), predicate, now, |_, _, meta| {
+                        meta.state = MessageState::InFlight { visibility_timeout_ms };
+                    });
                 }
             }
             QueueEvent::Move { messages, to, is_dead_letter } => {
@@ -256,7 +244,7 @@ impl Queue {
         time_ms: u64,
         now: ClockReading,
     ) {
-        // Two `take` records can have the same attempt number. This happens if the leader gave up waiting for the
+        // Two `Assign` events can have the same attempt number. This happens if the leader gave up waiting for the
         // commit of the first one. Only the second record then delivers the messages to a worker, so its timeout
         // applies.
         let predicate = |e: &MessageMeta| {
@@ -290,7 +278,7 @@ impl Queue {
             if meta.is_in_flight() {
                 this.failures.add(ids, meta.attempts, ms, TIMED_OUT);
             }
-            let moving = Move { first_id, first_sequence, to: to.cloned(), is_dead_letter };
+            let moving = MessageMove { first_id, first_sequence, to: to.cloned(), is_dead_letter };
             meta.state = MessageState::Moving(Arc::new(moving));
         });
     }
@@ -362,10 +350,7 @@ impl Queue {
     /// Returns the messages of `receipts` that are still in flight, with the same attempt number as in the receipt.
     #[must_use]
     pub fn in_flight(&self, receipts: &[Receipt]) -> Vec<MessageSlice> {
-        receipts
-            .iter()
-            .flat_map(|receipt| self.slices(receipt.ids(), is_in_flight_for(*receipt)))
-            .collect()
+        receipts.iter().flat_map(|r| self.slices(r.ids(), is_in_flight_for(*r))).collect()
     }
 
     /// Returns the offset of the record of an unacknowledged message.
@@ -438,16 +423,8 @@ impl Queue {
     /// delayed messages with an id below `below`.
     #[must_use]
     pub fn redrivable(&self, below: u64) -> Option<Vec<IdRange>> {
-        let is_redrivable = |range: &MessageRange| {
-            matches!(range.meta.visibility, Visibility::Ready | Visibility::DelayedUntil(_))
-        };
-        self.ids(
-            self.ranges
-                .by_id
-                .range(..below)
-                .filter(|(_, range)| is_redrivable(range))
-                .map(|(id, _)| *id),
-        )
+        let waiting = self.ranges.by_id.range(..below).filter(|(_, range)| range.meta.is_waiting());
+        self.ids(waiting.map(|(id, _)| *id))
     }
 
     fn ids(&self, ranges: impl Iterator<Item = u64>) -> Option<Vec<IdRange>> {
@@ -461,13 +438,9 @@ impl Queue {
     /// Returns the milliseconds until the next delay, timeout or time to live ends.
     #[must_use]
     pub fn next_change_ms(&self, now: ClockReading) -> Option<u64> {
-        let timer = self
-            .ranges
-            .timers
-            .first()
-            .map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
-        let expiry =
-            self.ranges.expiries.first().map(|(deadline, _)| deadline.saturating_sub(now.log_ms));
+        let RangeIndex { timers, expiries, .. } = &self.ranges;
+        let timer = timers.first().map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
+        let expiry = expiries.first().map(|(deadline, _)| deadline.saturating_sub(now.log_ms));
         timer.into_iter().chain(expiry).min()
     }
 }

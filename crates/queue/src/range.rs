@@ -85,7 +85,7 @@ pub(crate) enum MessageState {
         #[serde(rename = "hold_ms")]
         visibility_timeout_ms: u32,
     },
-    Moving(Arc<Move>),
+    Moving(Arc<MessageMove>),
 }
 
 /// The state of a message according to this broker's timers. The numbers are monotonic times.
@@ -100,7 +100,7 @@ pub(crate) enum Visibility {
 
 /// The move of messages with consecutive ids to another queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
+pub struct MessageMove {
     pub(crate) first_id: u64,
     pub(crate) first_sequence: u64,
     /// The destination queue. If `None`, each message returns to the queue that it originally came from.
@@ -110,7 +110,7 @@ pub struct Move {
     pub is_dead_letter: bool,
 }
 
-impl Move {
+impl MessageMove {
     /// Returns the sequence number with which a message is written to its new queue. Every leader computes the same
     /// number, so a repeated write is recognized as a duplicate and the message arrives only once.
     #[must_use]
@@ -166,6 +166,11 @@ impl MessageMeta {
                 ms => Visibility::DelayedUntil(now.after(ms.min(self.delay_ms.into()))),
             },
         };
+    }
+
+    /// Whether the messages are ready or delayed, according to this broker's timers.
+    pub const fn is_waiting(&self) -> bool {
+        matches!(self.visibility, Visibility::Ready | Visibility::DelayedUntil(_))
     }
 
     pub const fn is_in_flight(&self) -> bool {

@@ -24,8 +24,7 @@ pub(crate) struct QueueLimits {
 impl QueueLimits {
     /// Whether the messages are not in flight, and have had their last attempt.
     pub fn is_exhausted(self, meta: &MessageMeta) -> bool {
-        matches!(meta.visibility, Visibility::Ready | Visibility::DelayedUntil(_))
-            && self.attempts.is_some_and(|limit| meta.attempts >= limit)
+        meta.is_waiting() && self.attempts.is_some_and(|limit| meta.attempts >= limit)
     }
 
     /// Whether the messages may be delivered. Their group and their time to live are not checked.

@@ -31,13 +31,13 @@ pub struct MessageSelector<'a> {
 }
 
 /// The messages for one worker.
-struct Selection {
+struct MessageSelection {
     receipts: Vec<Receipt>,
     count_left: u64,
     bytes_left: u64,
 }
 
-impl Selection {
+impl MessageSelection {
     /// Adds up to `count` messages of a range, starting with the message `id`. Returns how many were added.
     fn add(&mut self, id: u64, range: &MessageRange, count: u32) -> u32 {
         let attempt = range.meta.attempts.saturating_add(1);
@@ -70,7 +70,7 @@ impl<'a> MessageSelector<'a> {
     pub fn pick(&mut self, max: u32, whole_groups: bool) -> Vec<Receipt> {
         let count = self.capacity.min(max.into());
         let mut selection =
-            Selection { receipts: vec![], count_left: count, bytes_left: RESPONSE_BYTES };
+            MessageSelection { receipts: vec![], count_left: count, bytes_left: RESPONSE_BYTES };
         while let Some((id, used)) = self.next.take().or_else(|| self.next_range()) {
             let range = &self.ranges.by_id[&id];
             let (added, is_used_up) = if range.meta.group == 0 {
@@ -94,7 +94,7 @@ impl<'a> MessageSelector<'a> {
         selection.receipts
     }
 
-    fn add_rest_of_group(&self, group: u64, selection: &mut Selection) {
+    fn add_rest_of_group(&self, group: u64, selection: &mut MessageSelection) {
         for (id, range) in self.ranges.group_ranges(group).skip(1) {
             if !self.is_deliverable(&range.meta)
                 || selection.add(id, range, range.count) < range.count

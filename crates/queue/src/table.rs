@@ -3,17 +3,17 @@
 //! The table remembers how far it has applied the log, and ignores records before that point. So it is harmless if a
 //! snapshot already includes some of the records that are applied after it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 
 use aklight_common::queue::QueueName;
 use aklight_common::record::Record;
 
-use crate::dedup::{DedupEntry, DedupWindow};
+use crate::dedup::DedupWindow;
 use crate::event::QueueEvent;
 use crate::message::{QueueTopic, SendOptions, carried_id};
 use crate::queue::{Queue, QueueCheckpoint};
-use crate::range::{ClockReading, MessageRange};
+use crate::range::ClockReading;
 
 /// The maximum number of queues in a partition. The leader checks each of them before it writes events.
 const QUEUES_MAX: usize = 4096;
@@ -199,19 +199,13 @@ impl QueueTable {
         if saved.is_empty() {
             return Ok(Self::default());
         }
-        let (end, dedup_entries, queues): (
-            u64,
-            VecDeque<DedupEntry>,
-            Vec<QueueCheckpoint<MessageRange>>,
-        ) = postcard::from_bytes(saved).map_err(invalid)?;
+        let (end, dedup_entries, queues): (u64, _, Vec<QueueCheckpoint<_>>) =
+            postcard::from_bytes(saved).map_err(invalid)?;
         let queues = queues.into_iter().map(|saved| {
             Queue::restore(saved, now).map(|queue| (queue.name().clone(), queue)).map_err(invalid)
         });
-        Ok(Self {
-            queues: queues.collect::<io::Result<_>>()?,
-            dedup: DedupWindow::new(dedup_entries),
-            end,
-        })
+        let queues = queues.collect::<io::Result<_>>()?;
+        Ok(Self { queues, dedup: DedupWindow::new(dedup_entries), end })
     }
 }
 

@@ -55,13 +55,8 @@ impl TestPartition {
         payload: Vec<u8>,
         attributes: RecordAttributesBuf,
     ) {
-        self.log.push((
-            topic.name_for(&jobs()),
-            key.into(),
-            payload,
-            attributes,
-            self.now().log_ms * 1000,
-        ));
+        let time_us = self.now().log_ms * 1000;
+        self.log.push((topic.name_for(&jobs()), key.into(), payload, attributes, time_us));
         let mut table = std::mem::take(&mut self.table);
         self.replay(&mut table, self.log.len() - 1..self.log.len());
         self.table = table;
@@ -169,11 +164,9 @@ fn a_timeout_is_never_early_and_starts_again_with_a_new_leader() {
     assert_eq!(partition.receive(1), "");
     partition.advance(1);
     assert_eq!(partition.receive(1), "0.2");
-    assert_eq!(
-        [partition.change_visibility("0.1", 9), partition.nack("0.1", 0, ""), partition.ack("0.1")]
-            .concat(),
-        [false, false, true]
-    );
+    assert_eq!(partition.change_visibility("0.1", 9), [false]);
+    assert_eq!(partition.nack("0.1", 0, ""), [false]);
+    assert_eq!(partition.ack("0.1"), [true]);
 }
 
 #[test]
@@ -187,17 +180,10 @@ fn an_outdated_receipt_can_lengthen_a_timeout_but_not_shorten_it() {
     assert_eq!(partition.receive(1), "0.1");
     partition.advance(101);
     assert_eq!(partition.receive(1), "0.2");
-    assert_eq!(
-        [
-            partition.write(&change_visibility("0.1", 99)),
-            partition.write(&change_visibility("0.3", 900))
-        ],
-        [[false]; 2]
-    );
-    assert_eq!(
-        [partition.change_visibility("0.1", 900), partition.write(&change_visibility("0.1", 500))],
-        [[false], [true]]
-    );
+    assert_eq!(partition.write(&change_visibility("0.1", 99)), [false]);
+    assert_eq!(partition.write(&change_visibility("0.3", 900)), [false]);
+    assert_eq!(partition.change_visibility("0.1", 900), [false]);
+    assert_eq!(partition.write(&change_visibility("0.1", 500)), [true]);
     partition.advance(500);
     assert_eq!(partition.receive(1), "");
     partition.advance(1);
@@ -247,10 +233,8 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
     for pair in [("$delay", "50"), ("$ttl", "20"), ("$dedup", "k"), ("$dedup", "k")] {
         partition.send("", &[pair]);
     }
-    assert_eq!(
-        (partition.counts(), partition.table.first_message_with(&jobs(), b"k")),
-        ([2, 1, 0, 0, 0], Some(2))
-    );
+    assert_eq!(partition.counts(), [2, 1, 0, 0, 0]);
+    assert_eq!(partition.table.first_message_with(&jobs(), b"k"), Some(2));
     partition.advance(51);
     assert_eq!(partition.counts(), [2, 0, 0, 0, 1]);
     partition.advance(300_000);
@@ -266,12 +250,10 @@ fn in_flight_messages_are_limited() {
     let mut partition = with_messages(&vec![""; IN_FLIGHT_MAX as usize + 1]);
     while !partition.receive(10_000).is_empty() {}
     assert_eq!(partition.counts(), [1, 0, IN_FLIGHT_MAX, 0, 0]);
-    assert_eq!(
-        partition.table.remaining_capacity("jobs", 40_000_000, partition.now()),
-        Ok(10_000_000 - 100_001 * 65)
-    );
-    assert!(partition.table.remaining_capacity("jobs", 26_000_000, partition.now()).is_err());
-    assert!(partition.table.remaining_capacity("other", 13_000_000, partition.now()).is_err());
+    let capacity = |name, bytes| partition.table.remaining_capacity(name, bytes, partition.now());
+    assert_eq!(capacity("jobs", 40_000_000), Ok(10_000_000 - 100_001 * 65));
+    assert!(capacity("jobs", 26_000_000).is_err());
+    assert!(capacity("other", 13_000_000).is_err());
 }
 
 #[test]

@@ -47,7 +47,8 @@ pub fn is_expected_entry(name: &str) -> bool {
 #[must_use]
 pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
     let bytes = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
-    serde_json::from_slice::<Identity>(&bytes).is_ok_and(|identity| !identity.peers.is_empty())
+    serde_json::from_slice::<BrokerIdentity>(&bytes)
+        .is_ok_and(|identity| !identity.peers.is_empty())
 }
 
 /// Why a directory cannot be used as a broker's data directory.
@@ -113,7 +114,7 @@ pub enum DataDirError {
 
 /// The broker and the cluster that a directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct BrokerIdentity {
     version: u32,
     /// The id of the broker that the directory belongs to.
     pub broker: u64,
@@ -145,7 +146,7 @@ pub struct Identity {
 }
 
 /// A broker's data directory, which is locked as long as this value exists.
-pub struct DataDir {
+pub(crate) struct DataDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     state: Mutex<IdentityState>,
@@ -154,7 +155,7 @@ pub struct DataDir {
 
 /// The content of `broker.json`.
 struct IdentityState {
-    identity: Identity,
+    identity: BrokerIdentity,
     /// Whether the data directory's random id (its incarnation) has been written to disk.
     is_persisted: bool,
 }
@@ -175,7 +176,7 @@ impl DataDir {
         disk.create_dir_all(dir).map_err(failed("it cannot be created"))?;
         let lock = lock(&*disk, dir)?;
         let path = dir.join(IDENTITY_FILE);
-        let new = Identity {
+        let new = BrokerIdentity {
             version: VERSION,
             broker: broker.0,
             incarnation: incarnation.clone(),
@@ -187,15 +188,11 @@ impl DataDir {
         };
         let (identity, is_new) = match read(&*disk, &path) {
             Ok(bytes) => {
-                let mut stored: Identity = serde_json::from_slice(&bytes)
+                let mut stored: BrokerIdentity = serde_json::from_slice(&bytes)
                     .map_err(|cause| DataDirError::InvalidIdentity { file: path.clone(), cause })?;
                 if stored.broker != broker.0 {
-                    let dir = dir.to_owned();
-                    return Err(DataDirError::BrokerIdMismatch {
-                        dir,
-                        stored: stored.broker,
-                        given: broker,
-                    });
+                    let (dir, stored) = (dir.to_owned(), stored.broker);
+                    return Err(DataDirError::BrokerIdMismatch { dir, stored, given: broker });
                 }
                 if stored.is_removed {
                     let cluster = stored.cluster;
@@ -216,26 +213,18 @@ impl DataDir {
         Ok(Self { disk, dir: dir.to_owned(), state, _lock: lock })
     }
 
-    /// Returns the broker and the cluster that this directory belongs to.
-    #[must_use]
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> BrokerIdentity {
         self.state.lock().identity.clone()
     }
 
     /// Writes the random id of a new directory (its incarnation) to disk. This must happen before another broker learns
     /// the id.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn persist_identity(&self) -> Result<(), DataDirError> {
         self.update_identity(|_| ())
     }
 
     /// Stores the cluster that this directory belongs to from now on. If the cluster was just formed, also stores the
     /// brokers that formed it.
-    ///
-    /// # Errors
-    /// When `broker.json` cannot be written.
     pub fn set_cluster(
         &self,
         cluster: &str,
@@ -248,17 +237,11 @@ impl DataDir {
     }
 
     /// Stores the other members of the cluster.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn set_peers(&self, peers: Vec<(u64, String)>) -> Result<(), DataDirError> {
         self.update_identity(|identity| identity.peers = peers)
     }
 
     /// Records in `broker.json` that the logs of all partitions have been created in this directory.
-    ///
-    /// # Errors
-    /// When it cannot be written.
     pub fn mark_complete(&self) -> Result<(), DataDirError> {
         self.update_identity(|identity| identity.is_complete = true)
     }
@@ -271,7 +254,6 @@ impl DataDir {
         }
     }
 
-    /// Returns the saved disk error, if there is one.
     pub(crate) fn disk_error(&self) -> Option<String> {
         let bytes = read(&*self.disk, &self.dir.join(DISK_ERROR_FILE)).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -286,9 +268,12 @@ impl DataDir {
     }
 
     /// Applies `change` to the content of `broker.json`. Writes the file unless it has the new content already.
-    fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
+    fn update_identity(
+        &self,
+        change: impl FnOnce(&mut BrokerIdentity),
+    ) -> Result<(), DataDirError> {
         let mut state = self.state.lock();
-        let mut identity = Identity { version: VERSION, ..state.identity.clone() };
+        let mut identity = BrokerIdentity { version: VERSION, ..state.identity.clone() };
         change(&mut identity);
         if state.is_persisted && identity == state.identity {
             return Ok(());
@@ -305,14 +290,11 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns the directory of a partition's log.
-    #[must_use]
     pub fn partition(&self, id: PartitionId) -> PathBuf {
         self.dir.join(format!("partition_{id}.log"))
     }
 
     /// Returns the number of partitions that have a log in this directory.
-    #[must_use]
     pub fn count_partition_dirs(&self) -> u32 {
         (0..)
             .map(PartitionId)
@@ -320,8 +302,6 @@ impl DataDir {
             .fold(0, |found, _| found + 1)
     }
 
-    /// Returns the directory of the metadata's log.
-    #[must_use]
     pub fn metadata(&self) -> PathBuf {
         self.dir.join("metadata.log")
     }
@@ -341,7 +321,6 @@ impl DataDir {
     }
 
     /// Returns whether a directory inside this one contains files.
-    #[must_use]
     pub fn is_populated(&self, dir: &Path) -> bool {
         self.disk.list(dir).is_ok_and(|names| !names.is_empty())
     }
@@ -366,10 +345,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> 
             Ok(lock)
         }
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            let holder = read(disk, &path).map_or_else(
-                |_| String::new(),
-                |bytes| String::from_utf8_lossy(&bytes).trim().to_owned(),
-            );
+            let bytes = read(disk, &path).unwrap_or_default();
+            let holder = String::from_utf8_lossy(&bytes).trim().to_owned();
             let holder = if holder.is_empty() { holder } else { format!(" (process {holder})") };
             Err(DataDirError::InUse { dir: dir.to_owned(), holder })
         }

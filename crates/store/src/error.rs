@@ -9,7 +9,7 @@ use aklight_common::record::BatchDecodeError;
 pub enum StoreError {
     /// The records at the requested offset were deleted or are corrupt.
     #[error(transparent)]
-    Gap(#[from] Gap),
+    Gap(#[from] LogGap),
     /// The offset was deleted, or is not written yet.
     #[error("{0}")]
     OutOfRange(String),
@@ -59,7 +59,7 @@ impl From<BatchDecodeError> for StoreError {
 /// can continue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Gap {
+pub struct LogGap {
     /// The next offset that can be read.
     pub resume: Offset,
     /// A description of what is missing before the offset `resume`.

@@ -14,7 +14,7 @@ pub const EVENT_CAPACITY: usize = 1024;
 
 /// The severity of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Level {
+pub enum EventLevel {
     /// For information only.
     Info,
     /// Needs attention.
@@ -23,7 +23,7 @@ pub enum Level {
     Error,
 }
 
-impl Level {
+impl EventLevel {
     /// Returns the name of the level.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -37,11 +37,11 @@ impl Level {
 
 /// An event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub struct BrokerEvent {
     /// The time of the event, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The severity.
-    pub level: Level,
+    pub level: EventLevel,
     /// The kind of event, as one word that programs can match.
     pub kind: &'static str,
     /// What happened, for users.
@@ -51,7 +51,7 @@ pub struct Event {
 /// The ring buffer of the last events.
 pub struct EventLog {
     clock: SharedClock,
-    buffer: Mutex<VecDeque<Event>>,
+    buffer: Mutex<VecDeque<BrokerEvent>>,
 }
 
 impl EventLog {
@@ -65,31 +65,31 @@ impl EventLog {
     pub fn info(&self, kind: &'static str, text: impl Into<String>) {
         let text = text.into();
         tracing::info!(kind, "{text}");
-        self.push(Level::Info, kind, text);
+        self.push(EventLevel::Info, kind, text);
     }
 
     /// Records a warning.
     pub fn warn(&self, kind: &'static str, text: impl Into<String>) {
         let text = text.into();
         tracing::warn!(kind, "{text}");
-        self.push(Level::Warn, kind, text);
+        self.push(EventLevel::Warn, kind, text);
     }
 
     /// Records an error.
     pub fn error(&self, kind: &'static str, text: impl Into<String>) {
         let text = text.into();
         tracing::error!(kind, "{text}");
-        self.push(Level::Error, kind, text);
+        self.push(EventLevel::Error, kind, text);
     }
 
     /// Returns the events that are kept, oldest first.
     #[must_use]
-    pub fn recent(&self) -> Vec<Event> {
+    pub fn recent(&self) -> Vec<BrokerEvent> {
         self.buffer.lock().iter().cloned().collect()
     }
 
-    fn push(&self, level: Level, kind: &'static str, text: String) {
-        let event = Event { at_ms: self.clock.wall_ms(), level, kind, text };
+    fn push(&self, level: EventLevel, kind: &'static str, text: String) {
+        let event = BrokerEvent { at_ms: self.clock.wall_ms(), level, kind, text };
         let mut buffer = self.buffer.lock();
         if buffer.len() == EVENT_CAPACITY {
             buffer.pop_front();

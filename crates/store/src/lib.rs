@@ -42,14 +42,14 @@ mod writer;
 pub use aklight_protocol::api::{BrokerState, ClusterView};
 pub use blocking::{BlockingExecutor, run_blocking};
 pub use cluster::{
-    BrokerStatus, Fault, FaultInjector, GroupStatus, PeerRpcHandler, SharedPeerRpcHandler,
+    BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,
 };
 pub use config::StoreConfig;
-pub use control::{AlertingCheck, ClusterChange, PartitionView, ReadinessFailure};
-pub use error::{Gap, StoreError};
+pub use control::{AlertingCheck, ClusterChange, ReadinessFailure};
+pub use error::{LogGap, StoreError};
 pub use handle::{
-    ClientStateHandle, ClientStateWatch, Consumer, ConsumerView, OffsetRange, OutgoingMessage,
-    QueueHandle, StartPosition, StateOwnerGuard, StoreHandle, TimeRangeReader,
+    ClientStateHandle, ClientStateWatch, ConsumerView, OffsetRange, OutgoingMessage, PartitionView,
+    QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle, TimeRangeReader,
 };
 pub use metadata::{ClientState, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLog};
@@ -68,7 +68,7 @@ pub mod reading {
 
     pub use crate::read::barrier::READ_TIMEOUT;
     pub use crate::read::latest::{LatestRecord, LatestRecords};
-    pub use crate::read::scan::{Scan, ScanChunk, TopicFilter};
+    pub use crate::read::scan::{ScanChunk, TopicFilter, TopicScan};
     pub use crate::read::subscription::{
         MATCH_NODES_MAX, PendingRecords, PushResult, SUBSCRIPTIONS_MAX, SubscriptionSet,
     };
@@ -78,7 +78,7 @@ pub mod reading {
 /// The messages between brokers, and their transport.
 pub mod transport {
     pub use crate::replication::{
-        Envelope, GroupId, Lane, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler,
-        PeerTransport, ResponseStream, RpcKind, WIRE_VERSION, committed_index,
+        Envelope, GroupId, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler, PeerTransport,
+        ResponseStream, RpcKind, RpcLane, WIRE_VERSION, committed_index,
     };
 }

@@ -9,42 +9,45 @@
 //! Shutdown: acknowledged offsets are written, the actors empty their mailboxes, the Raft groups write their
 //! checkpoints, and logs are synced.
 
-mod error;
 mod logs;
-mod maintenance;
-mod own_address;
-mod startup;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::clock::SharedClock;
 use aklight_common::{BrokerId, PartitionId, RaftIndex};
-use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport};
-pub use error::NodeError;
+use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport, RepairError};
 use logs::OpenedLogs;
-use own_address::{own_address, require_peers};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cluster::{self, FaultyTransport, JoinError, PeerRpcHandler, ReplicaRepair};
+use crate::blocking::BlockingExecutor;
+use crate::cluster::{
+    self, FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, ReplicaRepair,
+};
 use crate::config::{PARTITIONS_DEFAULT, StoreConfig};
 use crate::control;
-use crate::data_dir::{DataDir, Identity};
+use crate::data_dir::{BrokerIdentity, DataDir, DataDirError};
 use crate::events::EventLog;
-use crate::metadata::{BrokerInfo, ConsumerExpiry, MetadataStateMachine, MetadataStore};
-use crate::partition::{Partition, PartitionParts, PartitionStateMachine, Partitions};
-use crate::replication::{
-    BootstrapMode, GroupConfig, GroupId, PeerTransport, Peers, RaftGroup, ReplicatedStateMachine,
-    committed_hint,
+use crate::metadata::{
+    BrokerInfo, ConsumerExpiry, MetadataError, MetadataStateMachine, MetadataStore,
 };
-use crate::store::Store;
+use crate::partition::scrub::Scrubber;
+use crate::partition::{Partition, PartitionStateMachine, Partitions, compression};
+use crate::read::watch::WatchRegistry;
+use crate::replication::{
+    BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
+    ReplicatedStateMachine, committed_hint,
+};
+use crate::retention::RetentionTask;
+use crate::stats::Stats;
+use crate::store::{PERMIT_BYTES, Store};
 use crate::telemetry::Telemetry;
 use crate::timestamp::TimestampGenerator;
 
@@ -63,6 +66,74 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of checks (one every `POLL_INTERVAL`) between two warnings that this broker is still waiting for its
 /// cluster.
 const POLLS_PER_WARNING: u32 = 50;
+
+/// At most this many workers of queues may wait for messages at a leader on another broker. Each keeps a request open,
+/// and a connection between brokers carries only 1,024 requests at a time. Further workers wait at this broker.
+const REMOTE_POLLS_MAX: usize = 1000;
+
+/// Why a broker does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cluster does not accept this broker.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// A log cannot be opened.
+    #[error("{name}: {cause}{}", reason(cause))]
+    Log {
+        /// The name of the log.
+        name: String,
+        /// Why the log cannot be opened.
+        cause: OpenError,
+    },
+    /// A corrupt log cannot be repaired.
+    #[error(transparent)]
+    Repair(#[from] RepairError),
+    /// The metadata's log is corrupt, and no checkpoint covers the corrupt part.
+    #[error(
+        "the metadata is corrupt, so the consumers and their positions are not known: {0}; restore the directory metadata.log from a backup, or move that directory away: then the records are kept, and the consumers start again at the end of the log"
+    )]
+    MetadataCorrupt(String),
+    /// The Raft group of a partition or of the metadata cannot start.
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    /// The metadata cannot be written.
+    #[error("the metadata cannot be written: {0}")]
+    Metadata(MetadataError),
+    /// The cluster has other brokers, but `--peers` is missing.
+    #[error(
+        "broker {broker} shares its cluster with brokers {others}, and cannot reach them without --peers: start it with --peers ID@HOST:PORT,… for all brokers, including itself"
+    )]
+    NoPeers {
+        /// This broker.
+        broker: u64,
+        /// The other brokers of the cluster.
+        others: String,
+    },
+    /// `--partitions` differs from the number of partitions that the cluster has.
+    #[error(
+        "this cluster was created with {stored} partitions, but --partitions is {given}: omit the flag, or create a new cluster in another --data-dir"
+    )]
+    PartitionCountMismatch {
+        /// The number of partitions with which the cluster was created.
+        stored: u32,
+        /// The value of `--partitions`.
+        given: u32,
+    },
+}
+
+// With `#[from]`, a report that lists the causes of an error would show the inner text twice.
+impl From<MetadataError> for NodeError {
+    fn from(error: MetadataError) -> Self {
+        Self::Metadata(error)
+    }
+}
+
+fn reason(error: &OpenError) -> String {
+    std::error::Error::source(error).map_or_else(String::new, |source| format!(" ({source})"))
+}
 
 /// The function that opens the log in a directory. It also starts the thread that writes the log, unless a simulation
 /// runs the log without one.
@@ -119,20 +190,11 @@ struct StartupContext<'a> {
 }
 
 /// The parts that all partitions share.
+#[derive(Default)]
 struct SharedPartitionState {
     commits: Arc<watch::Sender<u64>>,
     actors: TaskTracker,
     stop_actors: CancellationToken,
-}
-
-impl SharedPartitionState {
-    fn new() -> Self {
-        Self {
-            commits: Arc::new(watch::channel(0).0),
-            actors: TaskTracker::new(),
-            stop_actors: CancellationToken::new(),
-        }
-    }
 }
 
 impl Node {
@@ -152,8 +214,8 @@ impl Node {
         let NodeEnvironment { clock, disk, transport, .. } = environment.clone();
         let data_dir = DataDir::open(disk, &config.data_dir, config.broker, cluster::random_id())?;
         let data_dir = Arc::new(data_dir);
-        let transport = Arc::new(FaultyTransport::new(transport, rpc_handler.faults().clone()));
-        let peers = Arc::new(Peers::new(config.broker, transport));
+        let transport = FaultyTransport { inner: transport, faults: rpc_handler.faults().clone() };
+        let peers = Arc::new(Peers::new(config.broker, Arc::new(transport)));
         let timestamps = Arc::new(TimestampGenerator::new(clock));
         let context = StartupContext {
             config: &config,
@@ -164,17 +226,18 @@ impl Node {
             events: &events,
             timestamps: &timestamps,
         };
-        let shared = SharedPartitionState::new();
+        let shared = SharedPartitionState::default();
         let (metadata, partitions, own_info) = context.start_groups(&addresses, &shared).await?;
         let groups = partitions.iter().map(Partition::group).chain([metadata.group()]);
         let groups = groups.cloned().collect();
         let store =
             context.build_store(metadata.clone(), partitions, addresses.client, stats.clone());
         context.start_serving_peers(&store);
-        tokio::spawn(control::run_reconciler(store.clone(), data_dir.clone(), own_info));
-        tokio::spawn(control::expire_consumers(store.clone()));
-        tokio::spawn(control::expire_client_states(store.clone()));
-        tokio::spawn(control::run_audit_writer(store.clone()));
+        let reconciler = control::run_reconciler(store.clone(), data_dir.clone(), own_info);
+        store.spawn_until_stopped(reconciler);
+        store.spawn_until_stopped(control::expire_consumers(store.clone()));
+        store.spawn_until_stopped(control::expire_client_states(store.clone()));
+        store.spawn_until_stopped(control::run_audit_writer(store.clone()));
         control::spawn_queue_tasks(&store);
         let compression_task = context.spawn_log_maintenance(&store, stats);
         store.connect_authenticator().await;
@@ -196,6 +259,24 @@ impl Node {
     #[must_use]
     pub fn store(&self) -> &Arc<Store> {
         &self.store
+    }
+
+    /// Starts the tasks that only the daemon runs. A simulation leaves them out, because its checks expect only the
+    /// records and accounts that its clients have written.
+    ///
+    /// Reports a disk error that preceded this start, in the background. Also keeps the key files in `client_keys_dir`
+    /// on `disk` valid, if a directory is given.
+    pub fn start_maintenance(&self, disk: Arc<dyn Disk>, client_keys_dir: Option<PathBuf>) {
+        let store = &self.store;
+        store.spawn_until_stopped(control::report_disk_error(store.clone(), self.data_dir.clone()));
+        if let Some(dir) = client_keys_dir {
+            store.spawn_until_stopped(control::maintain_built_in_keys(store.clone(), disk, dir));
+        }
+    }
+
+    /// Saves the error of a failed log, so that the next start reports it. Call this before [`Self::shutdown`].
+    pub async fn save_disk_error(&self) {
+        control::save_disk_error(&self.store, self.data_dir.clone()).await;
     }
 
     /// Shuts the node down in order, after the last client was served.
@@ -233,7 +314,7 @@ impl StartupContext<'_> {
     ) -> Result<(Arc<MetadataStore>, Arc<Partitions>, BrokerInfo), NodeError> {
         let Self { config, data_dir, peers, rpc_handler, events, .. } = self;
         rpc_handler.set_peers((*peers).clone());
-        let Identity { peers: peer_addresses, initial_members, .. } = data_dir.identity();
+        let BrokerIdentity { peers: peer_addresses, initial_members, .. } = data_dir.identity();
         peer_addresses.iter().for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
         data_dir.check_log_exists(&data_dir.metadata(), has_peers)?;
@@ -248,20 +329,16 @@ impl StartupContext<'_> {
             cluster::join(rpc_handler, data_dir, peers, &config.peers, has_entries, events).await?;
         let metadata = self.start_metadata((metadata_log, report), &bootstrap).await?;
         require_peers(config, metadata.group().voters())?;
+        let own_peer = config.peers.iter().find(|peer| peer.id == config.broker);
         let own_info = BrokerInfo {
             incarnation: data_dir.identity().incarnation,
-            peer: own_address(&config.peers, config.broker),
+            peer: own_peer.map(|peer| peer.address.clone()).unwrap_or_default(),
             client: addresses.client.clone(),
             http: addresses.http.clone(),
             kafka: addresses.kafka.clone(),
         };
-        let count = self
-            .unless_removed(self.wait_for_partition_count(
-                &metadata,
-                &own_info,
-                existing_partitions,
-            ))
-            .await?;
+        let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
+        let count = self.unless_removed(count).await?;
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
         let mut opened_logs = opened_logs.into_iter();
         let all = (0..count).map(PartitionId).map(|id| {
@@ -284,15 +361,8 @@ impl StartupContext<'_> {
         bootstrap: &BootstrapMode,
     ) -> Result<Option<RaftGroup>, NodeError> {
         let (peers, bootstrap) = (self.peers.clone(), bootstrap.clone());
-        match RaftGroup::start(GroupConfig {
-            id,
-            log: log.clone(),
-            state_machine,
-            peers,
-            bootstrap,
-        })
-        .await
-        {
+        let config = GroupConfig { id, log: log.clone(), state_machine, peers, bootstrap };
+        match RaftGroup::start(config).await {
             Ok(group) => {
                 self.rpc_handler.register_active(group.clone());
                 Ok(Some(group))
@@ -310,9 +380,8 @@ impl StartupContext<'_> {
     /// there are no other brokers, corruption is an error unless a checkpoint covers the corrupt part.
     async fn repair_metadata_log(&self, log: Log, report: OpenReport) -> Result<Log, NodeError> {
         if !self.peers.others().is_empty() {
-            return self
-                .repair_log(GroupId::Metadata, &self.data_dir.metadata(), log, report)
-                .await;
+            let dir = self.data_dir.metadata();
+            return self.repair_log(GroupId::Metadata, &dir, log, report).await;
         }
         let checkpoint = log.read_checkpoint().ok().flatten().map(|(index, _)| index.next());
         match report.corruptions.iter().find(|d| Some(d.resume_index) > checkpoint) {
@@ -345,7 +414,7 @@ impl StartupContext<'_> {
         let repairer = ReplicaRepair { disk, peers: self.peers, events: self.events, committed };
         let repair = repairer.repair(id, dir);
         self.unless_removed(async { Ok(repair.await?) }).await?;
-        Ok(self.open(&id.to_string(), dir).await?.0)
+        Ok(self.open(id, dir).await?.0)
     }
 
     /// Awaits `future`, which needs responses from the other brokers. Returns an error if they report that this broker
@@ -379,13 +448,13 @@ impl StartupContext<'_> {
     ) -> Result<Arc<MetadataStore>, NodeError> {
         let (state_machine, group) = loop {
             let log = self.repair_metadata_log(opened.0, opened.1).await?;
-            let state_machine = Arc::new(MetadataStateMachine::new(log.clone()));
+            let state_machine = Arc::new(MetadataStateMachine::default());
             if let Some(group) =
                 self.start_group(GroupId::Metadata, log, state_machine.clone(), bootstrap).await?
             {
                 break (state_machine, group);
             }
-            opened = self.open(&GroupId::Metadata.to_string(), &self.data_dir.metadata()).await?;
+            opened = self.open(GroupId::Metadata, &self.data_dir.metadata()).await?;
         };
         let expiry = ConsumerExpiry(self.config.consumer_expiry);
         let metadata =
@@ -413,10 +482,9 @@ impl StartupContext<'_> {
             }
             waited += 1;
             if waited % POLLS_PER_WARNING == 0 {
-                self.events.warn(
-                    "join",
-                    "waiting for the cluster's metadata: is a majority of the brokers running?",
-                );
+                let text =
+                    "waiting for the cluster's metadata: is a majority of the brokers running?";
+                self.events.warn("join", text);
             }
             sleep(POLL_INTERVAL).await;
         };
@@ -468,10 +536,10 @@ impl StartupContext<'_> {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
         self.data_dir.check_log_exists(&dir, !self.peers.others().is_empty())?;
-        let (log, state_machine, group) = loop {
+        let (state_machine, group) = loop {
             let (log, report) = match opened.take() {
                 Some(opened) => opened,
-                None => self.open(&group_id.to_string(), &dir).await?,
+                None => self.open(group_id, &dir).await?,
             };
             let log = self.repair_log(group_id, &dir, log, report).await?;
             self.rpc_handler.register_inactive(group_id, log.clone(), committed_hint(&log));
@@ -479,20 +547,97 @@ impl StartupContext<'_> {
                 PartitionStateMachine::new(self.timestamps.clone(), shared.commits.clone());
             let state_machine = Arc::new(state_machine);
             if let Some(group) =
-                self.start_group(group_id, log.clone(), state_machine.clone(), &bootstrap).await?
+                self.start_group(group_id, log, state_machine.clone(), &bootstrap).await?
             {
                 // This broker votes in the group, but must not lead it yet, because records are accepted only when all
                 // partitions are running.
                 group.set_electable(false);
-                break (log, state_machine, group);
+                break (state_machine, group);
             }
         };
-        let peers = self.peers.clone();
-        let stop = shared.stop_actors.clone();
-        let (partition, actor) =
-            Partition::new(PartitionParts { id, log, group, state_machine, peers, stop });
+        let (peers, stop) = (self.peers.clone(), shared.stop_actors.clone());
+        let (partition, actor) = Partition::new(id, group, &state_machine, peers, stop);
         shared.actors.spawn(actor.run());
         Ok(partition)
+    }
+
+    /// Creates the `Store` through which client connections and HTTP requests reach the broker's data.
+    fn build_store(
+        &self,
+        metadata: Arc<MetadataStore>,
+        partitions: Arc<Partitions>,
+        address: String,
+        stats: Stats,
+    ) -> Arc<Store> {
+        let failure_detector = FailureDetector {
+            peers: self.peers.clone(),
+            partitions: partitions.clone(),
+            metadata: metadata.clone(),
+            faults: self.rpc_handler.faults().clone(),
+            events: self.events.clone(),
+            timestamps: self.timestamps.clone(),
+            heartbeats: parking_lot::Mutex::default(),
+        };
+        let inflight_bytes_max = self.config.inflight_bytes_max;
+        Arc::new(Store {
+            watches: WatchRegistry::new(partitions.clone()),
+            partitions,
+            metadata,
+            authenticator: self.environment.authenticator.clone(),
+            failure_detector: Arc::new(failure_detector),
+            peers: self.peers.clone(),
+            faults: self.rpc_handler.faults().clone(),
+            timestamps: self.timestamps.clone(),
+            inflight: Arc::new(Semaphore::new(inflight_bytes_max.div_ceil(PERMIT_BYTES))),
+            inflight_bytes_max,
+            remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
+            state_owners: parking_lot::Mutex::default(),
+            blocking_executor: BlockingExecutor::default(),
+            readiness: Arc::default(),
+            broker: self.config.broker,
+            address,
+            events: self.events.clone(),
+            stats,
+            shutdown_reason: watch::channel(None).0,
+            stopping: CancellationToken::new(),
+        })
+    }
+
+    /// Makes this broker accept every kind of request from other brokers, and allows it to become the leader of
+    /// partitions.
+    fn start_serving_peers(&self, store: &Store) {
+        self.rpc_handler.set_partitions(store.partitions.clone());
+        store.partitions.iter().for_each(|partition| partition.group().set_electable(true));
+        self.rpc_handler.set_failure_detector(store.failure_detector.clone());
+        store.spawn_until_stopped(store.failure_detector.clone().run());
+    }
+
+    /// Starts the tasks that compress, check and delete segments (the files of the logs) until the broker stops.
+    /// Returns the task that compresses, which must finish before the logs are closed.
+    fn spawn_log_maintenance(&self, store: &Store, stats: Stats) -> Option<JoinHandle<()>> {
+        let Store { partitions, stopping, .. } = store;
+        let (clock, events) = (&self.environment.clock, self.events);
+        let compresses = self.config.compresses;
+        let compression_task = compresses.then(|| {
+            let (partitions, clock) = (partitions.clone(), clock.clone());
+            tokio::spawn(compression::run(partitions, clock, events.clone(), stopping.clone()))
+        });
+        let logs =
+            store.groups().map(|group| (group.id().to_string(), group.log().clone())).collect();
+        let (events, clock) = (events.clone(), clock.clone());
+        let scrub = Scrubber { logs, clock, events: events.clone(), stats: stats.clone() };
+        store.spawn_until_stopped(scrub.run());
+        let retention = RetentionTask {
+            partitions: partitions.clone(),
+            retention: self.config.retention,
+            disk_bytes: self.config.disk_bytes,
+            reserve_bytes: self.config.log.reserve_bytes,
+            compresses,
+            events,
+            stats,
+        };
+        tokio::spawn(retention.run(stopping.clone()));
+        compression_task
     }
 }
 
@@ -517,4 +662,17 @@ fn partition_bootstrap_mode(
         }
         _ => BootstrapMode::Join,
     }
+}
+
+/// Returns an error if `--peers` is missing although the cluster has other brokers.
+fn require_peers(
+    config: &StoreConfig,
+    members: impl IntoIterator<Item = BrokerId>,
+) -> Result<(), NodeError> {
+    let others = members.into_iter().filter(|id| *id != config.broker);
+    let others: Vec<_> = others.map(|id| id.to_string()).collect();
+    if others.is_empty() || !config.peers.is_empty() {
+        return Ok(());
+    }
+    Err(NodeError::NoPeers { broker: config.broker.0, others: others.join(", ") })
 }

@@ -60,7 +60,6 @@ const LOW_SPACE_CHECKS: u32 = 300;
 
 /// Applies retention to every partition.
 pub struct RetentionTask {
-    /// The partitions.
     pub partitions: Arc<Partitions>,
     /// The age and size limits, which apply to each partition separately.
     pub retention: Retention,
@@ -70,9 +69,7 @@ pub struct RetentionTask {
     pub reserve_bytes: u64,
     /// Whether closed segments are compressed.
     pub compresses: bool,
-    /// The broker's event log, where warnings about retention are recorded.
     pub events: Arc<EventLog>,
-    /// The broker's metrics.
     pub stats: Stats,
 }
 
@@ -98,9 +95,9 @@ impl RetentionTask {
                 self.stats.disk_bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
                 retention_bytes = retention_bytes.min(bytes_max / self.partitions.len() as u64);
             }
-            self.partitions
-                .iter()
-                .for_each(|partition| partition.queues.set_retention_bytes(retention_bytes));
+            for partition in self.partitions.iter() {
+                partition.queues.set_retention_bytes(retention_bytes);
+            }
             for partition in self.partitions.iter() {
                 self.apply_to_partition(partition, &self.retention).await;
             }
@@ -199,8 +196,8 @@ struct DiskCapacity {
 }
 
 impl DiskCapacity {
-    /// Starts tracking. `before` is an estimate of the disk space, in bytes, that was available for records before
-    /// tracking began.
+    /// Starts tracking. `previous_max` is an estimate of the disk space, in bytes, that was available for records
+    /// before tracking began.
     const fn new(previous_max: u64) -> Self {
         Self { previous_max, current_max: 0, rounds: 0 }
     }
@@ -245,7 +242,7 @@ async fn apply(
     partition: &Partition,
     retention: &Retention,
     events: &EventLog,
-) -> std::io::Result<()> {
+) -> io::Result<()> {
     let purged = partition.log.bounds().purged.map(|(_, index)| index);
     let interrupted = partition.topics.subtracted_upto().filter(|index| Some(*index) > purged);
     let Some(upto) = partition.log.expired(retention).max(interrupted) else {
@@ -280,10 +277,7 @@ async fn apply(
 
 /// Makes the leader copy the queues' unfinished messages before the offset `below` to the end of the log. Returns true
 /// if no such message remains before `below`.
-async fn rewrite_unfinished_messages(
-    partition: &Partition,
-    below: Offset,
-) -> std::io::Result<bool> {
+async fn rewrite_unfinished_messages(partition: &Partition, below: Offset) -> io::Result<bool> {
     let is_clear = || partition.queues.table().iter().all(|q| q.older_than(below.0, 1).is_empty());
     if is_clear() {
         return Ok(true);
@@ -298,8 +292,8 @@ async fn rewrite_unfinished_messages(
     Ok(is_clear())
 }
 
-fn counts(partition: &Partition, upto: RaftIndex) -> std::io::Result<TopicCounts> {
-    partition.log.topic_counts_before(upto).map_err(std::io::Error::other)
+fn counts(partition: &Partition, upto: RaftIndex) -> io::Result<TopicCounts> {
+    partition.log.topic_counts_before(upto).map_err(io::Error::other)
 }
 
 #[cfg(test)]

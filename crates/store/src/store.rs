@@ -12,12 +12,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::BlockingExecutor;
-use crate::cluster::{BrokerStatus, FailureDetector, Fault, FaultInjector, short_name};
+use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
 use crate::events::EventLog;
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::partition::{Partition, Partitions};
 use crate::read::watch::WatchRegistry;
-use crate::replication::Peers;
+use crate::replication::{GroupId, Peers, RaftGroup};
 use crate::stats::{Stats, WritePathCounts};
 use crate::timestamp::TimestampGenerator;
 
@@ -100,7 +100,7 @@ impl Store {
 
     /// Returns a receiver that shows which fault, if any, is currently injected into this broker for testing.
     #[must_use]
-    pub fn fault(&self) -> watch::Receiver<Option<Fault>> {
+    pub fn fault(&self) -> watch::Receiver<Option<InjectedFault>> {
         self.faults.subscribe()
     }
 
@@ -133,6 +133,20 @@ impl Store {
     #[must_use]
     pub fn partitions(&self) -> usize {
         self.partitions.len()
+    }
+
+    /// Returns all Raft groups: that of the metadata, and then one for each partition.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &RaftGroup> {
+        std::iter::once(self.metadata.group()).chain(self.partitions.iter().map(Partition::group))
+    }
+
+    pub(crate) fn group_ids(&self) -> impl Iterator<Item = GroupId> {
+        self.groups().map(RaftGroup::id)
+    }
+
+    /// Runs a background task, and cancels it when the broker shuts down.
+    pub(crate) fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(task));
     }
 }
 

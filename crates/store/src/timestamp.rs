@@ -38,8 +38,6 @@ pub struct TimestampGenerator {
 }
 
 impl TimestampGenerator {
-    /// Creates an instance that uses this clock.
-    #[must_use]
     pub fn new(clock: SharedClock) -> Self {
         Self { clock, last_us: AtomicU64::new(0), cluster_offset_us: AtomicI64::new(NO_CORRECTION) }
     }
@@ -96,7 +94,6 @@ impl TimestampGenerator {
         times.0.max(times.1.saturating_add(1))
     }
 
-    /// Returns the monotonic time in milliseconds.
     pub fn monotonic_ms(&self) -> u64 {
         self.clock.monotonic_ms()
     }
@@ -117,12 +114,10 @@ impl TimestampGenerator {
         let own = offset(self.local_clocks_us());
         let mut all: Vec<_> = peers.iter().copied().map(offset).chain([own]).collect();
         all.sort_unstable();
-        let middle = [all[(all.len() - 1) / 2], all[all.len() / 2]];
         // An even number of clocks has two middle values, and any time between them counts as the median. Of these
         // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
         // own time.
-        let [lower, upper] = middle;
-        let median = own.clamp(lower, upper);
+        let median = own.clamp(all[(all.len() - 1) / 2], all[all.len() / 2]);
         self.cluster_offset_us
             .store(if peers.is_empty() { NO_CORRECTION } else { median }, Ordering::Relaxed);
         own - median

@@ -463,10 +463,8 @@ async fn acquire(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
     // The semaphore `inflight` is the memory budget for batches. A request for more than the whole budget (`all`) would
     // wait forever, so the request is capped at `all`. A batch can be that large only if the budget is small.
     let all = permits(store.inflight_bytes_max);
-    match store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await {
-        Ok(permit) => permit,
-        Err(_) => unreachable!("the budget is never closed"),
-    }
+    let permit = store.inflight.clone().acquire_many_owned(permits(bytes).min(all)).await;
+    permit.expect("the budget is never closed")
 }
 
 #[cfg(test)]

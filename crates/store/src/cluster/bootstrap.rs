@@ -35,7 +35,7 @@ use super::messages::{short_name, to_json};
 use super::rpc_handler::PeerRpcHandler;
 use crate::data_dir::{DataDir, DataDirError};
 use crate::events::EventLog;
-use crate::metadata::{FORMAT_VERSION, MemberStatus};
+use crate::metadata::MemberStatus;
 use crate::replication::{BootstrapMode, GroupId, Peer, PeerError, Peers, RpcKind};
 
 /// The pause between two rounds of requests to the other brokers.
@@ -135,8 +135,12 @@ pub async fn join(
     peers.set_cluster(&dir.identity().cluster);
     rpc_handler.set_cluster(&dir.identity().cluster);
     let process = random_id();
-    let handshake =
-        HandshakeHandler::new(incarnation, process.clone(), initial_members.clone(), sender);
+    let handshake = HandshakeHandler {
+        incarnation,
+        process: process.clone(),
+        initial_members: initial_members.clone(),
+        bootstrap_requests: sender,
+    };
     rpc_handler.set_handshake_handler(Arc::new(handshake));
     let mut bootstrapper = Bootstrapper {
         rpc_handler,
@@ -256,9 +260,8 @@ impl Bootstrapper<'_> {
     }
 
     fn bootstrap_single(&self) -> BootstrapMode {
-        let address =
-            self.initial_members.first().map_or_else(String::new, |(_, peer)| peer.clone());
-        bootstrap_with(&[(self.peers.me().0, address)])
+        let address = self.initial_members.first().map(|(_, peer)| peer.clone());
+        bootstrap_with(&[(self.peers.me().0, address.unwrap_or_default())])
     }
 
     /// Joins an existing cluster, if the cluster accepts this broker.
@@ -365,12 +368,10 @@ impl Bootstrapper<'_> {
     }
 
     async fn handshake(&self, to: BrokerId, join: bool) -> Result<HandshakeResponse, PeerError> {
-        let incarnation = self.dir.identity().incarnation;
         let request = HandshakeRequest {
-            incarnation,
             initial_members: self.initial_members.clone(),
             join,
-            format_version: FORMAT_VERSION,
+            ..HandshakeRequest::new(self.dir.identity().incarnation)
         };
         send_handshake(self.peers, to, &request).await
     }
@@ -432,7 +433,6 @@ impl Bootstrapper<'_> {
 }
 
 /// Returns a new random id of 128 bits. In practice, two such ids are never equal.
-#[must_use]
 pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

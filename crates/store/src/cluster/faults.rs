@@ -1,6 +1,6 @@
 //! Fault injection, to show and to test how the other brokers react: `aklight debug fault`.
 //!
-//! A broker that allows faults ([`FaultInjector::allowed`]) has at most one at a time. A fault affects outgoing
+//! A broker that allows faults ([`FaultInjector::is_enabled`]) has at most one at a time. A fault affects outgoing
 //! messages ([`FaultyTransport`]) and incoming messages ([`super::PeerRpcHandler`] checks
 //! [`FaultInjector::is_isolated`]). The messages that set or clear a fault always pass.
 
@@ -23,7 +23,7 @@ pub const SLOW_MS_MAX: u64 = 60_000;
 /// A fault that a user injects into a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fault {
+pub enum InjectedFault {
     /// The broker responds to neither clients nor other brokers.
     Dead,
     /// The broker and the other brokers cannot reach each other. Clients can reach it.
@@ -32,7 +32,7 @@ pub enum Fault {
     Slow(u64),
 }
 
-impl std::fmt::Display for Fault {
+impl std::fmt::Display for InjectedFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Dead => f.write_str("dead"),
@@ -46,68 +46,53 @@ impl std::fmt::Display for Fault {
 #[derive(Debug)]
 pub struct FaultInjector {
     enabled: bool,
-    fault: watch::Sender<Option<Fault>>,
+    fault: watch::Sender<Option<InjectedFault>>,
 }
 
 impl FaultInjector {
-    /// Creates the state of a broker without a fault. `allowed` is whether faults may be set.
+    /// Creates the state of a broker without a fault. `enabled` is whether faults may be set.
     #[must_use]
     pub fn new(enabled: bool) -> Self {
         Self { enabled, fault: watch::channel(None).0 }
     }
 
-    /// Whether faults may be set on this broker.
-    #[must_use]
-    pub const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Returns the current fault.
-    #[must_use]
-    pub fn current(&self) -> Option<Fault> {
+    pub(crate) fn current(&self) -> Option<InjectedFault> {
         *self.fault.borrow()
     }
 
     /// Returns a channel that holds the current fault and reports every change of it.
-    #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<Option<Fault>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<InjectedFault>> {
         self.fault.subscribe()
     }
 
-    /// Sets a fault, or clears it.
-    pub fn set(&self, fault: Option<Fault>) {
+    pub(crate) fn set(&self, fault: Option<InjectedFault>) {
         self.fault.send_replace(fault);
     }
 
     /// Whether a fault cuts this broker off from the other brokers.
-    #[must_use]
-    pub fn is_isolated(&self) -> bool {
-        matches!(self.current(), Some(Fault::Dead | Fault::Isolate))
+    pub(crate) fn is_isolated(&self) -> bool {
+        matches!(self.current(), Some(InjectedFault::Dead | InjectedFault::Isolate))
     }
 }
 
 /// Sends messages to other brokers, and applies the current fault to them.
 pub struct FaultyTransport {
-    inner: Arc<dyn PeerTransport>,
-    faults: Arc<FaultInjector>,
-}
-
-impl FaultyTransport {
-    /// Returns a transport that sends its messages through `inner`.
-    #[must_use]
-    pub fn new(inner: Arc<dyn PeerTransport>, faults: Arc<FaultInjector>) -> Self {
-        Self { inner, faults }
-    }
+    pub inner: Arc<dyn PeerTransport>,
+    pub faults: Arc<FaultInjector>,
 }
 
 async fn delay(faults: &FaultInjector) -> Result<(), PeerError> {
-    if let Some(Fault::Slow(ms)) = faults.current() {
+    if let Some(InjectedFault::Slow(ms)) = faults.current() {
         sleep(Duration::from_millis(ms)).await;
     }
     if faults.is_isolated() { Err(injected_error()) } else { Ok(()) }
 }
 
-fn injected_error() -> PeerError {
+pub(super) fn injected_error() -> PeerError {
     PeerError::Unreachable("injected fault (aklight debug fault)".to_owned())
 }
 
@@ -150,8 +135,9 @@ impl PeerTransport for FaultyTransport {
             let responses = inner.stream(&to, kind, messages, ttl).await?;
             let mut fault = faults.subscribe();
             let isolated = async move {
-                let is_isolated =
-                    |fault: &Option<Fault>| matches!(fault, Some(Fault::Dead | Fault::Isolate));
+                let is_isolated = |fault: &Option<InjectedFault>| {
+                    matches!(fault, Some(InjectedFault::Dead | InjectedFault::Isolate))
+                };
                 if fault.wait_for(is_isolated).await.is_err() {
                     std::future::pending::<()>().await;
                 }

@@ -36,6 +36,14 @@ pub(super) struct HandshakeRequest {
     pub(super) format_version: u32,
 }
 
+impl HandshakeRequest {
+    /// Creates a request for information only, which does not make the sender join.
+    pub(super) fn new(incarnation: String) -> Self {
+        let initial_members = Vec::new();
+        Self { incarnation, initial_members, join: false, format_version: FORMAT_VERSION }
+    }
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct HandshakeResponse {
     /// The cluster's id, or empty until a cluster is formed. The full id is given only to a broker that already knows
@@ -85,24 +93,13 @@ pub(super) struct ClusterInfo {
 
 /// Handles the requests of brokers that are joining.
 pub struct HandshakeHandler {
-    incarnation: String,
-    process: String,
-    initial_members: Vec<(u64, String)>,
-    bootstrap_requests: mpsc::Sender<PendingBootstrap>,
+    pub(super) incarnation: String,
+    pub(super) process: String,
+    pub(super) initial_members: Vec<(u64, String)>,
+    pub(super) bootstrap_requests: mpsc::Sender<PendingBootstrap>,
 }
 
 impl HandshakeHandler {
-    /// Creates the handler for requests from brokers that join or form a cluster. Bootstrap requests are passed to the
-    /// channel `bootstrap_requests`.
-    pub(super) fn new(
-        incarnation: String,
-        process: String,
-        initial_members: Vec<(u64, String)>,
-        bootstrap_requests: mpsc::Sender<PendingBootstrap>,
-    ) -> Self {
-        Self { incarnation, process, initial_members, bootstrap_requests }
-    }
-
     /// Handles a handshake or a bootstrap request.
     pub(super) async fn handle(
         &self,
@@ -118,20 +115,17 @@ impl HandshakeHandler {
                 )));
             }
             let (response, result) = oneshot::channel();
-            let closed = || PeerError::Refused("this broker already has a cluster".to_owned());
-            self.bootstrap_requests
-                .send((from_json(body)?, response))
-                .await
-                .map_err(|_| closed())?;
+            let closed = || PeerError::refused("this broker already has a cluster");
+            let pending = (from_json(body)?, response);
+            self.bootstrap_requests.send(pending).await.map_err(|_| closed())?;
             result.await.map_err(|_| closed())?.map_err(PeerError::Refused)?;
             return Ok(Bytes::new());
         }
         let request: HandshakeRequest = from_json(body)?;
         let ClusterInfo { cluster, metadata, failure_detector } = info;
         let current_status = || {
-            let state = metadata.as_ref().map(|metadata| metadata.state());
-            state.map_or(MemberStatus::Undecided, |info| {
-                info.member_status(from, &request.incarnation)
+            metadata.as_ref().map_or(MemberStatus::Undecided, |metadata| {
+                metadata.state().member_status(from, &request.incarnation)
             })
         };
         if request.join
@@ -140,8 +134,7 @@ impl HandshakeHandler {
             && let Some(metadata) = &metadata
         {
             // Wait for the newest metadata, because another broker may have just raised the format version.
-            let current = metadata.group().barrier(RPC_TIMEOUT).await;
-            current.map_err(|error| PeerError::Refused(error.to_string()))?;
+            metadata.group().barrier(RPC_TIMEOUT).await.map_err(PeerError::refused)?;
         }
         let format_version =
             metadata.as_ref().map_or(0, |metadata| metadata.state().format_version());
@@ -155,8 +148,7 @@ impl HandshakeHandler {
             let info = metadata.state().brokers().remove(&from).unwrap_or_default();
             let info = BrokerInfo { incarnation: request.incarnation.clone(), ..info };
             let announce = MetadataCommand::Announce { broker: from.0, info };
-            let result = metadata.write(&announce).await;
-            result.map_err(|error| PeerError::Refused(error.to_string()))?;
+            metadata.write(&announce).await.map_err(PeerError::refused)?;
             status = current_status();
         }
         let brokers = metadata.as_ref().map(|metadata| metadata.state().brokers());
@@ -169,8 +161,7 @@ impl HandshakeHandler {
             // A removed broker is still needed while it is a voter in some Raft group. If a group's leader has not yet
             // reported who the voters are, the broker is assumed to be one of them.
             is_voter: status != MemberStatus::Removed
-                || failure_detector
-                    .is_none_or(|failure_detector| failure_detector.may_be_voter(from)),
+                || failure_detector.is_none_or(|detector| detector.may_be_voter(from)),
             brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
         };
         let knows_cluster_id = !response.cluster.is_empty() && message.cluster == response.cluster;
@@ -218,13 +209,7 @@ impl HandshakeResponse {
 /// The responses also update the addresses of the members. Without this update, a broker that waits for the metadata
 /// might never get it: the leader that sends it may be a new member, and messages from unknown brokers are refused.
 pub async fn is_removal_confirmed(peers: &Peers, incarnation: &str) -> bool {
-    let incarnation = incarnation.to_owned();
-    let request = HandshakeRequest {
-        incarnation,
-        initial_members: Vec::new(),
-        join: false,
-        format_version: FORMAT_VERSION,
-    };
+    let request = HandshakeRequest::new(incarnation.to_owned());
     let others = peers.others();
     let requests = others.iter().map(|peer| send_handshake(peers, peer.id, &request));
     let responses = futures_util::future::join_all(requests).await;
@@ -243,12 +228,7 @@ pub async fn fetch_initial_members(
     members: &[BrokerId],
 ) -> Option<BTreeMap<u64, BrokerInfo>> {
     let mut infos = BTreeMap::from([(peers.me().0, own)]);
-    let request = HandshakeRequest {
-        incarnation: String::new(),
-        initial_members: Vec::new(),
-        join: false,
-        format_version: FORMAT_VERSION,
-    };
+    let request = HandshakeRequest::new(String::new());
     for peer in peers.others().into_iter().filter(|peer| members.contains(&peer.id)) {
         let response = send_handshake(peers, peer.id, &request).await.ok()?;
         if response.cluster != peers.cluster() {

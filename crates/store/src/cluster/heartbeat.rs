@@ -16,14 +16,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
-use super::faults::{Fault, FaultInjector};
+use super::faults::{FaultInjector, InjectedFault};
 use super::messages::from_json;
 use crate::events::EventLog;
 use crate::metadata::{FORMAT_VERSION, MetadataStore};
 use crate::partition::Partitions;
-use crate::replication::{GroupId, Peers, RaftGroup, Role, RpcKind};
+use crate::replication::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use crate::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
 
 /// Pause between two status requests to a broker.
@@ -41,7 +40,7 @@ pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(2500);
 pub struct BrokerStatus {
     /// The fault that was injected into the broker for testing, if any.
     #[serde(default)]
-    pub fault: Option<Fault>,
+    pub fault: Option<InjectedFault>,
     /// The version of the broker.
     #[serde(default)]
     pub version: String,
@@ -124,7 +123,6 @@ pub struct LastHeartbeat {
     pub at: Instant,
     /// The start of the current period in which the broker has replied without interruption.
     pub since: Instant,
-    /// The status.
     pub status: BrokerStatus,
     /// An estimate of when the other broker created `status`, by this host's monotonic clock.
     monotonic_us: u64,
@@ -132,39 +130,16 @@ pub struct LastHeartbeat {
 
 /// Exchanges heartbeats with the other brokers, and tracks which of them are alive.
 pub struct FailureDetector {
-    peers: Arc<Peers>,
-    partitions: Arc<Partitions>,
-    metadata: Arc<MetadataStore>,
-    faults: Arc<FaultInjector>,
-    events: Arc<EventLog>,
-    timestamps: Arc<TimestampGenerator>,
-    heartbeats: Mutex<BTreeMap<BrokerId, LastHeartbeat>>,
+    pub peers: Arc<Peers>,
+    pub partitions: Arc<Partitions>,
+    pub metadata: Arc<MetadataStore>,
+    pub faults: Arc<FaultInjector>,
+    pub events: Arc<EventLog>,
+    pub timestamps: Arc<TimestampGenerator>,
+    pub heartbeats: Mutex<BTreeMap<BrokerId, LastHeartbeat>>,
 }
 
 impl FailureDetector {
-    /// Creates an instance that has not received the status of any other broker yet.
-    #[must_use]
-    pub fn new(
-        peers: Arc<Peers>,
-        partitions: Arc<Partitions>,
-        metadata: Arc<MetadataStore>,
-        faults: Arc<FaultInjector>,
-        events: Arc<EventLog>,
-        timestamps: Arc<TimestampGenerator>,
-    ) -> Self {
-        Self {
-            peers,
-            partitions,
-            metadata,
-            faults,
-            events,
-            timestamps,
-            heartbeats: Mutex::default(),
-        }
-    }
-
-    /// Returns the status of this broker.
-    #[must_use]
     pub fn local_status(&self) -> BrokerStatus {
         let metadata = group_status(self.metadata.group(), self.peers.me());
         let partitions = self.partitions.iter().map(|partition| GroupStatus {
@@ -185,7 +160,6 @@ impl FailureDetector {
     }
 
     /// Returns the last status of each other broker, and whether the broker is alive.
-    #[must_use]
     pub fn heartbeats(&self) -> BTreeMap<BrokerId, (LastHeartbeat, bool)> {
         let now = Instant::now();
         let alive = |seen: &LastHeartbeat| now.duration_since(seen.at) < FAILURE_TIMEOUT;
@@ -194,13 +168,11 @@ impl FailureDetector {
     }
 
     /// Returns whether `broker` is alive. Always returns true for this broker itself.
-    #[must_use]
     pub fn is_alive(&self, broker: BrokerId) -> bool {
         broker == self.peers.me() || self.alive_for(broker).is_some()
     }
 
     /// Returns for how long another broker has replied without a break, or `None` if it does not reply.
-    #[must_use]
     pub fn alive_for(&self, broker: BrokerId) -> Option<Duration> {
         let now = Instant::now();
         let seen = self.heartbeats.lock();
@@ -210,35 +182,34 @@ impl FailureDetector {
 
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
     /// broker's own view of the group.
-    #[must_use]
     pub fn group(&self, id: GroupId) -> GroupStatus {
         let own = self.local_status().groups.into_iter().find(|group| group.group == id.number());
-        let seen = self.heartbeats().into_values().filter(|(_, alive)| *alive);
-        let reported = seen.flat_map(|(seen, _)| seen.status.groups);
-        latest_leader_status(
-            own.unwrap_or_default(),
-            reported.filter(|reported| reported.group == id.number()),
-        )
+        let reported = self.reported_groups().filter(|group| group.group == id.number());
+        latest_leader_status(own.unwrap_or_default(), reported)
+    }
+
+    fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
+        self.heartbeats().into_values().filter_map(|(seen, alive)| alive.then_some(seen))
+    }
+
+    fn reported_groups(&self) -> impl Iterator<Item = GroupStatus> {
+        self.live_heartbeats().flat_map(|seen| seen.status.groups)
     }
 
     /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
     /// the last to learn of its removal.
-    #[must_use]
     pub fn is_reported_removed(&self) -> bool {
         self.heartbeats.lock().values().any(|seen| seen.status.removed)
     }
 
     /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
-    #[must_use]
     pub fn is_reported_member(&self, broker: BrokerId) -> bool {
-        let alive_peers = self.heartbeats().into_values().filter(|(_, alive)| *alive);
-        let mut groups = alive_peers.flat_map(|(seen, _)| seen.status.groups);
+        let mut groups = self.reported_groups();
         groups.any(|group| group.voters.contains(&broker.0) || group.learners.contains(&broker.0))
     }
 
     /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
     /// counts as a possible voter.
-    #[must_use]
     pub fn may_be_voter(&self, broker: BrokerId) -> bool {
         let groups = self.local_status().groups.into_iter().map(|own| own.group);
         let mut reported = groups.map(|group| self.group(GroupId::from_number(group)));
@@ -247,31 +218,24 @@ impl FailureDetector {
         })
     }
 
-    /// Requests the status of the other brokers until this broker stops.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let heartbeat_loop = async {
-            let mut was_skewed = false;
-            loop {
-                let others = self.peers.others();
-                let request = others.iter().map(|peer| self.send_heartbeat(peer.id));
-                futures_util::future::join_all(request).await;
-                self.retain_peers(&others.iter().map(|peer| peer.id).collect::<Vec<_>>());
-                was_skewed = self.compare_clocks(was_skewed);
-                sleep(HEARTBEAT_INTERVAL).await;
-            }
-        };
-        stop.run_until_cancelled(heartbeat_loop).await;
+    /// Requests the status of the other brokers at regular intervals.
+    pub async fn run(self: Arc<Self>) {
+        let mut was_skewed = false;
+        loop {
+            let others = self.peers.others();
+            let requests = others.iter().map(|peer| self.send_heartbeat(peer.id));
+            futures_util::future::join_all(requests).await;
+            self.heartbeats.lock().retain(|broker, _| others.iter().any(|peer| peer.id == *broker));
+            was_skewed = self.compare_clocks(was_skewed);
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
     }
 
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
     /// warning when the clock has just become wrong.
     fn compare_clocks(&self, was_skewed: bool) -> bool {
-        let alive = self
-            .heartbeats()
-            .into_values()
-            .filter(|(seen, alive)| *alive && seen.status.clock_us > 0);
-        let clocks: Vec<_> =
-            alive.map(|(seen, _)| (seen.status.clock_us, seen.monotonic_us)).collect();
+        let alive = self.live_heartbeats().filter(|seen| seen.status.clock_us > 0);
+        let clocks: Vec<_> = alive.map(|seen| (seen.status.clock_us, seen.monotonic_us)).collect();
         let ahead_us = self.timestamps.sync_with_peers(&clocks);
         let is_skewed = ahead_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
         if is_skewed && !was_skewed {
@@ -287,9 +251,7 @@ impl FailureDetector {
 
     async fn send_heartbeat(&self, broker: BrokerId) {
         let sent_us = self.timestamps.local_clocks_us().1;
-        let request =
-            self.peers.call(broker, GroupId::Metadata, RpcKind::Status, Bytes::new(), RPC_TIMEOUT);
-        let response = request.await.and_then(|body| from_json::<BrokerStatus>(&body));
+        let response = request_status(&self.peers, broker, "", RPC_TIMEOUT).await;
         let now = Instant::now();
         // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
         let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
@@ -319,16 +281,23 @@ impl FailureDetector {
             }
         }
     }
+}
 
-    fn retain_peers(&self, peers: &[BrokerId]) {
-        self.heartbeats.lock().retain(|broker, _| peers.contains(broker));
-    }
+/// Requests the status of another broker, and whether `consumer` is connected to it. `consumer` may be empty.
+pub async fn request_status(
+    peers: &Peers,
+    broker: BrokerId,
+    consumer: &str,
+    ttl: Duration,
+) -> Result<BrokerStatus, PeerError> {
+    let body = Bytes::copy_from_slice(consumer.as_bytes());
+    from_json(&peers.call(broker, GroupId::Metadata, RpcKind::Status, body, ttl).await?)
 }
 
 /// Picks the most current status of a Raft group from this broker's view (`own`) and the other brokers' reports
 /// (`reported`). A former leader that was cut off may still claim to lead, so the leader with the newest term wins.
 /// Returns `own` if no leader reports a term at least as new as this broker's.
-pub(crate) fn latest_leader_status(
+pub fn latest_leader_status(
     own: GroupStatus,
     reported: impl Iterator<Item = GroupStatus>,
 ) -> GroupStatus {
@@ -347,6 +316,7 @@ pub(crate) fn latest_leader_status(
 fn group_status(group: &RaftGroup, me: BrokerId) -> GroupStatus {
     let view = group.view();
     let numbers = |ids: &std::collections::BTreeSet<BrokerId>| ids.iter().map(|id| id.0).collect();
+    let replicas = view.replicas.iter().map(|(id, last)| (id.0, last.map(|index| index.0)));
     GroupStatus {
         group: group.id().number(),
         term: view.term.0,
@@ -358,11 +328,7 @@ fn group_status(group: &RaftGroup, me: BrokerId) -> GroupStatus {
         learners: numbers(&view.members.learners),
         membership_changing: view.members.changing,
         membership_committed: view.members.committed && !view.members.changing,
-        replicas: view
-            .replicas
-            .iter()
-            .map(|(id, last)| (id.0, last.map(|index| index.0)))
-            .collect(),
+        replicas: replicas.collect(),
         failed: group.status().failed,
         ..GroupStatus::default()
     }

@@ -24,14 +24,12 @@ pub(crate) struct TransferLeaderRequest {
 /// Returns the short name of a cluster, which is the first digits of its id. Users and brokers outside the
 /// cluster see only this name. The whole id is secret, because it serves as the password for messages between
 /// brokers.
-#[must_use]
 pub fn short_name(cluster: &str) -> String {
     cluster.chars().take(SHORT_NAME_CHARS).collect()
 }
 
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes, PeerError> {
-    let bytes = serde_json::to_vec(value).map_err(|e| PeerError::Refused(e.to_string()))?;
-    Ok(bytes.into())
+    serde_json::to_vec(value).map(Bytes::from).map_err(PeerError::refused)
 }
 
 pub(crate) fn from_json<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, PeerError> {

@@ -25,11 +25,11 @@ mod repair;
 mod rpc_handler;
 
 pub use bootstrap::{JoinError, join, random_id};
-pub use faults::{Fault, FaultInjector, FaultyTransport, SLOW_MS_MAX};
+pub use faults::{FaultInjector, FaultyTransport, InjectedFault, SLOW_MS_MAX};
 pub use handshake::{fetch_initial_members, is_removal_confirmed};
-pub(crate) use heartbeat::latest_leader_status;
-pub use heartbeat::{BrokerStatus, FailureDetector, GroupStatus};
-pub use messages::short_name;
-pub(crate) use messages::{TransferLeaderRequest, from_json, to_json};
+pub use heartbeat::{
+    BrokerStatus, FailureDetector, GroupStatus, latest_leader_status, request_status,
+};
+pub(crate) use messages::{TransferLeaderRequest, short_name, to_json};
 pub use repair::ReplicaRepair;
 pub use rpc_handler::{PeerRpcHandler, SharedPeerRpcHandler, faults_disabled_message};

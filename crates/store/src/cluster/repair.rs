@@ -52,11 +52,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Repairs corrupt logs with entries from other brokers, while the logs are closed.
 pub struct ReplicaRepair<'a> {
-    /// The disk that holds the logs.
     pub disk: &'a Arc<dyn Disk>,
-    /// The other brokers, which may have the lost entries.
     pub peers: &'a Peers,
-    /// Where progress is reported.
     pub events: &'a EventLog,
     /// The index of the first entry that this broker does not know to be committed.
     pub committed: RaftIndex,
@@ -115,13 +112,11 @@ impl ReplicaRepair<'_> {
             let now = Instant::now();
             if last_logged_at.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
                 last_logged_at = Some(now);
-                self.events.warn(
-                    "repair",
-                    format!(
-                        "{id} is corrupt on this broker, and the replica stays offline until another broker has sent the lost entries: {reason}; if this broker has the only replica, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
-                        self.peers.me()
-                    ),
+                let text = format!(
+                    "{id} is corrupt on this broker, and the replica stays offline until another broker has sent the lost entries: {reason}; if this broker has the only replica, start it with only its own address in --peers; otherwise, if no broker can send them, replace this broker: aklight cluster replace {0} NEW@HOST:PORT",
+                    self.peers.me()
                 );
+                self.events.warn("repair", text);
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -196,7 +191,7 @@ impl ReplicaRepair<'_> {
         let body = to_json(&FetchEntriesRequest { from: range.from, to: range.end() })?;
         let response = self.peers.call(peer, id, RpcKind::FetchSnapshot, body, RPC_TIMEOUT).await?;
         let state = verify_checksum(response).and_then(|mut response| get_bytes(&mut response));
-        let state = state.map_err(|error| PeerError::Refused(error.to_string()))?;
+        let state = state.map_err(PeerError::refused)?;
         let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= range.from);
         Ok(last.map(|last| (last, state)))
     }
@@ -244,9 +239,7 @@ impl ReplicaRepair<'_> {
                 }
                 match self.fetch_from(peer.id, id, &range).await {
                     Ok(more)
-                        if entries
-                            .as_ref()
-                            .is_none_or(|previous| previous.last_index() < more.last_index()) =>
+                        if entries.as_ref().is_none_or(|e| e.last_index() < more.last_index()) =>
                     {
                         entries = Some(more);
                     }
@@ -342,7 +335,7 @@ impl ReplicaRepair<'_> {
                     Err(_) if range.covers_gap(&batches) => return Ok(batches),
                     response => response?,
                 };
-            let more = decode_entries(response).map_err(|e| PeerError::Refused(e.to_string()))?;
+            let more = decode_entries(response).map_err(PeerError::refused)?;
             if more.is_empty() {
                 return Ok(batches);
             }
@@ -363,17 +356,15 @@ impl ReplicaRepair<'_> {
             let Some(entries) = fetched.iter().find(|entries| entries.gap == *gap) else {
                 continue;
             };
-            self.events.info(
-                "repair",
-                format!(
-                    "{id}: {} is repaired: offsets {} to {} (exclusive) were copied from broker {}; the corrupt bytes are kept in {}",
-                    gap.segment.display(),
-                    gap.from,
-                    gap.resume,
-                    entries.from,
-                    gap.file.display(),
-                ),
+            let text = format!(
+                "{id}: {} is repaired: offsets {} to {} (exclusive) were copied from broker {}; the corrupt bytes are kept in {}",
+                gap.segment.display(),
+                gap.from,
+                gap.resume,
+                entries.from,
+                gap.file.display(),
             );
+            self.events.info("repair", text);
         }
     }
 }

@@ -21,7 +21,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, stream};
 use parking_lot::RwLock;
 
-use super::faults::{Fault, FaultInjector};
+use super::faults::{FaultInjector, InjectedFault, injected_error};
 use super::handshake::{ClusterInfo, HandshakeHandler};
 use super::heartbeat::{BrokerStatus, FailureDetector};
 use super::messages::{FetchEntriesRequest, TransferLeaderRequest, from_json, to_json};
@@ -39,12 +39,12 @@ use crate::replication::{
 pub struct PeerRpcHandler {
     me: BrokerId,
     faults: Arc<FaultInjector>,
-    components: RwLock<Components>,
+    components: RwLock<BrokerComponents>,
 }
 
 /// The parts of this broker that process the messages of other brokers. A part is missing until it has started.
 #[derive(Default)]
-struct Components {
+struct BrokerComponents {
     cluster: String,
     handshake: Option<Arc<HandshakeHandler>>,
     groups: BTreeMap<GroupId, LocalReplica>,
@@ -71,50 +71,43 @@ impl PeerRpcHandler {
         Self { me, faults, components: RwLock::default() }
     }
 
-    /// Returns the fault injector.
-    #[must_use]
-    pub fn faults(&self) -> &Arc<FaultInjector> {
+    pub(crate) fn faults(&self) -> &Arc<FaultInjector> {
         &self.faults
     }
 
     /// Sets the cluster whose messages are accepted from now on.
-    pub fn set_cluster(&self, cluster: &str) {
+    pub(crate) fn set_cluster(&self, cluster: &str) {
         cluster.clone_into(&mut self.components.write().cluster);
     }
 
-    /// Sets the brokers that this broker knows.
-    pub fn set_peers(&self, peers: Arc<Peers>) {
+    pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         self.components.write().peers = Some(peers);
     }
 
-    /// Sets the handler for handshake and bootstrap requests.
-    pub fn set_handshake_handler(&self, handshake: Arc<HandshakeHandler>) {
+    pub(crate) fn set_handshake_handler(&self, handshake: Arc<HandshakeHandler>) {
         self.components.write().handshake = Some(handshake);
     }
 
     /// Registers the local replica. The replica is open, but does not take part in its Raft group yet. Other brokers
     /// may read the entries whose index is below `committed`.
-    pub fn register_inactive(&self, id: GroupId, log: Log, committed: u64) {
+    pub(crate) fn register_inactive(&self, id: GroupId, log: Log, committed: u64) {
         self.components.write().groups.insert(id, LocalReplica::Inactive { log, committed });
     }
 
-    /// Registers the local replica as an active part of its Raft group.
-    pub fn register_active(&self, group: RaftGroup) {
+    pub(crate) fn register_active(&self, group: RaftGroup) {
         self.components.write().groups.insert(group.id(), LocalReplica::Active(group));
     }
 
-    /// Sets the partitions that accept records from other brokers.
-    pub fn set_partitions(&self, partitions: Arc<Partitions>) {
+    pub(crate) fn set_partitions(&self, partitions: Arc<Partitions>) {
         self.components.write().partitions = Some(partitions);
     }
 
     /// Sets the metadata store. Called once the metadata is available.
-    pub fn set_metadata(&self, metadata: Arc<MetadataStore>) {
+    pub(crate) fn set_metadata(&self, metadata: Arc<MetadataStore>) {
         self.components.write().metadata = Some(metadata);
     }
 
-    /// Sets the failure detector, which serves status requests.
-    pub fn set_failure_detector(&self, failure_detector: Arc<FailureDetector>) {
+    pub(crate) fn set_failure_detector(&self, failure_detector: Arc<FailureDetector>) {
         self.components.write().failure_detector = Some(failure_detector);
     }
 
@@ -169,7 +162,7 @@ impl PeerRpcHandler {
         drop(components);
         self.check_sender(BrokerId(message.from), id, kind)?;
         if self.faults.is_isolated() && kind != RpcKind::Fault {
-            return Err(PeerError::Unreachable("injected fault (aklight debug fault)".to_owned()));
+            return Err(injected_error());
         }
         Ok((id, kind))
     }
@@ -207,8 +200,7 @@ impl PeerRpcHandler {
         };
         peers.is_some_and(|peers| peers.contains(broker))
             || self.group(id).is_ok_and(|group| group.view().members.contains(broker))
-            || failure_detector
-                .is_some_and(|failure_detector| failure_detector.is_reported_member(broker))
+            || failure_detector.is_some_and(|detector| detector.is_reported_member(broker))
     }
 
     fn replica(&self, id: GroupId) -> Result<LocalReplica, PeerError> {
@@ -236,7 +228,7 @@ impl PeerRpcHandler {
     }
 
     fn set_fault(&self, body: &[u8]) -> Result<Bytes, PeerError> {
-        let fault: Option<Fault> = from_json(body)?;
+        let fault: Option<InjectedFault> = from_json(body)?;
         if !self.faults.is_enabled() {
             return Err(PeerError::Refused(faults_disabled_message(self.me)));
         }
@@ -250,11 +242,10 @@ impl PeerRpcHandler {
 
     async fn dispatch(self: Arc<Self>, message: Envelope) -> Result<Bytes, PeerError> {
         let (id, kind) = self.validate(&message)?;
+        let starting = || PeerError::refused("this broker is starting");
         match kind {
             RpcKind::Handshake | RpcKind::Bootstrap => {
-                let handshake = self.components.read().handshake.clone();
-                let handshake = handshake
-                    .ok_or_else(|| PeerError::Refused("this broker is starting".to_owned()))?;
+                let handshake = self.components.read().handshake.clone().ok_or_else(starting)?;
                 handshake.handle(self.cluster_info(), kind, &message).await
             }
             RpcKind::Fault => self.set_fault(&message.body),
@@ -267,9 +258,8 @@ impl PeerRpcHandler {
                 Ok(seal(response))
             }
             RpcKind::Status => {
-                let failure_detector = self.components.read().failure_detector.clone();
-                let failure_detector = failure_detector
-                    .ok_or_else(|| PeerError::Refused("this broker is starting".to_owned()))?;
+                let detector =
+                    self.components.read().failure_detector.clone().ok_or_else(starting)?;
                 let removed =
                     self.member_status(BrokerId(message.from), "") == MemberStatus::Removed;
                 // The body of a status request may be the id of a consumer. The response states whether that consumer
@@ -277,12 +267,12 @@ impl PeerRpcHandler {
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
                 let metadata = self.components.read().metadata.clone();
                 let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
-                to_json(&BrokerStatus { removed, has_consumer, ..failure_detector.local_status() })
+                to_json(&BrokerStatus { removed, has_consumer, ..detector.local_status() })
             }
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;
                 let moved = self.group(id)?.transfer_to(BrokerId(to)).await;
-                moved.map(|()| Bytes::new()).map_err(|e| PeerError::Refused(e.to_string()))
+                moved.map(|()| Bytes::new()).map_err(PeerError::refused)
             }
             RpcKind::Queue | RpcKind::Receive => {
                 let partitions = self.components.read().partitions.clone();

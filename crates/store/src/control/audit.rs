@@ -19,39 +19,33 @@ use crate::writer::BatchWriter;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
-struct Payload<'a> {
+struct AuditPayload<'a> {
     #[serde(flatten)]
     entry: &'a AuditEntry,
     broker: u64,
 }
 
-/// Writes this broker's audit entries to the audit topic, until the broker stops.
+/// Writes this broker's audit entries to the audit topic.
 pub async fn run_audit_writer(store: Arc<Store>) {
-    let rounds = async {
-        loop {
-            let entries = store.authenticator.audit_entries().await;
-            let mut warned = false;
-            while let Err(error) = write(&store, &entries).await {
-                if !std::mem::replace(&mut warned, true) {
-                    store.events.warn("audit", format!("the audit log is delayed: {error}"));
-                }
-                sleep(RETRY_INTERVAL).await;
+    loop {
+        let entries = store.authenticator.audit_entries().await;
+        let mut warned = false;
+        while let Err(error) = write(&store, &entries).await {
+            if !std::mem::replace(&mut warned, true) {
+                store.events.warn("audit", format!("the audit log is delayed: {error}"));
             }
+            sleep(RETRY_INTERVAL).await;
         }
-    };
-    store.stopping.run_until_cancelled(rounds).await;
+    }
 }
 
 async fn write(store: &Arc<Store>, entries: &[AuditEntry]) -> Result<(), StoreError> {
     let mut writer = BatchWriter::new(store.clone(), None);
     for entry in entries {
-        let payload = serde_json::to_vec(&Payload { entry, broker: store.broker.0 });
+        let payload = serde_json::to_vec(&AuditPayload { entry, broker: store.broker.0 });
         let payload = payload.map_err(|error| StoreError::Internal(error.to_string()))?;
         // All entries have one key, so that they are in one partition and in order.
         writer.add(&Record::new(AUDIT_TOPIC, b"audit", &payload))?;
     }
-    for append in writer.submit().await {
-        append.wait().await?;
-    }
-    Ok(())
+    writer.flush().await
 }

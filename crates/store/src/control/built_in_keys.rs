@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::format_version::enable_accounts;
 use crate::data_dir;
 use crate::error::StoreError;
-use crate::metadata::{MetadataCommand, MetadataError};
+use crate::metadata::MetadataCommand;
 use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::spawn_blocking_io;
 use crate::store::Store;
@@ -25,23 +25,20 @@ use crate::store::Store;
 /// The pause between two checks. A client is refused for about this long after its key was renewed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks the built-in keys and their files in `dir`, until the broker stops.
+/// Checks the built-in keys and their files in `dir` at regular intervals.
 pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir: PathBuf) {
-    let checks = async {
-        let mut last_errors = BUILT_IN_KEYS.map(|_| None);
-        loop {
-            for (id, last_error) in BUILT_IN_KEYS.into_iter().zip(&mut last_errors) {
-                let file = dir.join(id).join(format!("{id}.key"));
-                let error = check(&store, &disk, id, file).await.err().map(|it| it.to_string());
-                if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
-                    store.events.warn("keys", format!("cannot update the key {id} yet: {error}"));
-                }
-                *last_error = error;
+    let mut last_errors = BUILT_IN_KEYS.map(|_| None);
+    loop {
+        for (id, last_error) in BUILT_IN_KEYS.into_iter().zip(&mut last_errors) {
+            let file = dir.join(id).join(format!("{id}.key"));
+            let error = check(&store, &disk, id, file).await.err().map(|it| it.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
+                store.events.warn("keys", format!("cannot update the key {id} yet: {error}"));
             }
-            sleep(CHECK_INTERVAL).await;
+            *last_error = error;
         }
-    };
-    store.stopping.run_until_cancelled(checks).await;
+        sleep(CHECK_INTERVAL).await;
+    }
 }
 
 async fn check(
@@ -63,7 +60,7 @@ async fn check(
         return Ok(());
     }
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
-    metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?;
+    metadata.barrier(READ_TIMEOUT).await?;
     if let Some(change) = authenticator.built_in_repair(id) {
         enable_accounts(store, &change).await?;
         metadata.write(&MetadataCommand::Accounts(change)).await?;

@@ -16,9 +16,7 @@ use aklight_common::BrokerId;
 use tokio::time::{Instant, sleep};
 
 use crate::error::StoreError;
-use crate::metadata::{
-    ClientState, ClientStateChange, MetadataCommand, MetadataError, StateOwner, Will,
-};
+use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner, Will};
 use crate::read::barrier::READ_TIMEOUT;
 use crate::replication::Role;
 use crate::store::Store;
@@ -38,19 +36,16 @@ const COMMAND_BYTES: u64 = 2 << 20;
 /// not depend on the wall clock, so a wrong clock does not delete states at once.
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
-/// Periodically releases and deletes saved states and stores wills, until the broker stops.
+/// Periodically releases and deletes saved states and stores wills.
 pub async fn expire_client_states(store: Arc<Store>) {
     let mut reaper =
         ClientStateReaper { store: &store, dead: BTreeMap::new(), expired: HashMap::new() };
-    let rounds = async {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if let Err(error) = reaper.round().await {
-                tracing::debug!(%error, "the states of clients that are gone cannot be changed yet");
-            }
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if let Err(error) = reaper.round().await {
+            tracing::debug!(%error, "the states of clients that are gone cannot be changed yet");
         }
-    };
-    store.stopping.run_until_cancelled(rounds).await;
+    }
 }
 
 /// Stores wills, the records that clients have left to be written when they are gone. A will that the cluster refuses,
@@ -93,7 +88,7 @@ impl ClientStateReaper<'_> {
             return Ok(());
         }
         // This broker first catches up with the metadata. Otherwise it could store the will of a reconnected client.
-        metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?;
+        metadata.barrier(READ_TIMEOUT).await?;
         let (mut changes, mut wills, mut bytes) = (Vec::new(), Vec::new(), 0);
         let due = self.due();
         for (nth, (key, old, step)) in due.iter().enumerate() {

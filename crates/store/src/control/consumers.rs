@@ -4,16 +4,15 @@
 use std::sync::Arc;
 
 use aklight_common::Offset;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::format_version::raise_format_version;
 use super::quorum::RPC_TIMEOUT;
-use crate::cluster::{BrokerStatus, from_json};
+use crate::cluster::request_status;
 use crate::error::StoreError;
 use crate::metadata::{FORMAT_DELETE_CONSUMER, FORMAT_QUEUES, MetadataCommand, OverdueConsumers};
-use crate::replication::{GroupId, Role, RpcKind};
+use crate::replication::Role;
 use crate::store::Store;
 
 /// Deletes the positions of a persistent consumer. If the consumer reconnects, it begins at the end of the log,
@@ -50,9 +49,8 @@ async fn check_idle(store: &Store, id: &str) -> Result<(), StoreError> {
         return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
     }
     if is_connected(store, id).await {
-        return Err(StoreError::Refused(format!(
-            "the consumer '{id}' is connected: stop it first"
-        )));
+        let text = format!("the consumer '{id}' is connected: stop it first");
+        return Err(StoreError::Refused(text));
     }
     Ok(())
 }
@@ -62,39 +60,34 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
-/// Deletes the positions of consumers that have been disconnected for too long. Runs until the broker stops. Only the
-/// leader of the metadata's Raft group deletes positions. But every broker times the consumers' grace periods, so that
-/// a new leader need not start them again.
+/// Deletes the positions of consumers that have been disconnected for too long. Only the leader of the metadata's Raft
+/// group deletes positions. But every broker times the consumers' grace periods, so that a new leader need not start
+/// them again.
 pub async fn expire_consumers(store: Arc<Store>) {
     let (metadata, mut overdue) = (&store.metadata, OverdueConsumers::default());
     let expiry = metadata.expiry();
     let mut last_error = None;
-    let checking = async {
-        loop {
-            sleep(expiry.check_interval()).await;
-            metadata.touch_connected().await;
-            let consumers = metadata.overdue();
-            // `barrier` fails while a majority of brokers is unavailable. Consumers cannot reconnect during that time,
-            // so it does not count towards the grace period after which their positions are deleted.
-            if !consumers.is_empty() && metadata.group().barrier(RPC_TIMEOUT).await.is_err() {
-                continue;
-            }
-            let expired = overdue.expired(consumers, expiry.check_interval(), expiry.grace());
-            if !matches!(metadata.group().role(), Role::Leader(_)) {
-                continue;
-            }
-            let error =
-                delete_expired(&store, expired).await.err().map(|reason| reason.to_string());
-            // An error such as a broker of an older release may last for weeks, so it is reported only once.
-            if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
-                let text =
-                    format!("the positions of expired consumers are not deleted yet: {reason}");
-                store.events.warn("expiry", text);
-            }
-            last_error = error;
+    loop {
+        sleep(expiry.check_interval()).await;
+        metadata.touch_connected().await;
+        let consumers = metadata.overdue();
+        // `barrier` fails while a majority of brokers is unavailable. Consumers cannot reconnect during that time,
+        // so it does not count towards the grace period after which their positions are deleted.
+        if !consumers.is_empty() && metadata.group().barrier(RPC_TIMEOUT).await.is_err() {
+            continue;
         }
-    };
-    store.stopping.run_until_cancelled(checking).await;
+        let expired = overdue.expired(consumers, expiry.check_interval(), expiry.grace());
+        if !matches!(metadata.group().role(), Role::Leader(_)) {
+            continue;
+        }
+        let error = delete_expired(&store, expired).await.err().map(|reason| reason.to_string());
+        // An error such as a broker of an older release may last for weeks, so it is reported only once.
+        if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
+            let text = format!("the positions of expired consumers are not deleted yet: {reason}");
+            store.events.warn("expiry", text);
+        }
+        last_error = error;
+    }
 }
 
 async fn delete_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
@@ -119,13 +112,8 @@ async fn delete_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<()
 
 /// Returns whether the consumer is connected to any broker. Brokers that do not reply are ignored.
 async fn is_connected(store: &Store, id: &str) -> bool {
-    let request_status = |broker| {
-        let body = Bytes::copy_from_slice(id.as_bytes());
-        store.peers.call(broker, GroupId::Metadata, RpcKind::Status, body, RPC_TIMEOUT)
-    };
-    let responses =
-        join_all(store.peers.others().into_iter().map(|peer| request_status(peer.id))).await;
-    let statuses =
-        responses.into_iter().flatten().filter_map(|body| from_json::<BrokerStatus>(&body).ok());
-    statuses.into_iter().any(|status| status.has_consumer) || store.metadata.is_connected(id)
+    let others = store.peers.others();
+    let requests = others.iter().map(|peer| request_status(&store.peers, peer.id, id, RPC_TIMEOUT));
+    let mut statuses = join_all(requests).await.into_iter().flatten();
+    statuses.any(|status| status.has_consumer) || store.metadata.is_connected(id)
 }

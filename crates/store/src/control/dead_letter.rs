@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aklight_common::queue::{QueueName, header};
 use aklight_common::record::{ProducerSequence, Record};
-use aklight_queue::{IdRange, MessageSlice, Move, QueueEvent, RemovalReason, moved_headers};
+use aklight_queue::{IdRange, MessageMove, MessageSlice, QueueEvent, RemovalReason, moved_headers};
 use tokio::time::sleep;
 
 use crate::error::StoreError;
@@ -52,11 +52,11 @@ async fn run_mover(store: &Arc<Store>, partition: &Partition) {
         }
         let moving: Vec<_> = (partition.queues.table().iter())
             .map(|queue| (queue.name().clone(), queue.created(), queue.moving(BATCH_BYTES)))
-            .filter(|(_, _, pieces)| !pieces.is_empty())
+            .filter(|(_, _, slices)| !slices.is_empty())
             .collect();
         let mut has_failed = false;
-        for (queue, created, pieces) in moving {
-            if let Err(error) = move_batch(store, partition, &queue, created, &pieces).await {
+        for (queue, created, slices) in moving {
+            if let Err(error) = move_batch(store, partition, &queue, created, &slices).await {
                 tracing::debug!(%queue, %error, "messages cannot move yet");
                 has_failed = true;
             }
@@ -73,16 +73,16 @@ async fn move_batch(
     partition: &Partition,
     queue: &QueueName,
     created: u64,
-    pieces: &[MessageSlice],
+    slices: &[MessageSlice],
 ) -> Result<(), StoreError> {
     let producer = format!("{MOVE_PRODUCER_PREFIX}{}.{created}", partition.id);
     let mut writer = BatchWriter::new(store.clone(), None);
     let (mut messages, mut added) = (Vec::new(), Ok(()));
-    let reading = queues::read(partition, queue, pieces, |piece, id, record| {
+    let reading = queues::read(partition, queue, slices, |slice, id, record| {
         // Sequence numbers must be written in order, so no message is added after one was refused.
-        let (Some(moving), Ok(())) = (&piece.moving, &added) else { return };
+        let (Some(moving), Ok(())) = (&slice.moving, &added) else { return };
         let headers = if moving.is_dead_letter {
-            dead_letter_headers(partition, queue, piece, id)
+            dead_letter_headers(partition, queue, slice, id)
         } else {
             Vec::new()
         };
@@ -103,9 +103,7 @@ async fn move_batch(
     reading.await?;
     // A message may be refused because its sequence number is too old to check. That counts as success: later messages
     // are stored, so an earlier attempt has stored this one too.
-    for append in writer.submit().await {
-        append.wait().await?;
-    }
+    writer.flush().await?;
     if !messages.is_empty() {
         let event = QueueEvent::Remove { messages, reason: RemovalReason::Moved };
         queues::write(partition, queue.clone(), QueueOp::Event(event)).await?;
@@ -117,7 +115,7 @@ async fn move_batch(
 fn dead_letter_headers(
     partition: &Partition,
     queue: &QueueName,
-    piece: &MessageSlice,
+    slice: &MessageSlice,
     id: u64,
 ) -> Vec<(&'static str, String)> {
     let table = partition.queues.table();
@@ -126,14 +124,14 @@ fn dead_letter_headers(
     vec![
         (header::FROM, queue.to_string()),
         (header::REASON, reason.to_owned()),
-        (header::ATTEMPTS, piece.receipt.attempt.to_string()),
+        (header::ATTEMPTS, slice.receipt.attempt.to_string()),
         (header::HISTORY, lines.to_owned()),
     ]
 }
 
 /// Returns the queue to which a message moves: the requested queue, or else the queue that the message came from. If
 /// neither is known, the message goes to the end of its current queue.
-fn target(queue: &QueueName, moving: &Move, record: &Record<'_>) -> QueueName {
+fn target(queue: &QueueName, moving: &MessageMove, record: &Record<'_>) -> QueueName {
     let origin = || {
         let (_, from) = record.attributes.headers().find(|(name, _)| *name == header::FROM)?;
         std::str::from_utf8(from).ok()?.parse().ok()

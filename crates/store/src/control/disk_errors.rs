@@ -12,7 +12,6 @@ use aklight_log::LogHealth;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::reconciler::groups;
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
 use crate::replication::spawn_blocking_io;
@@ -28,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the error after which one of the broker's logs refuses writes, if there is one.
 fn log_error(store: &Store) -> Option<String> {
-    groups(store).find_map(|group| match group.log().health() {
+    store.groups().find_map(|group| match group.log().health() {
         LogHealth::Failed(error) => Some(error),
         LogHealth::Writable => None,
     })
@@ -44,21 +43,18 @@ pub async fn save_disk_error(store: &Store, data_dir: Arc<DataDir>) {
 
 /// Reports the error that was saved before this start, and later resolves the alert.
 pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
-    let report = async {
-        let Some(error) = data_dir.disk_error() else { return };
-        let text = format!("the logs were reopened after a disk error; check the disk: {error}");
-        store.events.warn("disk", text);
-        store_sample(&store, Some(&error)).await;
-        sleep(RESOLVE_AFTER).await;
-        if log_error(&store).is_some() {
-            return;
-        }
-        store_sample(&store, None).await;
-        if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(None)).await {
-            tracing::warn!(%error, "cannot remove the saved disk error: the next start reports it again");
-        }
-    };
-    store.stopping.run_until_cancelled(report).await;
+    let Some(error) = data_dir.disk_error() else { return };
+    let text = format!("the logs were reopened after a disk error; check the disk: {error}");
+    store.events.warn("disk", text);
+    store_sample(&store, Some(&error)).await;
+    sleep(RESOLVE_AFTER).await;
+    if log_error(&store).is_some() {
+        return;
+    }
+    store_sample(&store, None).await;
+    if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(None)).await {
+        tracing::warn!(%error, "cannot remove the saved disk error: the next start reports it again");
+    }
 }
 
 async fn store_sample(store: &Arc<Store>, error: Option<&str>) {
@@ -74,8 +70,5 @@ async fn try_store_sample(store: &Arc<Store>, error: Option<&str>) -> Result<(),
     let payload = json!({ "ts": ts, "value": value, "error": error }).to_string();
     let mut writer = BatchWriter::new(store.clone(), None);
     writer.add(&Record::new(&topic, topic.as_bytes(), payload.as_bytes()))?;
-    for append in writer.submit().await {
-        append.wait().await?;
-    }
-    Ok(())
+    writer.flush().await
 }

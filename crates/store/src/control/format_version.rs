@@ -7,68 +7,39 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_auth::{DirectoryChange, Grant};
+use aklight_auth::{DirectoryChange, PermissionGrant};
 use aklight_common::BrokerId;
 
-use super::view::group_ids;
 use crate::cluster::GroupStatus;
 use crate::error::StoreError;
-use crate::metadata::{
-    FORMAT_ACCOUNTS, FORMAT_CLIENT_STATES, FORMAT_HEADERS, FORMAT_HOST_KEYS, FORMAT_QUEUES,
-    MetadataCommand, MetadataError,
-};
+use crate::metadata::{FORMAT_ACCOUNTS, FORMAT_HOST_KEYS, MetadataCommand};
 use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
-
-/// Raises the cluster's format version so that records may have headers, null keys and null payloads.
-///
-/// # Errors
-/// Fails in the same cases as [`raise_format_version`].
-pub async fn enable_headers(store: &Store) -> Result<(), StoreError> {
-    raise_format_version(store, FORMAT_HEADERS).await
-}
 
 /// Raises the cluster's format version so that its metadata may hold this change of accounts or sessions.
 ///
 /// # Errors
 /// Fails in the same cases as [`raise_format_version`].
 pub async fn enable_accounts(store: &Store, change: &DirectoryChange) -> Result<(), StoreError> {
-    let has_host = matches!(change, DirectoryChange::Put { account, .. } if account.grants.iter().any(Grant::is_host));
+    let has_host = matches!(change, DirectoryChange::Put { account, .. } if account.grants.iter().any(PermissionGrant::is_host));
     raise_format_version(store, if has_host { FORMAT_HOST_KEYS } else { FORMAT_ACCOUNTS }).await
-}
-
-/// Raises the cluster's format version so that it may have queues.
-///
-/// # Errors
-/// Fails in the same cases as [`raise_format_version`].
-pub async fn enable_queues(store: &Store) -> Result<(), StoreError> {
-    raise_format_version(store, FORMAT_QUEUES).await
-}
-
-/// Raises the cluster's format version so that it may have saved states, retained records, and producers that must not
-/// skip sequence numbers.
-///
-/// # Errors
-/// Fails in the same cases as [`raise_format_version`].
-pub async fn enable_client_states(store: &Store) -> Result<(), StoreError> {
-    raise_format_version(store, FORMAT_CLIENT_STATES).await
 }
 
 /// Raises the format version: allows the cluster to write formats that older releases cannot read.
 ///
 /// # Errors
 /// When a broker of the cluster cannot read that version, or has not reported which version it reads.
-pub(super) async fn raise_format_version(store: &Store, version: u32) -> Result<(), StoreError> {
+pub async fn raise_format_version(store: &Store, version: u32) -> Result<(), StoreError> {
     let state = store.metadata.state();
     if state.format_version() >= version {
         return Ok(());
     }
     // Wait for the newest metadata, because another broker may have just raised the format version.
-    store.metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?;
+    store.metadata.barrier(READ_TIMEOUT).await?;
     if state.format_version() >= version {
         return Ok(());
     }
-    let groups = group_ids(store).map(|id| store.failure_detector.group(id));
+    let groups = store.group_ids().map(|id| store.failure_detector.group(id));
     let mut others = readers(state.brokers().into_keys(), groups);
     others.remove(&store.broker);
     let reported = store.failure_detector.heartbeats().into_iter();
@@ -91,9 +62,8 @@ pub(super) async fn raise_format_version(store: &Store, version: u32) -> Result<
     // Write the new format version to a checkpoint. If a broker is downgraded, the older release sees there that the
     // data is too new for it, and refuses to start.
     store.metadata.group().checkpoint_soon();
-    store
-        .events
-        .info("level", format!("all brokers support format {version}: it is used from now on"));
+    let text = format!("all brokers support format {version}: it is used from now on");
+    store.events.info("level", text);
     Ok(())
 }
 
@@ -108,7 +78,7 @@ fn readers(
     members.chain(with_replicas.map(BrokerId)).collect()
 }
 
-/// Returns the first of the given brokers that is not known to support `level`. Such a broker has reported either a
+/// Returns the first of the given brokers that is not known to support `version`. Such a broker has reported either a
 /// lower format version or none. The reported version, if any, is returned with the broker.
 fn first_unsupported(
     version: u32,

@@ -18,11 +18,12 @@ use tokio::time::{sleep, timeout};
 
 use super::consumers::delete_consumer;
 use super::quorum::{check_quorum_without, is_reachable, list};
-use super::view::group_ids;
-use crate::cluster::{Fault, SLOW_MS_MAX, TransferLeaderRequest, faults_disabled_message, to_json};
+use crate::cluster::{
+    InjectedFault, SLOW_MS_MAX, TransferLeaderRequest, faults_disabled_message, to_json,
+};
 use crate::error::StoreError;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
-use crate::replication::{GroupId, PeerError, RaftGroup, Role, RpcKind};
+use crate::replication::{GroupId, PeerError, Role, RpcKind};
 use crate::store::Store;
 
 /// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
@@ -142,7 +143,7 @@ async fn add(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
 /// When too few brokers would be left, or no majority replies.
 async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
     metadata_barrier(store).await?;
-    if member_status(store, broker) == MemberStatus::Removed {
+    if store.is_removed(broker) {
         // The broker was removed by an earlier request. Wait until the removal is complete.
         wait_until_removed(store, broker).await?;
         return Ok(removed_message(broker));
@@ -177,8 +178,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
         )));
     }
     metadata_barrier(store).await?;
-    let is_gone = member_status(store, dead) == MemberStatus::Removed
-        && matches!(member_status(store, broker), MemberStatus::Expected);
+    let is_gone = store.is_removed(dead) && member_status(store, broker) == MemberStatus::Expected;
     if !is_gone {
         find_broker(store, dead)?;
         if is_reachable(store, dead).await {
@@ -369,8 +369,8 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
 /// the only broker. In a larger cluster, it waits for another broker to supply an intact replica of them. The new
 /// broker would have no such replica, so the wait would never end.
 fn check_single_replicas(store: &Store) -> Result<(), StoreError> {
-    let groups = group_ids(store).filter_map(|id| Some((id, group_of(store, id)?)));
-    for (id, group) in groups.filter(|(_, group)| !group.is_replicated()) {
+    for group in store.groups().filter(|group| !group.is_replicated()) {
+        let id = group.id();
         if let Some(corruption) = group.log().last_corruption() {
             let advice = match id {
                 GroupId::Partition(_) => "wait until retention has deleted the corrupt part",
@@ -385,13 +385,6 @@ fn check_single_replicas(store: &Store) -> Result<(), StoreError> {
         }
     }
     Ok(())
-}
-
-fn group_of(store: &Store, id: GroupId) -> Option<&RaftGroup> {
-    match id {
-        GroupId::Metadata => Some(store.metadata.group()),
-        GroupId::Partition(partition) => store.partitions.get(partition).map(|p| p.group()),
-    }
 }
 
 fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
@@ -428,7 +421,7 @@ async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), Store
             || status.learners.contains(&broker.0)
     };
     let gone = async {
-        while group_ids(store).any(is_member) {
+        while store.group_ids().any(is_member) {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -441,16 +434,14 @@ async fn wait_until_removed(store: &Store, broker: BrokerId) -> Result<(), Store
 
 /// Requests that the leader of a Raft group transfer its leadership to another broker.
 async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
-    let group = group_of(store, id).ok_or("there is no such group")?;
+    let group = store.groups().find(|group| group.id() == id).ok_or("there is no such group")?;
     match group.role() {
         Role::Leader(_) => group.transfer_to(to).await.map_err(|error| error.to_string()),
         Role::Follower(leader) => {
             let body =
                 to_json(&TransferLeaderRequest { to: to.0 }).map_err(|error| error.to_string())?;
-            let result = store
-                .peers
-                .call(leader, id, RpcKind::RequestLeaderTransfer, body, RPC_TIMEOUT)
-                .await;
+            let kind = RpcKind::RequestLeaderTransfer;
+            let result = store.peers.call(leader, id, kind, body, RPC_TIMEOUT).await;
             result.map(drop).map_err(|error| error.to_string())
         }
         Role::NoLeader => Err("the group has no leader".to_owned()),
@@ -476,7 +467,7 @@ fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
         None => (name == "metadata").then_some(GroupId::Metadata),
         Some(number) => number.parse().ok().map(|number| GroupId::Partition(PartitionId(number))),
     };
-    id.filter(|id| group_ids(store).any(|existing| existing == *id)).ok_or_else(|| {
+    id.filter(|id| store.group_ids().any(|existing| existing == *id)).ok_or_else(|| {
         StoreError::Invalid(format!(
             "there is no group '{}': write metadata, or partition and a number from 0 to {}",
             name.escape_debug(),
@@ -485,12 +476,12 @@ fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
     })
 }
 
-fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<Fault>, StoreError> {
+fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<InjectedFault>, StoreError> {
     match (name, ms) {
         ("alive", None) => Ok(None),
-        ("dead", None) => Ok(Some(Fault::Dead)),
-        ("isolate", None) => Ok(Some(Fault::Isolate)),
-        ("slow", Some(ms)) if (1..=SLOW_MS_MAX).contains(&ms) => Ok(Some(Fault::Slow(ms))),
+        ("dead", None) => Ok(Some(InjectedFault::Dead)),
+        ("isolate", None) => Ok(Some(InjectedFault::Isolate)),
+        ("slow", Some(ms)) if (1..=SLOW_MS_MAX).contains(&ms) => Ok(Some(InjectedFault::Slow(ms))),
         ("slow", _) => Err(StoreError::Invalid(format!(
             "slow needs a number of milliseconds from 1 to {SLOW_MS_MAX}"
         ))),
@@ -517,14 +508,9 @@ mod tests {
         }
         assert!(!new(0, "broker4:7090"));
         assert_eq!(parse_fault("alive", None), Ok(None));
-        assert_eq!(parse_fault("slow", Some(100)), Ok(Some(Fault::Slow(100))));
-        for (name, ms) in [
-            ("slow", None),
-            ("slow", Some(0)),
-            ("slow", Some(60_001)),
-            ("dead", Some(1)),
-            ("x", None),
-        ] {
+        assert_eq!(parse_fault("slow", Some(100)), Ok(Some(InjectedFault::Slow(100))));
+        let slow = [None, Some(0), Some(60_001)].map(|ms| ("slow", ms));
+        for (name, ms) in slow.into_iter().chain([("dead", Some(1)), ("x", None)]) {
             assert!(parse_fault(name, ms).is_err(), "{name} {ms:?}");
         }
     }

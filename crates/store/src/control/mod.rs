@@ -5,7 +5,6 @@
 //! - quorum: whether the cluster can continue without a broker, which is checked before a broker is removed
 //! - reconciler: moves replicas and leaders to the brokers that should have them
 //! - consumers: rewinds the positions of a consumer, or deletes them on request or when the consumer has expired
-//! - topics: stores in the metadata that a topic was created or deleted
 //! - client_state_expiry: releases the states of disconnected clients, stores their wills, and deletes expired states
 //! - audit: writes the audit log
 //! - format_version: decides when the cluster may write a newer version of the data format
@@ -28,7 +27,6 @@ mod membership;
 mod quorum;
 mod ready;
 mod reconciler;
-mod topics;
 mod view;
 
 pub use audit::run_audit_writer;
@@ -37,9 +35,8 @@ pub use client_state_expiry::{expire_client_states, store_wills};
 pub use consumers::{expire_consumers, rewind_consumer};
 pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
-pub use format_version::{enable_accounts, enable_client_states, enable_headers, enable_queues};
+pub use format_version::{enable_accounts, raise_format_version};
 pub use membership::{ClusterChange, apply_change};
-pub use ready::{AlertingCheck, ReadinessFailure, readiness_failures};
+pub use ready::{AlertingCheck, ReadinessFailure};
 pub use reconciler::run_reconciler;
-pub use topics::change_topic;
-pub use view::{PartitionView, partitions, partitions_with_live_leaders, status};
+pub use view::status;

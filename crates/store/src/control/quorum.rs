@@ -13,13 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use aklight_common::BrokerId;
-use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::reconciler::target_voters;
-use super::view::group_ids;
-use crate::cluster::{BrokerStatus, GroupStatus, from_json, latest_leader_status};
-use crate::replication::{GroupId, RpcKind};
+use crate::cluster::{BrokerStatus, GroupStatus, latest_leader_status, request_status};
+use crate::replication::GroupId;
 use crate::store::Store;
 
 /// How long to wait for another broker's reply.
@@ -43,7 +41,7 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
         let reachable: BTreeSet<_> = statuses.keys().copied().collect();
-        let result = group_ids(store).try_for_each(|id| {
+        let result = store.group_ids().try_for_each(|id| {
             let group = leader_view(store.broker, id, &statuses);
             check_group(id, &group, without, &remaining, &reachable)
         });
@@ -77,9 +75,7 @@ async fn fetch_status(store: &Store, broker: BrokerId) -> Option<BrokerStatus> {
     if broker == store.broker {
         return Some(store.failure_detector.local_status());
     }
-    let call =
-        store.peers.call(broker, GroupId::Metadata, RpcKind::Status, Bytes::new(), RPC_TIMEOUT);
-    from_json(&call.await.ok()?).ok()
+    request_status(&store.peers, broker, "", RPC_TIMEOUT).await.ok()
 }
 
 fn leader_view(
@@ -181,32 +177,26 @@ mod tests {
         check_group(GroupId::Metadata, group, BrokerId(without), &ids(remaining), &ids(reachable))
     }
 
+    #[track_caller]
+    fn assert_no_quorum(result: Result<(), QuorumError>, text: &str) {
+        let Err(QuorumError::NoQuorum(reason)) = &result else { panic!("{result:?}") };
+        assert!(reason.contains(text), "{reason}");
+    }
+
     #[test]
     fn a_majority_of_the_remaining_voters_must_be_alive() {
         let three = voters(&[1, 2, 3]);
         assert_eq!(check(&three, 3, &[1, 2], &[1, 2]), Ok(()));
         assert_eq!(check(&voters(&[1, 2]), 2, &[1], &[1, 2]), Ok(()), "it agrees to its removal");
-        let dead = check(&three, 1, &[2, 3], &[1, 2]).expect_err("one of two is no majority");
-        assert!(
-            matches!(&dead, QuorumError::NoQuorum(reason) if reason.contains("dead: 3")),
-            "{dead:?}"
-        );
-        let last = check(&voters(&[1]), 1, &[], &[1]).expect_err("none is left");
-        assert!(
-            matches!(&last, QuorumError::NoQuorum(reason) if reason.contains("the last")),
-            "{last:?}"
-        );
+        assert_no_quorum(check(&three, 1, &[2, 3], &[1, 2]), "dead: 3");
+        assert_no_quorum(check(&voters(&[1]), 1, &[], &[1]), "the last");
     }
 
     #[test]
     fn a_majority_of_the_current_voters_must_be_alive() {
         // Broker 1 was replaced very recently, and its replacement, broker 4, does not vote yet. So the voters are
         // still 1, 2 and 3. Broker 3 must not be removed as well, because broker 2 alone is not a majority of them.
-        let error = check(&voters(&[1, 2, 3]), 3, &[2, 4], &[2, 4]).expect_err("one of three");
-        assert!(
-            matches!(&error, QuorumError::NoQuorum(reason) if reason.contains("of those 1, 3 do")),
-            "{error:?}"
-        );
+        assert_no_quorum(check(&voters(&[1, 2, 3]), 3, &[2, 4], &[2, 4]), "of those 1, 3 do");
     }
 
     #[test]

@@ -6,7 +6,6 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{BrokerId, Pattern};
 use serde::Deserialize;
 
-use super::reconciler::groups;
 use crate::error::StoreError;
 use crate::read::latest::{find_latest, read_latest};
 use crate::replication::spawn_blocking_io;
@@ -36,24 +35,27 @@ pub enum AlertingCheck {
     Required,
 }
 
-/// Returns the reasons why this broker is not ready; empty if it is.
-pub async fn readiness_failures(
-    store: &Arc<Store>,
-    alerting: AlertingCheck,
-) -> Vec<ReadinessFailure> {
-    let mut failures = write_failures(store);
-    if alerting != AlertingCheck::Skip {
-        let (permit, store) = (store.readiness.clone().lock_owned().await, store.clone());
-        let checked = spawn_blocking_io(move || {
-            let _permit = permit;
-            alerting_problem(&store, alerting).map_err(std::io::Error::other)
-        });
-        let unreadable = |error| Some(format!("the consumers' records cannot be read: {error}"));
-        let summary = "alerting is down: no consumer is evaluating rules";
-        let problem = checked.await.unwrap_or_else(unreadable);
-        failures.extend(problem.map(|detail| ReadinessFailure { summary, detail }));
+impl Store {
+    /// Returns the reasons why this broker is not ready; empty if it is.
+    pub async fn readiness_failures(
+        self: &Arc<Self>,
+        alerting: AlertingCheck,
+    ) -> Vec<ReadinessFailure> {
+        let mut failures = write_failures(self);
+        if alerting != AlertingCheck::Skip {
+            let (permit, store) = (self.readiness.clone().lock_owned().await, self.clone());
+            let checked = spawn_blocking_io(move || {
+                let _permit = permit;
+                alerting_problem(&store, alerting).map_err(std::io::Error::other)
+            });
+            let unreadable =
+                |error| Some(format!("the consumers' records cannot be read: {error}"));
+            let summary = "alerting is down: no consumer is evaluating rules";
+            let problem = checked.await.unwrap_or_else(unreadable);
+            failures.extend(problem.map(|detail| ReadinessFailure { summary, detail }));
+        }
+        failures
     }
-    failures
 }
 
 fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
@@ -64,7 +66,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         add("this broker was removed from the cluster", detail);
         return failures;
     }
-    for group in groups(store) {
+    for group in store.groups() {
         if let Some(error) = group.status().failed {
             let summary = "writes are refused: a log has failed, for example after a disk error";
             add(summary, format!("{}: {error}", group.id()));

@@ -16,6 +16,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, RaftIndex};
 use tokio::time::{Instant, sleep};
 
+use super::quorum::list;
 use crate::cluster::is_removal_confirmed;
 use crate::data_dir::DataDir;
 use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
@@ -45,32 +46,19 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 /// written in a fraction of a second.
 const LAG_MAX: u64 = 64;
 
-/// Moves the replicas and leaders of Raft groups to the brokers that should have them, until this broker stops.
-/// `own_info` is the information that this broker publishes about itself in the metadata.
+/// Moves the replicas and leaders of Raft groups to the brokers that should have them. `own_info` is the information
+/// that this broker publishes about itself in the metadata.
 pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info: BrokerInfo) {
-    let stopping = store.stopping.clone();
-    for group in groups(&store) {
-        tokio::spawn(
-            stopping
-                .clone()
-                .run_until_cancelled_owned(report_leader_changes(store.clone(), group.clone())),
-        );
+    for group in store.groups() {
+        store.spawn_until_stopped(report_leader_changes(store.clone(), group.clone()));
     }
     let started = Instant::now();
     let last_transfer = BTreeMap::new();
     let mut reconciler = Reconciler { store, data_dir, own_info, started, last_transfer };
-    let rounds = async {
-        loop {
-            reconciler.reconcile().await;
-            sleep(RECONCILE_INTERVAL).await;
-        }
-    };
-    stopping.run_until_cancelled(rounds).await;
-}
-
-pub(super) fn groups(store: &Store) -> impl Iterator<Item = &RaftGroup> {
-    let partitions = store.partitions.iter().map(crate::partition::Partition::group);
-    std::iter::once(store.metadata.group()).chain(partitions)
+    loop {
+        reconciler.reconcile().await;
+        sleep(RECONCILE_INTERVAL).await;
+    }
 }
 
 /// Reports every change of a Raft group's leader as an event.
@@ -119,7 +107,7 @@ impl Reconciler {
             self.save_peers(&brokers);
             self.announce(&brokers, status).await;
         }
-        for group in groups(&store) {
+        for group in store.groups() {
             self.restart_if_repair_needed(group);
             if matches!(group.role(), Role::Leader(_)) {
                 self.step(group, &brokers, is_removed).await;
@@ -255,10 +243,8 @@ impl Reconciler {
     /// group, this function returns false for that group until `TRANSFER_INTERVAL` has passed.
     fn may_transfer(&mut self, id: GroupId) -> bool {
         let now = Instant::now();
-        let is_recent = self
-            .last_transfer
-            .get(&id)
-            .is_some_and(|at| now.duration_since(*at) < TRANSFER_INTERVAL);
+        let last = self.last_transfer.get(&id);
+        let is_recent = last.is_some_and(|at| now.duration_since(*at) < TRANSFER_INTERVAL);
         if !is_recent {
             self.last_transfer.insert(id, now);
         }
@@ -272,10 +258,8 @@ impl Reconciler {
         let Some(target) = preferred_leader(id, view, store.metadata.state().preferred(id)) else {
             return;
         };
-        let is_ready = store
-            .failure_detector
-            .alive_for(target)
-            .is_some_and(|time| time >= STABLE_BEFORE_LEADING)
+        let alive_for = store.failure_detector.alive_for(target);
+        let is_ready = alive_for.is_some_and(|time| time >= STABLE_BEFORE_LEADING)
             && has_caught_up(view, target);
         if target == store.broker || !is_ready || !self.may_transfer(id) {
             return;
@@ -305,9 +289,6 @@ enum ReconcileStep {
 
 impl std::fmt::Display for ReconcileStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let list = |ids: &BTreeSet<BrokerId>| {
-            ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-        };
         match self {
             Self::None => f.write_str("nothing to do"),
             Self::AddLearner(broker) => write!(f, "broker {broker} is added as a learner"),
@@ -365,11 +346,8 @@ pub(super) fn target_voters(
 
 fn has_caught_up(view: &RaftGroupState, broker: BrokerId) -> bool {
     let last = view.last.map_or(0, |RaftIndex(index)| index);
-    view.replicas
-        .get(&broker)
-        .copied()
-        .flatten()
-        .is_some_and(|RaftIndex(index)| index + LAG_MAX >= last)
+    let replica = view.replicas.get(&broker).copied().flatten();
+    replica.is_some_and(|RaftIndex(index)| index + LAG_MAX >= last)
 }
 
 /// Returns the broker that should lead a Raft group.
@@ -397,53 +375,45 @@ mod tests {
     use aklight_common::PartitionId;
 
     use super::*;
-    use crate::replication::Members;
+    use crate::replication::GroupMembers;
 
     fn ids(ids: &[u64]) -> BTreeSet<BrokerId> {
         ids.iter().copied().map(BrokerId).collect()
     }
 
     fn view(voters: &[u64], learners: &[u64], replicas: &[(u64, u64)]) -> RaftGroupState {
+        let replicas = replicas.iter().map(|(id, at)| (BrokerId(*id), Some(RaftIndex(*at))));
         RaftGroupState {
             term: aklight_common::Term(3),
             role: Role::NoLeader,
             last: Some(RaftIndex(1000)),
             committed: Some(RaftIndex(1000)),
-            members: Members {
+            members: GroupMembers {
                 voters: ids(voters),
                 learners: ids(learners),
                 changing: false,
                 committed: true,
             },
-            replicas: replicas
-                .iter()
-                .map(|(id, at)| (BrokerId(*id), Some(RaftIndex(*at))))
-                .collect(),
+            replicas: replicas.collect(),
         }
     }
 
     #[test]
     fn a_new_broker_becomes_learner_then_voter_and_a_removed_one_leaves() {
         let step = |view: &RaftGroupState, desired: &[u64]| next_step(view, &ids(desired));
-        assert_eq!(step(&view(&[1, 2, 3], &[], &[]), &[1, 2, 3]), ReconcileStep::None);
-        assert_eq!(
-            step(&view(&[1, 2, 3], &[], &[]), &[1, 2, 3, 4]),
-            ReconcileStep::AddLearner(BrokerId(4))
-        );
+        let set_voters = |voters: &[u64]| ReconcileStep::SetVoters(ids(voters));
+        let three = view(&[1, 2, 3], &[], &[]);
+        assert_eq!(step(&three, &[1, 2, 3]), ReconcileStep::None);
+        assert_eq!(step(&three, &[1, 2, 3, 4]), ReconcileStep::AddLearner(BrokerId(4)));
         let lagging = view(&[1, 2, 3], &[4], &[(4, 10)]);
         assert_eq!(step(&lagging, &[1, 2, 3, 4]), ReconcileStep::None);
         let ready = view(&[1, 2, 3], &[4], &[(4, 990)]);
-        assert_eq!(step(&ready, &[1, 2, 3, 4]), ReconcileStep::SetVoters(ids(&[1, 2, 3, 4])));
+        assert_eq!(step(&ready, &[1, 2, 3, 4]), set_voters(&[1, 2, 3, 4]));
         // Broker 4 replaces broker 3. It gets its vote before broker 3 loses its own.
-        assert_eq!(step(&ready, &[1, 2, 4]), ReconcileStep::SetVoters(ids(&[1, 2, 3, 4])));
-        assert_eq!(
-            step(&view(&[1, 2, 3, 4], &[], &[]), &[1, 2, 4]),
-            ReconcileStep::SetVoters(ids(&[1, 2, 4]))
-        );
-        assert_eq!(
-            step(&view(&[1, 2], &[3], &[]), &[1, 2]),
-            ReconcileStep::RemoveLearners(ids(&[3]))
-        );
+        assert_eq!(step(&ready, &[1, 2, 4]), set_voters(&[1, 2, 3, 4]));
+        assert_eq!(step(&view(&[1, 2, 3, 4], &[], &[]), &[1, 2, 4]), set_voters(&[1, 2, 4]));
+        let with_learner = view(&[1, 2], &[3], &[]);
+        assert_eq!(step(&with_learner, &[1, 2]), ReconcileStep::RemoveLearners(ids(&[3])));
     }
 
     #[test]

@@ -5,59 +5,17 @@
 //! Raft group the status from its leader. A broker that has lost its connection to the others shows an old state, and
 //! shows the other brokers as dead.
 
-use aklight_common::{BrokerId, Offset, PartitionId};
+use aklight_common::BrokerId;
 use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, GroupView, ReplicaView};
 
 use crate::cluster::{GroupStatus, short_name};
 use crate::metadata::BrokerInfo;
-use crate::partition::Partition;
-use crate::read::barrier;
 use crate::replication::GroupId;
 use crate::store::Store;
 
-/// A partition, as this broker sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PartitionView {
-    /// The partition's id.
-    pub id: PartitionId,
-    /// The broker that leads the partition.
-    pub leader: Option<BrokerId>,
-    /// The offset of the first record that is kept.
-    pub start: Offset,
-    /// The offset after the last record that readers may see.
-    pub end: Offset,
-    /// The size of the local replica of the partition, in bytes.
-    pub bytes: u64,
-}
-
-/// The partitions as this broker sees them.
-#[must_use]
-pub fn partitions(store: &Store) -> Vec<PartitionView> {
-    let view = |partition: &Partition| PartitionView {
-        id: partition.id,
-        leader: partition.status().leader,
-        start: partition.start(),
-        end: partition.end(),
-        bytes: partition.log.bounds().bytes,
-    };
-    store.partitions.iter().map(view).collect()
-}
-
-/// Returns the partitions, after fetching the commit index from each leader. If a leader does not reply, its partition
-/// is returned without a leader, and with the end offset that this broker knows. The true end offset may be higher.
-pub async fn partitions_with_live_leaders(store: &Store) -> Vec<PartitionView> {
-    let caught_up = barrier::caught_up(&store.partitions, barrier::SHORT_READ_TIMEOUT).await;
-    let mut partitions = partitions(store);
-    for (partition, is_caught_up) in partitions.iter_mut().zip(caught_up) {
-        partition.leader = partition.leader.filter(|_| is_caught_up);
-    }
-    partitions
-}
-
 /// The cluster as this broker sees it.
-#[must_use]
 pub fn status(store: &Store) -> ClusterView {
-    let mut groups: Vec<_> = group_ids(store).map(|id| store.failure_detector.group(id)).collect();
+    let mut groups: Vec<_> = store.group_ids().map(|id| store.failure_detector.group(id)).collect();
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.
@@ -72,12 +30,6 @@ pub fn status(store: &Store) -> ClusterView {
         brokers: brokers(store, &voters),
         groups: groups.into_iter().map(group).collect(),
     }
-}
-
-/// Returns the ids of all Raft groups of the cluster: the metadata's, and one for each partition.
-pub(super) fn group_ids(store: &Store) -> impl Iterator<Item = GroupId> {
-    let partitions = store.partitions.iter().map(|partition| GroupId::Partition(partition.id));
-    std::iter::once(GroupId::Metadata).chain(partitions)
 }
 
 fn brokers(store: &Store, voters: &[u64]) -> Vec<BrokerView> {

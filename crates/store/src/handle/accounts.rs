@@ -15,7 +15,7 @@ use aklight_auth::{
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
-use crate::metadata::{MetadataCommand, MetadataError};
+use crate::metadata::MetadataCommand;
 use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use crate::store::Store;
 
@@ -127,7 +127,7 @@ impl StoreHandle {
         edit: AccountEdit,
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
-        self.metadata_barrier().await?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
         self.put("create", self.principal.create_account(kind, name, edit).await?, &summary).await
     }
 
@@ -142,7 +142,7 @@ impl StoreHandle {
         edit: AccountEdit,
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
-        self.metadata_barrier().await?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
         self.put("change", self.principal.edit_account(kind, name, edit).await?, &summary).await
     }
 
@@ -156,7 +156,7 @@ impl StoreHandle {
         edit: AccountEdit,
     ) -> Result<(Account, String), StoreError> {
         let summary = edit.summary();
-        self.metadata_barrier().await?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, key) = self.principal.renew_key(id, edit).await?;
         Ok((self.put("renew", change, &summary).await?, key))
     }
@@ -175,7 +175,7 @@ impl StoreHandle {
     /// # Errors
     /// When there is no such account, the principal does not manage it, or the change cannot be stored.
     pub async fn delete_account(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
-        self.metadata_barrier().await?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
         let change = self.principal.delete_account(kind, name)?;
         self.commit(change, &format!("delete the {} {}", kind.name(), name.trim())).await
     }
@@ -203,13 +203,9 @@ impl StoreHandle {
     /// # Errors
     /// When there is no such session, or the change cannot be stored.
     pub async fn end_session(&self, id: &str) -> Result<(), StoreError> {
-        self.metadata_barrier().await?;
+        self.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, name) = self.principal.end_session(id)?;
         self.commit(change, &format!("end a session of {name}")).await
-    }
-
-    async fn metadata_barrier(&self) -> Result<(), StoreError> {
-        Ok(self.store.metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?)
     }
 
     async fn put(

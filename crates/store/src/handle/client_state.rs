@@ -17,8 +17,8 @@ use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
 use crate::metadata::{
-    ClientState, ClientStateChange, MetadataCommand, MetadataError, STATES_BYTES_MAX, StateOwner,
-    Will,
+    ClientState, ClientStateChange, FORMAT_CLIENT_STATES, MetadataCommand, STATES_BYTES_MAX,
+    StateOwner, Will,
 };
 use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
@@ -58,7 +58,7 @@ impl StoreHandle {
     /// # Errors
     /// When a broker runs an older release.
     pub async fn enable_client_states(&self) -> Result<(), StoreError> {
-        control::enable_client_states(&self.store).await
+        control::raise_format_version(&self.store, FORMAT_CLIENT_STATES).await
     }
 
     /// Waits until this broker has every state that any broker has saved.
@@ -66,7 +66,7 @@ impl StoreHandle {
     /// # Errors
     /// When that cannot be confirmed within two seconds.
     pub async fn refresh_states(&self) -> Result<(), StoreError> {
-        Ok(self.store.metadata.group().barrier(READ_TIMEOUT).await.map_err(MetadataError::from)?)
+        Ok(self.store.metadata.barrier(READ_TIMEOUT).await?)
     }
 
     /// Returns how long the positions of a consumer are kept without a connection (`--consumer-expiry`).
@@ -242,13 +242,8 @@ impl ClientStateWatch {
 impl Drop for ClientStateWatch {
     fn drop(&mut self) {
         if let Some(receiver) = self.receiver.take() {
-            self.state
-                .handle
-                .store
-                .metadata
-                .state()
-                .listeners
-                .unsubscribe(&self.state.key, receiver);
+            let ClientStateHandle { handle, key } = &self.state;
+            handle.store.metadata.state().listeners.unsubscribe(key, receiver);
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::writer::APPEND_TIMEOUT;
 const OWN_CONSUMERS_MAX: usize = 16;
 
 /// A consumer that is registered on a connection.
-pub struct Consumer {
+pub struct RegisteredConsumer {
     handle: StoreHandle,
     id: Arc<str>,
     /// Set if the consumer is persistent, which means that the cluster remembers how far it has read each partition.
@@ -56,11 +56,7 @@ impl StoreHandle {
 
     fn consumer_view(&self, id: String, positions: Vec<Offset>) -> ConsumerView {
         let pairs = self.store.partitions.iter().zip(&positions);
-        let lag = pairs
-            .map(|(partition, next)| {
-                partition.end().0.saturating_sub(next.0.max(partition.start().0))
-            })
-            .sum();
+        let lag = pairs.map(|(it, next)| it.end().0.saturating_sub(next.0.max(it.start().0))).sum();
         ConsumerView { id, positions, lag }
     }
 
@@ -73,10 +69,8 @@ impl StoreHandle {
         self.authorize_consumer(id)?;
         self.catch_up().await?;
         let Store { metadata, partitions, .. } = &*self.store;
-        let since: Vec<_> = partitions
-            .iter()
-            .map(|partition| time_range::offset_for_time(partition, time_us))
-            .collect();
+        let since = partitions.iter().map(|it| time_range::offset_for_time(it, time_us));
+        let since: Vec<_> = since.collect();
         control::rewind_consumer(&self.store, id, &since).await?;
         self.audit(&format!("set the consumer {id} back"));
         Ok(self.consumer_view(id.to_owned(), metadata.state().positions(id).unwrap_or(since)))
@@ -92,7 +86,7 @@ impl StoreHandle {
         &self,
         id: &str,
         persistent: bool,
-    ) -> Result<(Consumer, Vec<Offset>), StoreError> {
+    ) -> Result<(RegisteredConsumer, Vec<Offset>), StoreError> {
         if persistent {
             self.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
@@ -113,7 +107,7 @@ impl StoreHandle {
         // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
         let connected = persistent.then(|| metadata.connect(id.clone()));
         let positions = timeout(APPEND_TIMEOUT, registered).await.map_err(|_| timed_out())??;
-        Ok((Consumer { handle: self.clone(), id, persistent: connected }, positions))
+        Ok((RegisteredConsumer { handle: self.clone(), id, persistent: connected }, positions))
     }
 
     fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
@@ -143,7 +137,7 @@ impl StoreHandle {
     }
 }
 
-impl Consumer {
+impl RegisteredConsumer {
     /// Returns the next offset for the consumer in each partition, or `None` if the cluster stores no offsets for this
     /// consumer.
     #[must_use]
@@ -151,9 +145,9 @@ impl Consumer {
         self.persistent.as_ref().and_then(|_| self.handle.store.metadata.positions(&self.id))
     }
 
-    /// Processes an acknowledgement. `live` holds the subscriptions of the consumer on this connection. Returns its
-    /// serial number. Pass it to [`StoreHandle::wait_for_ack`] to wait until the new position is stored. Returns `None`
-    /// if this consumer is not persistent.
+    /// Processes an acknowledgement. `subscriptions` are those of the consumer on this connection. Returns its serial
+    /// number. Pass it to [`StoreHandle::wait_for_ack`] to wait until the new position is stored. Returns `None` if
+    /// this consumer is not persistent.
     ///
     /// # Errors
     /// When the offset is not written yet, or the consumer's registration was deleted.

@@ -34,17 +34,18 @@ use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::ClusterView;
 pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
-pub use consumers::{Consumer, ConsumerView};
+pub use consumers::{ConsumerView, RegisteredConsumer};
 pub use offsets::OffsetRange;
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
 use tokio_util::sync::CancellationToken;
 pub use topics::StartPosition;
 
-use crate::control::{self, AlertingCheck, ClusterChange, PartitionView, ReadinessFailure};
+use crate::control::{self, ClusterChange};
 use crate::error::StoreError;
-use crate::partition::AppendOutcome;
-use crate::read::latest;
+use crate::metadata::FORMAT_HEADERS;
+use crate::partition::{AppendOutcome, Partition};
+use crate::read::{barrier, latest};
 use crate::store::Store;
 use crate::writer::{self, BatchWriter};
 
@@ -55,15 +56,22 @@ pub struct StoreHandle {
     principal: Principal,
 }
 
-impl Store {
-    /// Returns the reasons why this broker is not ready. The list is empty if it is.
-    pub async fn readiness_failures(
-        self: &Arc<Self>,
-        alerting: AlertingCheck,
-    ) -> Vec<ReadinessFailure> {
-        control::readiness_failures(self, alerting).await
-    }
+/// A partition, as this broker sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PartitionView {
+    /// The partition's id.
+    pub id: PartitionId,
+    /// The broker that leads the partition.
+    pub leader: Option<BrokerId>,
+    /// The offset of the first record that is kept.
+    pub start: Offset,
+    /// The offset after the last record that readers may see.
+    pub end: Offset,
+    /// The size of the local replica of the partition, in bytes.
+    pub bytes: u64,
+}
 
+impl Store {
     /// Returns the handle through which a client's requests reach this store.
     #[must_use]
     pub fn handle(self: &Arc<Self>, principal: Principal) -> StoreHandle {
@@ -98,10 +106,8 @@ impl StoreHandle {
     /// Returns `None` if the partition may have evicted the producer. The producer may then begin with any number.
     #[must_use]
     pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
-        self.store
-            .partitions
-            .get(partition)
-            .map_or(Some(0), |replica| replica.highest_sequence(producer))
+        let replica = self.store.partitions.get(partition);
+        replica.map_or(Some(0), |replica| replica.highest_sequence(producer))
     }
 
     /// Checks that the principal may write to a topic. A [`BatchWriter`] checks this too. A protocol server calls this
@@ -147,7 +153,7 @@ impl StoreHandle {
     /// When a broker runs an older release, or the principal may not write to the record's `topic`.
     pub async fn enable_headers(&self, topic: &str) -> Result<(), StoreError> {
         writer::authorize_topic(&self.principal, topic)?;
-        control::enable_headers(&self.store).await
+        control::raise_format_version(&self.store, FORMAT_HEADERS).await
     }
 
     /// Stores a record. Returns its offset once a majority has the record on disk.
@@ -270,13 +276,26 @@ impl StoreHandle {
     /// Returns the partitions, as this broker sees them.
     #[must_use]
     pub fn partitions(&self) -> Vec<PartitionView> {
-        control::partitions(&self.store)
+        let view = |partition: &Partition| PartitionView {
+            id: partition.id,
+            leader: partition.status().leader,
+            start: partition.start(),
+            end: partition.end(),
+            bytes: partition.log.bounds().bytes,
+        };
+        self.store.partitions.iter().map(view).collect()
     }
 
     /// Returns the partitions, after checking that each one's leader still responds. If a leader does not respond, its
-    /// partition is returned without a leader.
+    /// partition is returned without a leader, and with the end offset that this broker knows, which may be too low.
     pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
-        control::partitions_with_live_leaders(&self.store).await
+        let caught_up =
+            barrier::caught_up(&self.store.partitions, barrier::SHORT_READ_TIMEOUT).await;
+        let mut partitions = self.partitions();
+        for (partition, is_caught_up) in partitions.iter_mut().zip(caught_up) {
+            partition.leader = partition.leader.filter(|_| is_caught_up);
+        }
+        partitions
     }
 
     /// Returns a token that is cancelled when the broker shuts down.

@@ -99,13 +99,11 @@ impl StoreHandle {
             while let Some(record) = records.next(|name| Some(filter.matches(name).then_some(name)))
             {
                 let RawRecord { time_us, topic, key, payload, sequence, attributes } = record?;
-                if let Some(topic) = topic.filter(|_| offset >= from)
-                    && !visit(
-                        offset,
-                        &RawRecord { time_us, topic, key, payload, sequence, attributes },
-                    )
-                {
-                    return Ok(offset);
+                if let Some(topic) = topic.filter(|_| offset >= from) {
+                    let record = RawRecord { time_us, topic, key, payload, sequence, attributes };
+                    if !visit(offset, &record) {
+                        return Ok(offset);
+                    }
                 }
                 offset = offset.next();
             }

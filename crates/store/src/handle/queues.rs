@@ -59,8 +59,7 @@ pub struct QueueHandle {
 
 impl StoreHandle {
     /// Whether every broker of the cluster is known to support queues.
-    #[must_use]
-    pub fn queues_enabled(&self) -> bool {
+    fn queues_enabled(&self) -> bool {
         self.store.metadata.state().format_version() >= FORMAT_QUEUES
     }
 
@@ -71,7 +70,7 @@ impl StoreHandle {
     /// When a broker runs an older release, or the principal may not write to the message's `topic`.
     pub async fn enable_queues(&self, topic: &str) -> Result<(), StoreError> {
         writer::authorize_topic(&self.principal, topic)?;
-        control::enable_queues(&self.store).await
+        control::raise_format_version(&self.store, FORMAT_QUEUES).await
     }
 
     /// Returns the queues that the principal may see, in the order of their names. If a partition's leader does not
@@ -133,7 +132,7 @@ impl QueueHandle {
         self.check(verb, |acl, name| acl.can_consume_queue(name.as_str()))
     }
 
-    /// Calls `look` with the local replica of the queue. Returns `None` if the queue does not exist there.
+    /// Calls `f` with the local replica of the queue. Returns `None` if the queue does not exist there.
     fn with_queue<T>(
         &self,
         f: impl FnOnce(&aklight_queue::Queue) -> T,
@@ -172,10 +171,7 @@ impl QueueHandle {
     }
 
     fn audit(&self, verb: &str) {
-        // Nothing is recorded for an anonymous principal, which exists only on a broker that requires no login.
-        if self.handle.principal.account_name().is_some() {
-            self.handle.principal.audit(&format!("{verb} queue {}", self.name));
-        }
+        self.handle.audit(&format!("{verb} queue {}", self.name));
     }
 
     /// Returns the settings from the local replica, or `None` if there is no such queue. The leader is queried only if
@@ -208,15 +204,14 @@ impl QueueHandle {
     pub async fn create(&self, settings: QueueSettings) -> Result<bool, StoreError> {
         self.check("create", may_use)?;
         self.check_settings(&settings, None)?;
-        control::enable_queues(&self.handle.store).await?;
+        control::raise_format_version(&self.handle.store, FORMAT_QUEUES).await?;
         self.catch_up().await?;
         if self.exists().await? {
             return Ok(false);
         }
         self.partition()?.queues.remaining_bytes(self.name.as_str())?;
-        let written = self
-            .write_and_catch_up(QueueEvent::Settings { settings, expected_offset: None })
-            .await?;
+        let event = QueueEvent::Settings { settings, expected_offset: None };
+        let written = self.write_and_catch_up(event).await?;
         self.audit("create");
         Ok(written.confirmed == [true])
     }
@@ -227,13 +222,9 @@ impl QueueHandle {
         old: Option<&QueueSettings>,
     ) -> Result<(), StoreError> {
         new.check(&self.name).map_err(|error| StoreError::Invalid(error.0))?;
-        let is_new = |dead_letter_queue: &&QueueName| {
-            old.and_then(|old| old.dead_letter_queue.as_ref()) != Some(dead_letter_queue)
-        };
-        let dead_letter_queue = new.dead_letter_queue.as_ref().filter(is_new);
-        dead_letter_queue.map_or(Ok(()), |dead_letter_queue| {
-            self.handle.authorize_write(&dead_letter_queue.topic())
-        })
+        let old_queue = old.and_then(|old| old.dead_letter_queue.as_ref());
+        let new_queue = new.dead_letter_queue.as_ref().filter(|queue| Some(*queue) != old_queue);
+        new_queue.map_or(Ok(()), |queue| self.handle.authorize_write(&queue.topic()))
     }
 
     /// Changes the settings. `change` is called again if another client has changed them meanwhile.
@@ -253,13 +244,8 @@ impl QueueHandle {
             let mut settings = QueueSettings::clone(&old);
             change(&mut settings)?;
             self.check_settings(&settings, Some(&old))?;
-            let written = self
-                .write_and_catch_up(QueueEvent::Settings {
-                    settings,
-                    expected_offset: Some(changed),
-                })
-                .await?;
-            if written.confirmed == [true] {
+            let event = QueueEvent::Settings { settings, expected_offset: Some(changed) };
+            if self.write_and_catch_up(event).await?.confirmed == [true] {
                 self.audit("change");
                 return Ok(());
             }
@@ -340,11 +326,8 @@ impl QueueHandle {
             return Err(StoreError::Invalid(format!("request 1 to {RECEIVE_MAX} messages")));
         }
         at_most("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
-        at_most(
-            "a visibility timeout",
-            params.visibility_timeout_ms.unwrap_or(0),
-            VISIBILITY_TIMEOUT_MS_MAX,
-        )
+        let timeout_ms = params.visibility_timeout_ms.unwrap_or(0);
+        at_most("a visibility timeout", timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)
     }
 
     /// Estimates the bytes of the messages that [`Self::receive`] would return now, from the local replica.
@@ -354,11 +337,8 @@ impl QueueHandle {
     pub fn expected_bytes(&self, params: &ReceiveRequest) -> Result<usize, StoreError> {
         self.validate_receive(params)?;
         let partition = self.partition()?.id;
-        let Some(QueueView { counts, bytes, .. }) =
-            self.with_queue(|queue| queue.view(partition))?
-        else {
-            return Ok(0);
-        };
+        let view = self.with_queue(|queue| queue.view(partition))?;
+        let Some(QueueView { counts, bytes, .. }) = view else { return Ok(0) };
         let average = bytes / (counts.sent - counts.done).max(1);
         Ok((average * counts.ready.min(params.max.into())).min(RESPONSE_BYTES_MAX) as usize)
     }
@@ -371,7 +351,7 @@ impl QueueHandle {
     pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
         self.validate_receive(&params)?;
         let store = &self.handle.store;
-        control::enable_queues(store).await?;
+        control::raise_format_version(store, FORMAT_QUEUES).await?;
         let (queue, worker) = (self.name.clone(), self.handle.principal.to_string());
         let request = QueueRequest::Receive { queue, params, worker };
         let forbidden = async {
@@ -416,16 +396,12 @@ impl QueueHandle {
     ) -> Result<Vec<bool>, StoreError> {
         at_most("a delay", delay_ms, DELAY_MS_MAX)?;
         let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
-        self.apply_to_receipts(receipts, |messages| QueueEvent::Nack {
-            messages,
-            delay_ms,
-            reason: reason.to_owned(),
-        })
-        .await
+        let event = |messages| QueueEvent::Nack { messages, delay_ms, reason: reason.to_owned() };
+        self.apply_to_receipts(receipts, event).await
     }
 
-    /// Sets the visibility timeout of messages to `hold_ms` from now. Returns for each receipt whether its messages
-    /// were still in flight.
+    /// Sets the visibility timeout of messages to `visibility_timeout_ms` from now. Returns for each receipt whether
+    /// its messages were still in flight.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::ack`], and when the timeout is too long.
@@ -434,13 +410,7 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
-        at_most("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
-        self.apply_to_receipts(receipts, |messages| QueueEvent::ChangeVisibility {
-            messages,
-            visibility_timeout_ms,
-            any_attempt: false,
-        })
-        .await
+        self.change_visibility(receipts, visibility_timeout_ms, false).await
     }
 
     /// Like [`Self::set_visibility_timeout`], but also accepts the receipt of an earlier delivery attempt, unless that
@@ -453,13 +423,22 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
+        self.change_visibility(receipts, visibility_timeout_ms, true).await
+    }
+
+    async fn change_visibility(
+        &self,
+        receipts: &[Receipt],
+        visibility_timeout_ms: u32,
+        any_attempt: bool,
+    ) -> Result<Vec<bool>, StoreError> {
         at_most("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
-        self.apply_to_receipts(receipts, |messages| QueueEvent::ChangeVisibility {
+        let event = |messages| QueueEvent::ChangeVisibility {
             messages,
             visibility_timeout_ms,
-            any_attempt: true,
-        })
-        .await
+            any_attempt,
+        };
+        self.apply_to_receipts(receipts, event).await
     }
 
     async fn apply_to_receipts(

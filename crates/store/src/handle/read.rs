@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::history::{self, HistoryQuery, SeriesSet, TimeGrid};
 use crate::partition::Partition;
 use crate::read::latest::{self, LatestRecord, LatestRecords};
-use crate::read::scan::{Scan, TopicFilter};
+use crate::read::scan::{TopicFilter, TopicScan};
 use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use crate::read::time_range::{self, TopicSet};
 use crate::read::watch::PatternWatch;
@@ -32,11 +32,8 @@ impl StoreHandle {
         let allows = |acl: &Acl| {
             acl.is_unlimited() || patterns.iter().any(|one| !acl.readable(one).is_empty())
         };
-        Ok(self.principal.authorize(
-            format_args!("read {first}"),
-            format_args!("read {first}"),
-            allows,
-        )?)
+        let action = format_args!("read {first}");
+        Ok(self.principal.authorize(action, action, allows)?)
     }
 
     /// Whether the principal may read a topic that matches the pattern. A refusal is not written to the audit log.
@@ -160,7 +157,7 @@ impl StoreHandle {
         Ok(all)
     }
 
-    /// Passes the records in `newest` to `sink`, in the order of the log. Returns the number of records passed. A
+    /// Passes the records in `latest` to `sink`, in the order of the log. Returns the number of records passed. A
     /// record is left out if it was corrupt or if retention has deleted it in the meantime.
     ///
     /// # Errors
@@ -172,17 +169,14 @@ impl StoreHandle {
     ) -> Result<u64, StoreError> {
         // The permissions are checked again, because they may be revoked during a long listing.
         let (acl, mut hidden) = (self.principal.acl()?, 0);
-        let found = latest::read_latest(
-            &self.store.partitions,
-            latest,
-            &mut |partition, offset, record| {
-                if acl.can_read(record.topic.as_bytes()) {
-                    sink(partition, offset, record);
-                } else {
-                    hidden += 1;
-                }
-            },
-        )?;
+        let partitions = &self.store.partitions;
+        let found = latest::read_latest(partitions, latest, &mut |partition, offset, record| {
+            if acl.can_read(record.topic.as_bytes()) {
+                sink(partition, offset, record);
+            } else {
+                hidden += 1;
+            }
+        })?;
         Ok(found - hidden)
     }
 
@@ -243,9 +237,9 @@ impl StoreHandle {
         partition: PartitionId,
         from: Offset,
         filter: &'a TopicFilter,
-    ) -> Result<Scan<'a>, StoreError> {
+    ) -> Result<TopicScan<'a>, StoreError> {
         let partition = self.store.partitions.find(partition)?;
-        Ok(Scan::new(partition, from, filter, &self.store.blocking_executor))
+        Ok(TopicScan::new(partition, from, filter, &self.store.blocking_executor))
     }
 
     /// Prepares to read records by time. Selects the topics that match one of the patterns and had a record since
@@ -279,7 +273,7 @@ impl StoreHandle {
         Ok(history::series_count(&self.store, &self.readable(patterns)?, from_ms))
     }
 
-    /// Divides the period `span` (in Unix milliseconds) into at most `points` time steps for a chart.
+    /// Divides the period `range` (in Unix milliseconds) into at most `points` time steps for a chart.
     ///
     /// # Errors
     /// When the principal may read none of these topics.
@@ -334,13 +328,8 @@ impl TimeRangeReader<'_> {
     ) -> Result<bool, StoreError> {
         let mut complete = true;
         for (partition, topics, budget) in &mut self.0 {
-            complete &= time_range::read_first_samples(
-                partition,
-                topics,
-                (range.clone(), window_us),
-                budget,
-                sink,
-            )?;
+            let span = (range.clone(), window_us);
+            complete &= time_range::read_first_samples(partition, topics, span, budget, sink)?;
         }
         Ok(complete)
     }

@@ -11,7 +11,9 @@ use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use super::StoreHandle;
 use crate::control;
 use crate::error::StoreError;
-use crate::metadata::{DeletedRange, MetadataError, TOPIC_MARKERS_MAX, TopicRegistry};
+use crate::metadata::{
+    DeletedRange, FORMAT_QUEUES, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange, TopicRegistry,
+};
 use crate::partition::Partition;
 use crate::partition::topics::TopicStats;
 use crate::read::barrier::{self, READ_TIMEOUT};
@@ -69,9 +71,9 @@ impl StoreHandle {
     pub(super) async fn catch_up(&self) -> Result<(), StoreError> {
         let (records, metadata_barrier) = tokio::join!(
             barrier::catch_up(&self.store.partitions, READ_TIMEOUT),
-            self.store.metadata.group().barrier(READ_TIMEOUT)
+            self.store.metadata.barrier(READ_TIMEOUT)
         );
-        metadata_barrier.map_err(MetadataError::from)?;
+        metadata_barrier?;
         records.map_err(|reason| {
             StoreError::Unavailable(format!("the end of the log is not known: {reason}"))
         })
@@ -148,7 +150,7 @@ impl StoreHandle {
         if self.find_topic(&literal_pattern(topic)?).await?.is_some() {
             return Ok(false);
         }
-        control::change_topic(&self.store, topic.as_str(), true, Vec::new()).await?;
+        self.change_topic(topic.as_str(), true, Vec::new()).await?;
         Ok(true)
     }
 
@@ -182,8 +184,29 @@ impl StoreHandle {
         self.authorize_read(std::slice::from_ref(&pattern))?;
         let Some(deleted) = self.find_topic(&pattern).await? else { return Ok(false) };
         self.audit(&format!("delete the topic {topic}"));
-        control::change_topic(&self.store, topic.as_str(), false, deleted).await?;
+        self.change_topic(topic.as_str(), false, deleted).await?;
         Ok(true)
+    }
+
+    /// Stores in the metadata whether a topic exists, and which of its records count as deleted.
+    async fn change_topic(
+        &self,
+        name: &str,
+        exists: bool,
+        deleted: Vec<DeletedRange>,
+    ) -> Result<(), StoreError> {
+        let store = &self.store;
+        control::raise_format_version(store, FORMAT_QUEUES).await?;
+        let starts = store.partitions.iter().map(|partition| partition.start().0).collect();
+        let change = TopicChange { name: name.to_owned(), exists, deleted, starts };
+        store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
+        store.metadata.checkpoint_soon();
+        if store.metadata.state().topics(|topics| topics.has_applied(&change)) {
+            return Ok(());
+        }
+        Err(StoreError::Refused(format!(
+            "another request has changed the topic at the same time, or the cluster has reached its limit of {TOPIC_MARKERS_MAX} created and deleted topics: a topic can be used without being created"
+        )))
     }
 }
 

@@ -84,7 +84,7 @@ impl Will {
         Self { record: STANDARD.encode(body.finish().bytes), delay_ms }
     }
 
-    /// Decodes the will's record and passes it to `show`. Returns `None` if the record cannot be decoded.
+    /// Decodes the will's record and passes it to `f`. Returns `None` if the record cannot be decoded.
     pub(crate) fn with_record<T>(&self, f: impl FnOnce(&Record<'_>) -> T) -> Option<T> {
         let bytes = STANDARD.decode(&self.record).ok()?;
         Some(f(&Records::new(&bytes, 0).next()?.ok()?))
@@ -111,7 +111,6 @@ impl ClientState {
 /// Creates, replaces or deletes a state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStateChange {
-    /// The name of the state.
     pub key: String,
     /// The change takes effect only if the state has this version. 0 means that the state must not exist yet.
     pub replaces: u64,
@@ -128,17 +127,14 @@ pub struct ClientStateTable {
 }
 
 impl ClientStateTable {
-    /// Whether there is no state.
     pub fn is_empty(&self) -> bool {
         self.states.is_empty()
     }
 
-    /// Returns the number of states.
     pub fn len(&self) -> usize {
         self.states.len()
     }
 
-    /// Returns a state.
     pub fn get(&self, key: &str) -> Option<&Arc<ClientState>> {
         self.states.get(key)
     }
@@ -249,6 +245,10 @@ mod tests {
         table.apply(&ClientStateChange { key: key.into(), replaces, state });
     }
 
+    fn create(key: &str, state: ClientState) -> ClientStateChange {
+        ClientStateChange { key: key.into(), replaces: 0, state: Some(state.into()) }
+    }
+
     #[test]
     fn a_change_of_an_older_version_has_no_effect() {
         let mut table = ClientStateTable::default();
@@ -266,11 +266,7 @@ mod tests {
         put(&mut table, "a", (0, 1), "", STATES_BYTES_MAX - RESERVE_BYTES);
         for (key, keep_ms) in [("persistent", 1), ("ephemeral", 0)] {
             let state = ClientState { version: 1, keep_ms, bytes: 1, ..Default::default() };
-            table.apply(&ClientStateChange {
-                key: key.into(),
-                replaces: 0,
-                state: Some(state.into()),
-            });
+            table.apply(&create(key, state));
         }
         assert!(table.get("persistent").is_none() && table.get("ephemeral").is_some());
     }
@@ -282,11 +278,7 @@ mod tests {
         let allowed = [1, 0].map(|keep_ms| {
             let state =
                 ClientState { account: "fleet".into(), keep_ms, bytes: 1, ..Default::default() };
-            table.leaves_account_reserve(&ClientStateChange {
-                key: "b".into(),
-                replaces: 0,
-                state: Some(state.into()),
-            })
+            table.leaves_account_reserve(&create("b", state))
         });
         assert_eq!(allowed, [false, true]);
     }

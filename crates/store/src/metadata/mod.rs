@@ -152,8 +152,6 @@ pub struct MetadataStore {
 }
 
 impl MetadataStore {
-    /// Creates an instance for the Raft group of the metadata and its state machine.
-    #[must_use]
     pub fn new(
         group: RaftGroup,
         state_machine: Arc<MetadataStateMachine>,
@@ -173,6 +171,11 @@ impl MetadataStore {
         }
     }
 
+    /// Waits until this broker has applied all metadata that any broker has committed.
+    pub async fn barrier(&self, wait: Duration) -> Result<(), MetadataError> {
+        Ok(self.group.barrier(wait).await?)
+    }
+
     /// Returns the positions of a consumer, or `None` if it is not registered. First waits until this broker's metadata
     /// is up to date, because the consumer may have been connected to another broker very recently.
     ///
@@ -181,11 +184,8 @@ impl MetadataStore {
     pub async fn resume_positions(&self, id: &str) -> Result<Option<Vec<Offset>>, MetadataError> {
         self.group.barrier(WRITE_TIMEOUT).await?;
         let positions = self.positions(&id.into());
-        if let Some(positions) = &positions
-            && self.is_idle(self.state_machine.last_seen_us(id), self.expiry.touch_interval())
-            && let Err(error) = self.write(&register(id, positions)).await
-        {
-            tracing::debug!(%error, "cannot record that a consumer is still in use");
+        if let Some(positions) = &positions {
+            self.touch(id, positions).await;
         }
         Ok(positions)
     }
@@ -198,7 +198,6 @@ impl MetadataStore {
     }
 
     /// Whether a persistent consumer is connected to this broker.
-    #[must_use]
     pub fn is_connected(&self, id: &str) -> bool {
         self.connected.lock().contains_key(id)
     }
@@ -208,24 +207,18 @@ impl MetadataStore {
     pub async fn touch_connected(&self) {
         let connected: Vec<_> = self.connected.lock().keys().cloned().collect();
         for id in connected {
-            if self.is_idle(self.state_machine.last_seen_us(&id), self.expiry.touch_interval())
-                && let Some(positions) = self.state_machine.positions(&id)
-                && let Err(error) = self.write(&register(&id, &positions)).await
-            {
-                tracing::debug!(%error, "cannot record that a consumer is still in use");
+            if let Some(positions) = self.state_machine.positions(&id) {
+                self.touch(&id, &positions).await;
             }
         }
     }
 
-    /// Returns how long consumers may be without a connection.
-    #[must_use]
     pub const fn expiry(&self) -> ConsumerExpiry {
         self.expiry
     }
 
     /// Returns the consumers that have been disconnected for longer than the expiry time, each with the time at which
     /// it was last known to be connected.
-    #[must_use]
     pub fn overdue(&self) -> Vec<(String, u64)> {
         let expiry_us = u64::try_from(self.expiry.after().as_micros()).unwrap_or(u64::MAX);
         self.state_machine.last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))
@@ -240,11 +233,15 @@ impl MetadataStore {
         Ok(self.state_machine.positions(id).is_some())
     }
 
-    /// Whether a consumer has been silent for more than `max_idle`. `last_seen_us` is the time of its last registration
-    /// or acknowledgement.
-    fn is_idle(&self, last_seen_us: Option<u64>, max_idle: Duration) -> bool {
-        let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us.unwrap_or_default());
-        u128::from(idle_us) > max_idle.as_micros()
+    /// Records that a consumer is still in use, unless its last registration or acknowledgement is recent.
+    async fn touch(&self, id: &str, positions: &[Offset]) {
+        let last_seen_us = self.state_machine.last_seen_us(id).unwrap_or_default();
+        let idle_us = self.timestamps.now_us().saturating_sub(last_seen_us);
+        if u128::from(idle_us) > self.expiry.touch_interval().as_micros()
+            && let Err(error) = self.write(&register(id, positions)).await
+        {
+            tracing::debug!(%error, "cannot record that a consumer is still in use");
+        }
     }
 
     /// Registers a new persistent consumer that starts reading at `ends`, the end offset of each partition. Returns the
@@ -268,7 +265,6 @@ impl MetadataStore {
     }
 
     /// Returns the positions of a persistent consumer. They include acknowledgements that are not durable yet.
-    #[must_use]
     pub fn positions(&self, id: &Arc<str>) -> Option<Vec<Offset>> {
         let pending = self.pending.lock();
         let mut positions = self.state_machine.positions(id)?;
@@ -380,8 +376,6 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Returns the cluster's metadata.
-    #[must_use]
     pub fn state(&self) -> &Arc<MetadataStateMachine> {
         &self.state_machine
     }
@@ -404,8 +398,6 @@ impl MetadataStore {
         }
     }
 
-    /// Returns the Raft group of the metadata.
-    #[must_use]
     pub fn group(&self) -> &RaftGroup {
         &self.group
     }
@@ -448,7 +440,7 @@ impl MetadataStore {
 
     /// Purges the metadata's log when it is too large.
     async fn purge_log(&self) {
-        if self.state_machine.log_bytes() < METADATA_BYTES_MAX {
+        if self.group.log().bounds().bytes < METADATA_BYTES_MAX {
             return;
         }
         let Some(applied) = self.group.applied() else { return };
@@ -462,7 +454,8 @@ impl MetadataStore {
     /// # Errors
     /// When the command cannot be written in time.
     pub async fn write(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
-        let body = command.encode().map_err(|e| MetadataError::Unavailable(e.to_string()))?;
+        let body = serde_json::to_vec(command);
+        let body = body.map_err(|e| MetadataError::Unavailable(e.to_string()))?.into();
         self.group.write(Proposal::command(body, self.timestamps.now_us()), WRITE_TIMEOUT).await?;
         Ok(())
     }

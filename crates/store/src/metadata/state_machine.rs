@@ -4,20 +4,17 @@
 //! command never fails because of its content. A command that no longer applies (such as an acknowledgement of a
 //! consumer that was removed) changes nothing.
 
-mod listing;
 pub mod offline;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::io::{self, Write as _};
 use std::sync::{Arc, OnceLock};
 
-use aklight_auth::{Authenticator, Directory, DirectoryChange};
+use aklight_auth::{AccountDirectory, Authenticator, DirectoryChange};
 use aklight_common::{BrokerId, Offset};
-use aklight_log::{BatchKind, Log};
-use bytes::Bytes;
+use aklight_log::BatchKind;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
 use super::format_version::check_format_version;
@@ -39,35 +36,25 @@ pub enum MetadataCommand {
     /// Registers a new broker. That broker becomes a member when it first starts with an empty disk.
     #[serde(rename = "expect")]
     ExpectBroker {
-        /// The broker's id. It must never have been used before.
+        /// An id that has never been used before.
         broker: u64,
         /// The address at which other brokers reach the new broker.
         peer: String,
     },
     /// A broker joins the cluster, or reports its current addresses.
     Announce {
-        /// The broker's id.
         broker: u64,
         /// The broker's addresses, and the id of its data directory.
         info: BrokerInfo,
     },
     /// Removes a broker from the cluster. The broker's id is never used again.
     #[serde(rename = "retire")]
-    RemoveBroker {
-        /// The broker's id.
-        broker: u64,
-    },
+    RemoveBroker { broker: u64 },
     /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
     #[serde(rename = "prefer")]
-    SetPreferredLeader {
-        /// The id of the Raft group.
-        group: u32,
-        /// The id of the preferred leader.
-        broker: u64,
-    },
+    SetPreferredLeader { group: u32, broker: u64 },
     /// Registers a persistent consumer, or records that a registered consumer is still in use.
     Register {
-        /// The consumer's id.
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
         positions: Vec<u64>,
@@ -79,19 +66,14 @@ pub enum MetadataCommand {
     /// Raises the cluster's format version. Brokers may then write the newer formats.
     #[serde(rename = "raise")]
     RaiseFormatVersion {
-        /// The new format version.
         #[serde(rename = "level")]
         format_version: u32,
     },
     /// Removes a persistent consumer and its positions.
     #[serde(rename = "forget")]
-    DeleteConsumer {
-        /// The consumer's id.
-        consumer: String,
-    },
+    DeleteConsumer { consumer: String },
     /// Rewinds the positions of a persistent consumer. A position that is already lower is not changed.
     Rewind {
-        /// The consumer's id.
         consumer: String,
         /// The next offset to send to the consumer, for each partition.
         positions: Vec<u64>,
@@ -107,16 +89,6 @@ pub enum MetadataCommand {
         /// For each acknowledgement: the consumer, the partition, and the first offset that is not acknowledged yet.
         acknowledged: Vec<(String, u32, u64)>,
     },
-}
-
-impl MetadataCommand {
-    /// Encodes the command as the body of a log entry.
-    ///
-    /// # Errors
-    /// Never for a command that this release creates.
-    pub fn encode(&self) -> io::Result<Bytes> {
-        Ok(serde_json::to_vec(self)?.into())
-    }
 }
 
 /// A broker of the cluster.
@@ -182,8 +154,8 @@ struct Metadata {
     #[serde(default)]
     #[serde(rename = "heard_us")]
     last_seen_us: BTreeMap<String, u64>,
-    #[serde(default, skip_serializing_if = "Directory::is_new")]
-    directory: Directory,
+    #[serde(default, skip_serializing_if = "AccountDirectory::is_new")]
+    directory: AccountDirectory,
     #[serde(default, skip_serializing_if = "TopicRegistry::is_empty")]
     topics: TopicRegistry,
     #[serde(default, skip_serializing_if = "ClientStateTable::is_empty")]
@@ -191,24 +163,16 @@ struct Metadata {
 }
 
 /// The metadata that results from the committed commands.
+#[derive(Default)]
 pub struct MetadataStateMachine {
-    log: Log,
     /// Receives each change to the accounts. It is set by `connect`.
     authenticator: OnceLock<Arc<Authenticator>>,
     state: RwLock<Metadata>,
-    changes: watch::Sender<u64>,
     /// This broker's connections that wait to be woken when a client's saved state changes.
     pub listeners: StateListeners,
 }
 
 impl MetadataStateMachine {
-    /// Creates the state machine for the metadata's log, with an empty state.
-    #[must_use]
-    pub fn new(log: Log) -> Self {
-        let (authenticator, state, listeners) = Default::default();
-        Self { log, authenticator, state, changes: watch::channel(0).0, listeners }
-    }
-
     /// Passes the accounts and sessions to the authenticator. From now on, it gets each change before
     /// the command counts as applied.
     pub fn connect(&self, authenticator: Arc<Authenticator>) {
@@ -227,6 +191,23 @@ impl MetadataStateMachine {
     /// Whether `change` has taken effect on the accounts and login sessions.
     pub fn has_applied(&self, change: &DirectoryChange) -> bool {
         self.state.read().directory.has_applied(change)
+    }
+
+    /// Calls `f` with the created and the deleted topics. `f` must be quick, because it blocks metadata changes.
+    pub fn topics<T>(&self, f: impl FnOnce(&TopicRegistry) -> T) -> T {
+        f(&self.state.read().topics)
+    }
+
+    /// Calls `f` with the saved states of clients. `f` must be quick, because it blocks metadata changes.
+    pub fn states<T>(&self, f: impl FnOnce(&ClientStateTable) -> T) -> T {
+        f(&self.state.read().states)
+    }
+
+    /// Returns all persistent consumers with their positions, ordered by id.
+    pub fn all_positions(&self) -> Vec<(String, Vec<Offset>)> {
+        let offsets = |positions: &[u64]| positions.iter().copied().map(Offset).collect();
+        let state = self.state.read();
+        state.consumers.iter().map(|(id, positions)| (id.clone(), offsets(positions))).collect()
     }
 
     /// Returns the number of partitions, or `None` if the cluster is not created yet.
@@ -267,11 +248,6 @@ impl MetadataStateMachine {
         self.state.read().preferred.get(&group.number()).copied().map(BrokerId)
     }
 
-    /// Returns a receiver whose value changes after each applied command.
-    pub fn changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
-    }
-
     /// Returns the positions of a persistent consumer, or `None` if it is not known.
     pub fn positions(&self, consumer: &str) -> Option<Vec<Offset>> {
         let state = self.state.read();
@@ -292,7 +268,6 @@ impl MetadataStateMachine {
         before.map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us)).collect()
     }
 
-    /// Whether a persistent consumer is known.
     pub fn has_consumer(&self, consumer: &str) -> bool {
         self.state.read().consumers.contains_key(consumer)
     }
@@ -305,16 +280,8 @@ impl MetadataStateMachine {
     /// Returns the number of persistent consumers whose id begins with `prefix`.
     pub fn count_consumers_with_prefix(&self, prefix: &str) -> usize {
         let state = self.state.read();
-        state
-            .consumers
-            .range(prefix.to_owned()..)
-            .take_while(|(id, _)| id.starts_with(prefix))
-            .count()
-    }
-
-    /// Returns the size of the metadata's log on disk, in bytes.
-    pub fn log_bytes(&self) -> u64 {
-        self.log.bounds().bytes
+        let from_prefix = state.consumers.range(prefix.to_owned()..);
+        from_prefix.take_while(|(id, _)| id.starts_with(prefix)).count()
     }
 }
 
@@ -381,9 +348,7 @@ impl Metadata {
             }
         }
     }
-}
 
-impl Metadata {
     fn delete_consumer(&mut self, consumer: &str) {
         self.consumers.remove(consumer);
         self.last_seen_us.remove(consumer);
@@ -438,7 +403,6 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         if changes_accounts {
             self.update_authenticator();
         }
-        self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
 
@@ -452,9 +416,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         if state.format_version > 0 {
             // The first line gives the format version, and deliberately makes the checkpoint invalid JSON. Releases
             // that predate format versions then refuse the checkpoint, instead of dropping unknown fields.
-            checkpoint.extend_from_slice(
-                format!("{FORMAT_VERSION_PREFIX}{}\n", state.format_version).as_bytes(),
-            );
+            writeln!(checkpoint, "{FORMAT_VERSION_PREFIX}{}", state.format_version)?;
         }
         serde_json::to_writer(&mut checkpoint, &*state)?;
         Ok(checkpoint)
@@ -465,7 +427,6 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.update_authenticator();
             self.listeners.wake_all();
-            self.changes.send_modify(|changes| *changes += 1);
         }
         Ok(())
     }
@@ -479,10 +440,8 @@ fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
     let mut state = checkpoint;
     if let Some(rest) = checkpoint.strip_prefix(FORMAT_VERSION_PREFIX.as_bytes()) {
         let end = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
-        let format_version = std::str::from_utf8(&rest[..end])
-            .ok()
-            .and_then(|format_version| format_version.parse().ok());
-        check_format_version(format_version.unwrap_or(u32::MAX))?;
+        let version = std::str::from_utf8(&rest[..end]).ok().and_then(|text| text.parse().ok());
+        check_format_version(version.unwrap_or(u32::MAX))?;
         state = &rest[end..];
     }
     Ok(serde_json::from_slice(state)?)

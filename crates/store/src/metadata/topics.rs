@@ -19,7 +19,6 @@ pub const TOPIC_MARKERS_MAX: usize = 10_000;
 /// The deleted records of a topic in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedRange {
-    /// The partition.
     pub partition: u32,
     /// The offset after the last deleted record.
     pub end: u64,
@@ -30,7 +29,6 @@ pub struct DeletedRange {
 /// Creates or deletes a topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicChange {
-    /// The topic.
     pub name: String,
     /// Whether the topic exists afterwards.
     pub exists: bool,
@@ -58,7 +56,6 @@ impl TopicMarkers {
 pub struct TopicRegistry(BTreeMap<String, TopicMarkers>);
 
 impl TopicRegistry {
-    /// Whether the registry has no markers.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -51,16 +51,16 @@ impl StartupContext<'_> {
             found => found,
         };
         let partitions = (0..partitions).map(PartitionId).map(|id| async move {
-            self.open(&GroupId::Partition(id).to_string(), &self.data_dir.partition(id)).await
+            self.open(GroupId::Partition(id), &self.data_dir.partition(id)).await
         });
-        let metadata = async { self.open(&GroupId::Metadata.to_string(), &dir).await };
+        let metadata = self.open(GroupId::Metadata, &dir);
         let (metadata, partitions) = try_join(metadata, try_join_all(partitions)).await?;
         Ok(OpenedLogs { metadata, partitions })
     }
 
     pub(super) async fn open(
         &self,
-        name: &str,
+        id: GroupId,
         dir: &Path,
     ) -> Result<(Log, OpenReport), NodeError> {
         let open_log = self.environment.open_log.clone();
@@ -70,30 +70,28 @@ impl StartupContext<'_> {
         let (log, report) = opened
             .map_err(io_error)
             .flatten()
-            .map_err(|cause| NodeError::Log { name: name.to_owned(), cause })?;
-        self.report_recovery(name, &report);
+            .map_err(|cause| NodeError::Log { name: id.to_string(), cause })?;
+        self.report_recovery(id, &report);
         Ok((log, report))
     }
 
     /// Adds an event for each problem that was found when a log was opened, such as corruption or an unfinished write.
-    fn report_recovery(&self, name: &str, report: &OpenReport) {
+    fn report_recovery(&self, id: GroupId, report: &OpenReport) {
         for corruption in &report.corruptions {
-            self.events.error(
-                "corruption",
-                format!(
-                    "{name}: {} is corrupt at byte {} for {} bytes: offsets {} to {} (exclusive) are lost on this broker; the corrupt bytes are kept in {}",
-                    corruption.segment.display(),
-                    corruption.position,
-                    corruption.bytes,
-                    corruption.from,
-                    corruption.resume,
-                    corruption.file.display(),
-                ),
+            let text = format!(
+                "{id}: {} is corrupt at byte {} for {} bytes: offsets {} to {} (exclusive) are lost on this broker; the corrupt bytes are kept in {}",
+                corruption.segment.display(),
+                corruption.position,
+                corruption.bytes,
+                corruption.from,
+                corruption.resume,
+                corruption.file.display(),
             );
+            self.events.error("corruption", text);
         }
         if let Some(torn) = &report.torn {
             let text = format!(
-                "{name}: {} ended with {} bytes of an unfinished write at byte {}. They were removed; none of them was acknowledged",
+                "{id}: {} ended with {} bytes of an unfinished write at byte {}. They were removed; none of them was acknowledged",
                 torn.segment.display(),
                 torn.bytes,
                 torn.position
@@ -102,7 +100,7 @@ impl StartupContext<'_> {
         }
         if report.hint_lost {
             let text = format!(
-                "{name}: the commit hint file is missing or corrupt: if records were lost at the end of the log, that loss looks like an unfinished write and is not detected"
+                "{id}: the commit hint file is missing or corrupt: if records were lost at the end of the log, that loss looks like an unfinished write and is not detected"
             );
             self.events.warn("corruption", text);
         }

@@ -27,9 +27,9 @@ use super::MAILBOX_BATCHES_MAX;
 use super::append_result::ProduceError;
 use super::follower::FollowerState;
 use super::forward_session::ForwardSessions;
-use super::leader::{LeaderState, Sequencer, no_leader_error};
-use super::mailbox::Inbox;
-use super::pending_batch::{PendingBatch, Waiter};
+use super::leader::{LeaderState, Proposer, no_leader_error};
+use super::mailbox::MailboxReceiver;
+use super::pending_batch::{BatchWaiter, PendingBatch};
 use super::state_machine::AppliedState;
 use crate::replication::{GroupId, Peers, Role};
 
@@ -50,20 +50,21 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The task that decides the order of a partition's records.
 pub struct PartitionActor {
     pub(super) group: GroupId,
-    pub(super) sequencer: Arc<dyn Sequencer>,
+    pub(super) proposer: Arc<dyn Proposer>,
     pub(super) applied_state: Arc<AppliedState>,
     pub(super) forward_sessions: Arc<ForwardSessions>,
     pub(super) peers: Arc<Peers>,
     pub(super) roles: watch::Receiver<Role>,
-    pub(super) inbox: Inbox,
+    pub(super) mailbox: MailboxReceiver,
     pub(super) stop: CancellationToken,
     pub(super) state: ActorState,
 }
 
 /// The state of a partition's actor: the queued batches, and where they go.
+#[derive(Default)]
 pub(super) struct ActorState {
     queue: VecDeque<PendingBatch>,
-    route: Route,
+    route: AppendRoute,
     /// This broker's role in the partition's Raft group (such as leader), as it was last read.
     role: Role,
     /// The backoff after it failed to send batches to the partition's leader. Holds this broker's Raft role at the time
@@ -73,21 +74,9 @@ pub(super) struct ActorState {
     is_closed: bool,
 }
 
-impl Default for ActorState {
-    fn default() -> Self {
-        Self {
-            queue: VecDeque::new(),
-            route: Route::Unavailable,
-            role: Role::NoLeader,
-            backoff: None,
-            is_closed: false,
-        }
-    }
-}
-
 /// Where an actor sends batches: to its own Raft group, to the leader on another broker, or nowhere.
 #[derive(Default)]
-enum Route {
+enum AppendRoute {
     #[default]
     Unavailable,
     Leader(LeaderState),
@@ -113,7 +102,7 @@ impl PartitionActor {
     async fn wait(&mut self) {
         let deadline = self.next_deadline();
         let is_inline = self.state.queue.is_empty()
-            && !self.inbox.is_closed()
+            && !self.mailbox.is_closed()
             && self.share_leader_state().await;
         let ActorState { queue, route, is_closed, .. } = &mut self.state;
         let has_capacity = !*is_closed && queue.len() < MAILBOX_BATCHES_MAX;
@@ -121,13 +110,13 @@ impl PartitionActor {
             biased;
             () = route.next() => {}
             Ok(()) = self.roles.changed() => {}
-            () = self.inbox.notified(), if is_inline => {}
-            batch = self.inbox.recv(), if has_capacity && !is_inline => match batch {
+            () = self.mailbox.notified(), if is_inline => {}
+            batch = self.mailbox.recv(), if has_capacity && !is_inline => match batch {
                 Some(batch) => self.enqueue(batch),
                 None => *is_closed = true,
             },
-            // The broker is shutting down, so `inbox` is closed. Batches that are already in it still get a reply.
-            () = self.stop.cancelled(), if !self.inbox.is_closed() => self.inbox.close(),
+            // The broker is shutting down, so `mailbox` is closed. Batches that are already in it still get a reply.
+            () = self.stop.cancelled(), if !self.mailbox.is_closed() => self.mailbox.close(),
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }
         if is_inline {
@@ -135,21 +124,21 @@ impl PartitionActor {
         }
     }
 
-    /// Reclaims the `Leading`, which an idle actor shares with callers. This can take long if a caller is writing to a
-    /// disk that hangs. While it waits, the actor queues new batches and fails those that time out. No caller can write
-    /// ahead of the queued batches, because the actor is next in line for its lock.
+    /// Reclaims the `LeaderState`, which an idle actor shares with callers. This can take long if a caller is writing
+    /// to a disk that hangs. While it waits, the actor queues new batches and fails those that time out. No caller can
+    /// write ahead of the queued batches, because the actor is next in line for its lock.
     async fn reclaim_leader_state(&mut self) {
-        let mut leader = std::pin::pin!(self.inbox.reclaim());
+        let mut leader = std::pin::pin!(self.mailbox.reclaim());
         loop {
             let deadline = self.next_deadline();
             let has_capacity = self.state.queue.len() < MAILBOX_BATCHES_MAX;
             tokio::select! {
                 biased;
                 leader = &mut leader => {
-                    self.state.route = leader.map_or(Route::Unavailable, Route::Leader);
+                    self.state.route = leader.map_or(AppendRoute::Unavailable, AppendRoute::Leader);
                     return;
                 }
-                Some(batch) = self.inbox.recv(), if has_capacity => self.enqueue(batch),
+                Some(batch) = self.mailbox.recv(), if has_capacity => self.enqueue(batch),
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => self.expire_waiters(),
             }
         }
@@ -157,8 +146,8 @@ impl PartitionActor {
 
     async fn share_leader_state(&mut self) -> bool {
         match std::mem::take(&mut self.state.route) {
-            Route::Leader(leader) if leader.allows_inline_append() => {
-                self.inbox.share(leader).await;
+            AppendRoute::Leader(leader) if leader.allows_inline_append() => {
+                self.mailbox.share(leader).await;
                 true
             }
             route => {
@@ -172,11 +161,11 @@ impl PartitionActor {
     /// reaches its deadline.
     fn next_deadline(&self) -> Option<Instant> {
         let route = match &self.state.route {
-            Route::Unavailable => {
+            AppendRoute::Unavailable => {
                 self.state.backoff.map(|(_, until)| until).filter(|until| *until > Instant::now())
             }
-            Route::Leader(leader) => leader.deadline(),
-            Route::Follower(follower) => follower.deadline(),
+            AppendRoute::Leader(leader) => leader.deadline(),
+            AppendRoute::Follower(follower) => follower.deadline(),
         };
         // Only the first batch in the queue is checked. The others were accepted later, so their deadlines are later.
         self.state.queue.front().and_then(PendingBatch::deadline).into_iter().chain(route).min()
@@ -186,15 +175,15 @@ impl PartitionActor {
     fn expire_waiters(&mut self) {
         let now = Instant::now();
         match &mut self.state.route {
-            Route::Unavailable => {}
-            Route::Leader(leader) => leader.expire_waiters(now),
-            Route::Follower(follower) => follower.expire_waiters(now),
+            AppendRoute::Unavailable => {}
+            AppendRoute::Leader(leader) => leader.expire_waiters(now),
+            AppendRoute::Follower(follower) => follower.expire_waiters(now),
         }
         while let Some(first) = self.state.queue.front()
             && first.deadline().is_none_or(|deadline| deadline <= now)
         {
             let Some(first) = self.state.queue.pop_front() else { break };
-            let error = |_: &Waiter| no_leader_error(&*self.sequencer);
+            let error = |_: &BatchWaiter| no_leader_error(&*self.proposer);
             if let Some(remaining) = first.retain(|waiter| waiter.deadline > now, error) {
                 self.state.queue.push_front(remaining);
             }
@@ -206,14 +195,14 @@ impl PartitionActor {
     fn update_route(&mut self) {
         let (role, now) = (*self.roles.borrow_and_update(), Instant::now());
         let ended = match &mut self.state.route {
-            Route::Unavailable => false,
-            Route::Leader(leader) => {
+            AppendRoute::Unavailable => false,
+            AppendRoute::Leader(leader) => {
                 if role != Role::Leader(leader.term()) {
                     leader.stop();
                 }
                 leader.has_ended()
             }
-            Route::Follower(follower) => {
+            AppendRoute::Follower(follower) => {
                 follower.set_peer_is_leader(role == Role::Follower(follower.leader()), now);
                 follower.has_ended()
             }
@@ -224,21 +213,20 @@ impl PartitionActor {
         if std::mem::replace(&mut self.state.role, role) != role {
             self.revalidate_queue();
         }
-        let is_backing_off = self
-            .state
-            .backoff
-            .is_some_and(|(failed_role, until)| failed_role == role && now < until);
-        if matches!(self.state.route, Route::Unavailable) && !is_backing_off {
+        let backoff = self.state.backoff;
+        let is_backing_off =
+            backoff.is_some_and(|(failed_role, until)| failed_role == role && now < until);
+        if matches!(self.state.route, AppendRoute::Unavailable) && !is_backing_off {
             self.state.route = match role {
-                Role::Leader(term) => Route::Leader(LeaderState::new(
+                Role::Leader(term) => AppendRoute::Leader(LeaderState::new(
                     term,
-                    self.sequencer.clone(),
+                    self.proposer.clone(),
                     self.applied_state.clone(),
                 )),
                 Role::Follower(leader) => {
-                    Route::Follower(FollowerState::new(&self.peers, self.group, leader, now))
+                    AppendRoute::Follower(FollowerState::new(&self.peers, self.group, leader, now))
                 }
-                Role::NoLeader => Route::Unavailable,
+                Role::NoLeader => AppendRoute::Unavailable,
             };
         }
     }
@@ -247,9 +235,9 @@ impl PartitionActor {
     /// refused return to the front of the queue.
     fn close_route(&mut self, now: Instant) {
         let (role, refused) = match std::mem::take(&mut self.state.route) {
-            Route::Unavailable => return,
-            Route::Leader(leader) => (Role::Leader(leader.term()), leader.into_rejected()),
-            Route::Follower(follower) => {
+            AppendRoute::Unavailable => return,
+            AppendRoute::Leader(leader) => (Role::Leader(leader.term()), leader.into_rejected()),
+            AppendRoute::Follower(follower) => {
                 (Role::Follower(follower.leader()), follower.into_rejected())
             }
         };
@@ -279,7 +267,7 @@ impl PartitionActor {
         }
     }
 
-    fn is_acceptable(&self, waiter: &Waiter, role: Role) -> bool {
+    fn is_acceptable(&self, waiter: &BatchWaiter, role: Role) -> bool {
         waiter.from.is_none_or(|session| {
             role == Role::Leader(session.term) && self.forward_sessions.is_open(session)
         })
@@ -287,7 +275,7 @@ impl PartitionActor {
 
     /// Returns the error for refusing records that another broker has forwarded. Also ends that broker's
     /// stream, so that no later records are accepted from it.
-    fn reject(&self, waiter: &Waiter) -> ProduceError {
+    fn reject(&self, waiter: &BatchWaiter) -> ProduceError {
         if let Some(session) = waiter.from {
             self.forward_sessions.close(session);
         }
@@ -299,9 +287,9 @@ impl PartitionActor {
         while self.state.route.has_capacity() {
             let Some(batch) = self.next_merged_batch() else { return };
             match &mut self.state.route {
-                Route::Unavailable => return,
-                Route::Leader(leader) => leader.send(batch).await,
-                Route::Follower(follower) => follower.send(batch, Instant::now()),
+                AppendRoute::Unavailable => return,
+                AppendRoute::Leader(leader) => leader.send(batch).await,
+                AppendRoute::Follower(follower) => follower.send(batch, Instant::now()),
             }
         }
     }
@@ -324,17 +312,17 @@ impl PartitionActor {
         PendingBatch::merge(batches)
     }
 
-    /// Returns the next batch to send. Batches in `queue` come before new ones from `inbox`. Records that another
+    /// Returns the next batch to send. Batches in `queue` come before new ones from `mailbox`. Records that another
     /// broker has forwarded are refused if they can no longer be accepted, for example because this broker no longer
     /// leads.
     fn next_batch(&mut self) -> Option<PendingBatch> {
         let role = match &self.state.route {
-            Route::Leader(leader) => Role::Leader(leader.term()),
+            AppendRoute::Leader(leader) => Role::Leader(leader.term()),
             _ => Role::NoLeader,
         };
         loop {
             let next = self.state.queue.pop_front();
-            let next = next.or_else(|| self.inbox.try_recv())?;
+            let next = next.or_else(|| self.mailbox.try_recv())?;
             let retained = next.retain(|w| self.is_acceptable(w, role), |other| self.reject(other));
             if retained.is_some() {
                 return retained;
@@ -348,7 +336,7 @@ impl PartitionActor {
             return false;
         }
         match &self.state.route {
-            Route::Unavailable => {
+            AppendRoute::Unavailable => {
                 let error = ProduceError::NotStored("the broker is shutting down".to_owned());
                 self.state.queue.drain(..).for_each(|batch| batch.fail(&error));
                 true
@@ -358,7 +346,7 @@ impl PartitionActor {
     }
 }
 
-impl Route {
+impl AppendRoute {
     /// Waits for the next result of a batch that was proposed here or forwarded to the leader.
     async fn next(&mut self) {
         match self {

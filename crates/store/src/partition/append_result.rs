@@ -51,7 +51,7 @@ pub enum AppendOutcome {
     /// The record may be a duplicate. This cannot be checked, because the partition has evicted the producer's older
     /// sequence numbers. The value is the highest evicted sequence number.
     TooOld(u64),
-    /// The record is not stored, because it skips a sequence number and its producer is `GAPLESS`. The value is the
+    /// The record is not stored, because it skips a sequence number and its producer is gapless. The value is the
     /// number that must come next.
     OutOfOrder(u64),
 }
@@ -99,21 +99,12 @@ mod tests {
     #[test]
     fn a_slice_is_the_result_of_its_own_records() {
         let stored = |offset| AppendOutcome::Stored(Offset(offset));
-        let result = AppendResult::PerRecord(vec![
-            stored(3),
-            AppendOutcome::TooOld(9),
-            stored(7),
-            stored(8),
-        ]);
-        assert_eq!(result.slice(2, 2), Some(AppendResult::Contiguous(Offset(7))));
-        assert_eq!(
-            result.slice(0, 2),
-            Some(AppendResult::PerRecord(vec![stored(3), AppendOutcome::TooOld(9)]))
-        );
+        let contiguous = |offset| AppendResult::Contiguous(Offset(offset));
+        let too_old = AppendOutcome::TooOld(9);
+        let result = AppendResult::PerRecord(vec![stored(3), too_old, stored(7), stored(8)]);
+        assert_eq!(result.slice(2, 2), Some(contiguous(7)));
+        assert_eq!(result.slice(0, 2), Some(AppendResult::PerRecord(vec![stored(3), too_old])));
         assert_eq!(result.slice(3, 2), None);
-        assert_eq!(
-            AppendResult::Contiguous(Offset(5)).slice(2, 2),
-            Some(AppendResult::Contiguous(Offset(7)))
-        );
+        assert_eq!(contiguous(5).slice(2, 2), Some(contiguous(7)));
     }
 }

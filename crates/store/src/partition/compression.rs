@@ -42,10 +42,9 @@ pub async fn run(
                 // A segment that cannot be compressed is reported only once, because its compression is not tried
                 // again. The partition's other segments are compressed later.
                 Err(error) => {
-                    events.warn(
-                        "compression",
-                        format!("cannot compress a segment of partition {}: {error}", partition.id),
-                    );
+                    let text =
+                        format!("cannot compress a segment of partition {}: {error}", partition.id);
+                    events.warn("compression", text);
                     continue;
                 }
             }

@@ -42,16 +42,11 @@ impl AcceptedSequences {
     }
 
     fn add(&mut self, producer_sequence: ProducerSequence<'_>, index: u32) {
-        match self.0.get_mut(producer_sequence.producer) {
-            Some(sequences) => {
-                sequences.insert(producer_sequence.sequence, index);
-            }
-            None => {
-                self.0.insert(
-                    producer_sequence.producer.into(),
-                    BTreeMap::from([(producer_sequence.sequence, index)]),
-                );
-            }
+        let ProducerSequence { producer, sequence } = producer_sequence;
+        if let Some(sequences) = self.0.get_mut(producer) {
+            sequences.insert(sequence, index);
+        } else {
+            self.0.insert(producer.into(), BTreeMap::from([(sequence, index)]));
         }
     }
 }
@@ -59,8 +54,8 @@ impl AcceptedSequences {
 /// The result for one record of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RecordOutcome {
-    /// The record is at position `index` in the Raft proposal with the id `number`. For a duplicate, the fields point
-    /// to the original record, which may be in an earlier proposal.
+    /// The record is at position `index` in the Raft proposal `proposal_id`. For a duplicate, the fields point to the
+    /// original record, which may be in an earlier proposal.
     Proposed { proposal_id: u64, index: u32 },
     /// The record needs no proposal, because it is already stored or its sequence number is refused.
     Resolved(AppendOutcome),
@@ -95,7 +90,7 @@ impl DedupResult {
 }
 
 /// Decides which records of a batch are new and not duplicates. Only these go into the Raft proposal, whose id is
-/// `number`. `in_flight` holds the earlier proposals that are not stored yet.
+/// `proposal_id`. `in_flight` holds the earlier proposals that are not stored yet.
 pub(super) fn deduplicate(
     body: &RecordBatch,
     proposal_id: u64,
@@ -122,11 +117,8 @@ pub(super) fn deduplicate(
     if new == body.records {
         return DedupResult { body: Some(body.clone()), accepted, outcomes: None };
     }
-    DedupResult {
-        body: new_records(body, proposal_id, &outcomes),
-        accepted,
-        outcomes: Some(outcomes),
-    }
+    let body = new_records(body, proposal_id, &outcomes);
+    DedupResult { body, accepted, outcomes: Some(outcomes) }
 }
 
 /// Returns the outcome for a record that is a duplicate or whose sequence number is refused. Returns `None` if the
@@ -147,18 +139,13 @@ fn check_sequence(
         }
         SequenceStatus::New => {}
     }
-    let current = [(proposal_id, accepted)];
-    in_flight
-        .iter()
-        .copied()
-        .chain(current)
-        .find_map(|(proposal_id, accepted)| {
-            Some(RecordOutcome::Proposed { proposal_id, index: accepted.index_of(sequence)? })
-        })
-        .or_else(|| {
-            gap_before(sequence, stored, accepted)
-                .map(|next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
-        })
+    for (proposal_id, accepted) in in_flight.iter().copied().chain([(proposal_id, accepted)]) {
+        if let Some(index) = accepted.index_of(sequence) {
+            return Some(RecordOutcome::Proposed { proposal_id, index });
+        }
+    }
+    let next = gap_before(sequence, stored, accepted)?;
+    Some(RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
 }
 
 /// Checks that a `GAPLESS_SUFFIX` producer skips no sequence number. If this record skips one, returns the expected
@@ -218,13 +205,11 @@ mod tests {
     fn body(sequences: &[Option<u64>]) -> RecordBatch {
         let mut builder = RecordBatchBuilder::new();
         for (n, sequence) in sequences.iter().enumerate() {
-            let producer_sequence =
-                sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
-            let payload = format!("{n}");
-            let time_us = 100 + n as u64;
+            let sequence = sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
+            let (payload, time_us) = (format!("{n}"), 100 + n as u64);
             builder.push(&Record {
                 time_us,
-                sequence: producer_sequence,
+                sequence,
                 ..Record::new("t", b"", payload.as_bytes())
             });
         }
@@ -259,9 +244,8 @@ mod tests {
         let deduplicate = |sequences: &[u64]| {
             let mut body = RecordBatchBuilder::new();
             for sequence in sequences {
-                let producer_sequence =
-                    Some(ProducerSequence { producer: &producer, sequence: *sequence });
-                body.push(&Record { sequence: producer_sequence, ..Record::new("t", b"", b"") });
+                let sequence = Some(ProducerSequence { producer: &producer, sequence: *sequence });
+                body.push(&Record { sequence, ..Record::new("t", b"", b"") });
             }
             table.read(|table| deduplicate(&body.finish(), 0, table, &[]))
         };

@@ -231,14 +231,10 @@ impl FollowerState {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let in_flight = self.in_flight.iter().filter_map(|entry| entry.batch.deadline());
         let response_deadline = self.in_flight.front().map(|entry| entry.sent + RESPONSE_TIMEOUT);
-        let handshake_deadline =
-            (!matches!(self.state, ConnectionState::Open(_) | ConnectionState::Ended))
-                .then_some(self.started_at + HANDSHAKE_TIMEOUT);
-        in_flight
-            .chain(response_deadline)
-            .chain(handshake_deadline)
-            .chain(self.drain_deadline)
-            .min()
+        let is_opening = !matches!(self.state, ConnectionState::Open(_) | ConnectionState::Ended);
+        let handshake_deadline = is_opening.then_some(self.started_at + HANDSHAKE_TIMEOUT);
+        let stream_deadlines = [response_deadline, handshake_deadline, self.drain_deadline];
+        in_flight.chain(stream_deadlines.into_iter().flatten()).min()
     }
 
     /// Fails the waiters whose deadline has passed, and ends the stream if the leader does not respond in time.

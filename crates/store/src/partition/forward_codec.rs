@@ -42,7 +42,7 @@ use crate::message::{
 pub(super) enum ForwardRequest {
     /// Checks that the broker leads. This is always the first message.
     Handshake,
-    /// Records for the leader to store. `once` is the number of records that have a sequence number (PRODUCE_ONCE).
+    /// Records for the leader to store. `sequenced` of them have a sequence number (PRODUCE_ONCE).
     Batch { body: RecordBatch, sequenced: u32 },
 }
 
@@ -207,15 +207,11 @@ mod tests {
             let (mut time_us, mut found) = (1_000, 0);
             for (pause, key, payload, sequence) in &records {
                 time_us += pause;
-                let producer_sequence =
+                let sequence =
                     sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
-                found += u32::from(producer_sequence.is_some());
-                let key = key.as_bytes();
-                builder.push(&Record {
-                    time_us,
-                    sequence: producer_sequence,
-                    ..Record::new("a/b", key, payload)
-                });
+                found += u32::from(sequence.is_some());
+                let record = Record::new("a/b", key.as_bytes(), payload);
+                builder.push(&Record { time_us, sequence, ..record });
             }
             ForwardRequest::Batch { body: builder.finish(), sequenced: found }
         })
@@ -255,12 +251,8 @@ mod tests {
             bytes[slash] = byte;
             let body = RecordBatch { bytes: bytes.into(), ..body.clone() };
             let message = ForwardRequest::Batch { body, sequenced: 0 }.encode();
-            assert_eq!(
-                ForwardRequest::decode(message).is_ok(),
-                is_accepted,
-                "{}",
-                byte.escape_ascii()
-            );
+            let decoded = ForwardRequest::decode(message);
+            assert_eq!(decoded.is_ok(), is_accepted, "{}", byte.escape_ascii());
         }
     }
 

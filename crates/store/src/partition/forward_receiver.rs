@@ -17,13 +17,13 @@ use aklight_common::record::RecordBatch;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, watch};
 
-use super::PendingBatch;
-use super::append_result::{AppendResult, ProduceError};
+use super::append_result::ProduceError;
 use super::forward_codec::{ForwardRequest, ForwardResponse};
 use super::forward_session::{ForwardSessionId, ForwardSessions};
 use super::mailbox::Mailbox;
+use super::pending_batch::{PendingBatch, ResponseReceiver};
 use crate::replication::{PeerError, ResponseStream, Role};
 
 /// The maximum size in bytes of the forwarded records that wait for a response in one partition. This is several times
@@ -34,6 +34,8 @@ const BYTES_MAX: u32 = 16 << 20;
 /// The maximum number of in-flight batches in one stream from another broker. That broker stops sending and waits for
 /// responses before it reaches this limit.
 const BATCHES_MAX: usize = 64;
+
+const NOT_LEADER: ForwardResponse = ForwardResponse::Batch(Err(ProduceError::NotLeader));
 
 /// Accepts other brokers' records for one partition. Clones share one memory limit.
 #[derive(Clone)]
@@ -47,7 +49,7 @@ pub(super) struct ForwardReceiver {
 /// The response to one message of another broker, or the channel on which it will arrive.
 enum PendingResponse {
     Ready(ForwardResponse),
-    Waiting(oneshot::Receiver<Result<AppendResult, ProduceError>>),
+    Waiting(ResponseReceiver),
     Refused(PeerError),
 }
 
@@ -74,32 +76,22 @@ impl ForwardReceiver {
                     return None;
                 }
                 let pending = connection.handle_request(bodies.next().await?).await;
-                connection.is_closed = matches!(
-                    pending,
-                    PendingResponse::Refused(_)
-                        | PendingResponse::Ready(ForwardResponse::Batch(Err(
-                            ProduceError::NotLeader
-                        )))
-                );
+                connection.is_closed = match &pending {
+                    PendingResponse::Ready(response) => *response == NOT_LEADER,
+                    PendingResponse::Waiting(_) => false,
+                    PendingResponse::Refused(_) => true,
+                };
                 Some((pending.resolve(), (connection, bodies)))
             });
         // The stream of responses ends after the first error, or after the first batch that is refused because this
         // broker is not the partition's leader.
-        let responses = stream::unfold(
-            Some(pending_responses.buffered(BATCHES_MAX).boxed()),
-            |pending_responses| async {
-                let mut pending_responses = pending_responses?;
-                let response = pending_responses.next().await?;
-                let should_continue = !matches!(
-                    response,
-                    Err(_) | Ok(ForwardResponse::Batch(Err(ProduceError::NotLeader)))
-                );
-                Some((
-                    response.map(|response| response.encode()),
-                    should_continue.then_some(pending_responses),
-                ))
-            },
-        );
+        let responses = pending_responses.buffered(BATCHES_MAX).boxed();
+        let responses = stream::unfold(Some(responses), |responses| async {
+            let mut responses = responses?;
+            let response = responses.next().await?;
+            let should_continue = response.as_ref().is_ok_and(|response| *response != NOT_LEADER);
+            Some((response.map(|response| response.encode()), should_continue.then_some(responses)))
+        });
         responses.boxed()
     }
 }
@@ -119,8 +111,8 @@ impl ForwardConnection {
             (Ok(ForwardRequest::Batch { body, sequenced }), Some(session)) => {
                 self.submit(body, sequenced, session).await
             }
-            (Ok(_), _) => PendingResponse::Refused(PeerError::Refused(
-                "a stream of records must begin with a single handshake".to_owned(),
+            (Ok(_), _) => PendingResponse::Refused(PeerError::refused(
+                "a stream of records must begin with a single handshake",
             )),
             (Err(error), _) => PendingResponse::Refused(PeerError::Refused(error.to_string())),
         }
@@ -129,7 +121,7 @@ impl ForwardConnection {
     fn handshake(&mut self) -> PendingResponse {
         let role = *self.receiver.roles.borrow();
         let Role::Leader(term) = role else {
-            return PendingResponse::Ready(ForwardResponse::Batch(Err(ProduceError::NotLeader)));
+            return PendingResponse::Ready(NOT_LEADER);
         };
         self.session = Some(self.receiver.sessions.open(self.from, term));
         PendingResponse::Ready(ForwardResponse::Accepted)
@@ -144,21 +136,17 @@ impl ForwardConnection {
         let bytes = u32::try_from(body.bytes.len()).unwrap_or(BYTES_MAX);
         let memory = self.receiver.memory.clone();
         let Ok(permit) = memory.acquire_many_owned(bytes.min(BYTES_MAX)).await else {
-            return PendingResponse::Ready(ForwardResponse::Batch(Err(ProduceError::NotLeader)));
+            return PendingResponse::Ready(NOT_LEADER);
         };
         // Checks whether the batch has messages for a queue. Searching the raw bytes for the queues' topic prefix is
         // enough, because a batch holds topic names in full. A false match in a payload only costs time.
         let has_messages = memchr::memmem::find(&body.bytes, TOPIC_PREFIX.as_bytes()).is_some();
         let (batch, result) = PendingBatch::new(body, sequenced, permit);
-        match self
-            .receiver
-            .mailbox
-            .send(batch.with_messages(has_messages).with_session(session))
-            .await
-        {
+        let batch = batch.with_messages(has_messages).with_session(session);
+        match self.receiver.mailbox.send(batch).await {
             Ok(()) => PendingResponse::Waiting(result),
             // Sending fails only if this broker is shutting down. Another broker will then lead the partition.
-            Err(_) => PendingResponse::Ready(ForwardResponse::Batch(Err(ProduceError::NotLeader))),
+            Err(_) => PendingResponse::Ready(NOT_LEADER),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, Term};
-use aklight_log::{DiskSpaceError, Log};
+use aklight_log::DiskSpaceError;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use super::append_result::{AppendResult, ProduceError};
 use super::dedup::{self, AcceptedSequences, DedupResult, RecordOutcome};
-use super::pending_batch::{PendingBatch, Waiter};
+use super::pending_batch::{BatchWaiter, PendingBatch};
 use super::queues::PendingAssignment;
 use super::state_machine::AppliedState;
 use crate::replication::{AppliedEntry, Proposal, ProposeError, RaftGroup};
@@ -39,7 +39,7 @@ const PROPOSALS_MAX: usize = 4;
 pub(super) type ProposalFuture = BoxFuture<'static, Result<AppliedEntry, ProposeError>>;
 
 /// The operations that a leader needs to write to a replicated log.
-pub(super) trait Sequencer: Send + Sync + 'static {
+pub(super) trait Proposer: Send + Sync + 'static {
     /// Checks that the disk has space.
     fn check_free_space(&self, bytes: usize) -> Result<(), DiskSpaceError>;
 
@@ -58,23 +58,17 @@ pub(super) trait Sequencer: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<ProposalFuture, ProposeError>>;
 }
 
-/// A partition's Raft group and its log.
-pub(super) struct GroupSequencer {
-    pub(super) group: RaftGroup,
-    pub(super) log: Log,
-}
-
-impl Sequencer for GroupSequencer {
+impl Proposer for RaftGroup {
     fn check_free_space(&self, bytes: usize) -> Result<(), DiskSpaceError> {
-        self.log.check_space(bytes as u64)
+        self.log().check_space(bytes as u64)
     }
 
     fn failure(&self) -> Option<String> {
-        self.group.status().failed
+        self.status().failed
     }
 
     fn commits_inline(&self) -> bool {
-        self.group.is_single_replica()
+        self.is_single_replica()
     }
 
     fn propose(
@@ -83,8 +77,8 @@ impl Sequencer for GroupSequencer {
         term: Term,
     ) -> BoxFuture<'_, Result<ProposalFuture, ProposeError>> {
         Box::pin(async move {
-            let proposed = self.group.propose(proposal, term).await?;
-            let group = self.group.clone();
+            let proposed = RaftGroup::propose(self, proposal, term).await?;
+            let group = self.clone();
             let result: ProposalFuture = Box::pin(async move { group.committed(proposed).await });
             Ok(result)
         })
@@ -104,7 +98,7 @@ struct InFlightProposal {
 /// Stores the records of a partition while this broker leads it, for one Raft term.
 pub(super) struct LeaderState {
     term: Term,
-    sequencer: Arc<dyn Sequencer>,
+    proposer: Arc<dyn Proposer>,
     applied_state: Arc<AppliedState>,
     /// The serial number of the next proposal.
     proposal_id: u64,
@@ -125,12 +119,12 @@ pub(super) struct LeaderState {
 impl LeaderState {
     pub(super) fn new(
         term: Term,
-        sequencer: Arc<dyn Sequencer>,
+        proposer: Arc<dyn Proposer>,
         applied_state: Arc<AppliedState>,
     ) -> Self {
         Self {
             term,
-            sequencer,
+            proposer,
             proposal_id: 0,
             in_flight: VecDeque::new(),
             commit_futures: FuturesOrdered::new(),
@@ -165,7 +159,7 @@ impl LeaderState {
     /// Whether callers may propose records directly in their own threads, instead of passing them to the partition's
     /// actor.
     pub(super) fn allows_inline_append(&self) -> bool {
-        self.is_idle() && self.sequencer.commits_inline()
+        self.is_idle() && self.proposer.commits_inline()
     }
 
     /// Whether the results of all proposed batches are known.
@@ -193,7 +187,7 @@ impl LeaderState {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, batch: PendingBatch) {
-        let batch = match self.sequencer.check_free_space(batch.len()) {
+        let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {
                 Some(own) => own,
@@ -222,19 +216,15 @@ impl LeaderState {
             None => Box::pin(ready(Ok(AppliedEntry { base_offset: Offset(0) }))),
             Some(body) => {
                 let proposal = Proposal::records(self.adjust_timestamps(body));
-                self.sequencer.propose(proposal, self.term).await.unwrap_or_else(|error| {
+                self.proposer.propose(proposal, self.term).await.unwrap_or_else(|error| {
                     self.is_stopped = true;
                     Box::pin(ready(Err(error)))
                 })
             }
         };
-        self.in_flight.push_back(InFlightProposal {
-            proposal_id: self.proposal_id,
-            batch,
-            accepted,
-            outcomes,
-            assignments,
-        });
+        let proposal_id = self.proposal_id;
+        let proposal = InFlightProposal { proposal_id, batch, accepted, outcomes, assignments };
+        self.in_flight.push_back(proposal);
         self.commit_futures.push_back(result);
         self.proposal_id += 1;
     }
@@ -328,11 +318,8 @@ impl LeaderState {
             entry.batch.expire_waiters(now, &error);
         }
         let rejected = std::mem::take(&mut self.rejected).into_iter();
-        self.rejected = rejected
-            .filter_map(|batch| {
-                batch.retain(|waiter| waiter.deadline > now, |_| no_leader_error(&*self.sequencer))
-            })
-            .collect();
+        let error = |_: &BatchWaiter| no_leader_error(&*self.proposer);
+        self.rejected = rejected.filter_map(|it| it.retain(|w| w.deadline > now, error)).collect();
     }
 }
 
@@ -343,7 +330,7 @@ fn reject_for_full_disk(full: &DiskSpaceError, batch: PendingBatch) -> Option<Pe
     // The leader may use 75 % of the reserve. The limit is above 50 %, because this broker may already have used that
     // much as a follower of other partitions.
     let has_space = full.leaves_reserve(25, batch.len() as u64);
-    let keep = |waiter: &Waiter| has_space && waiter.is_from_leader();
+    let keep = |waiter: &BatchWaiter| has_space && waiter.is_from_leader();
     batch.retain(keep, |_| ProduceError::DiskFull(full.to_string()))
 }
 
@@ -355,8 +342,8 @@ pub(super) fn unknown_outcome(reason: &str) -> ProduceError {
 
 /// Returns the error for records that are not stored because the partition has no leader. They were neither forwarded
 /// to another broker nor proposed to Raft.
-pub(super) fn no_leader_error(sequencer: &dyn Sequencer) -> ProduceError {
-    ProduceError::NotStored(match sequencer.failure() {
+pub(super) fn no_leader_error(proposer: &dyn Proposer) -> ProduceError {
+    ProduceError::NotStored(match proposer.failure() {
         None => "no broker leads this partition".to_owned(),
         Some(reason) => format!(
             "no other broker leads this partition, and this broker accepts no more writes until it is restarted ({reason})"

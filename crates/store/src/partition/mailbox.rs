@@ -44,7 +44,7 @@ pub(super) struct Mailbox {
 }
 
 /// The receiving side of the mailbox, which belongs to the partition's actor.
-pub(super) struct Inbox {
+pub(super) struct MailboxReceiver {
     batches: mpsc::Receiver<PendingBatch>,
     slot: Arc<LeaderSlot>,
 }
@@ -63,11 +63,11 @@ struct LeaderSlot {
 }
 
 impl Mailbox {
-    /// Creates the sending side and the receiving side (`Inbox`) of a partition's queue of batches.
-    pub(super) fn new() -> (Self, Inbox) {
+    /// Creates the sending side and the receiving side of a partition's queue of batches.
+    pub(super) fn new() -> (Self, MailboxReceiver) {
         let (sender, batches) = mpsc::channel(MAILBOX_BATCHES_MAX);
         let slot = Arc::<LeaderSlot>::default();
-        (Self { batches: sender, slot: slot.clone() }, Inbox { batches, slot })
+        (Self { batches: sender, slot: slot.clone() }, MailboxReceiver { batches, slot })
     }
 
     /// Puts a batch into the mailbox, waiting while it is full. The batch is refused if the mailbox is still full when
@@ -117,13 +117,12 @@ impl Mailbox {
     }
 }
 
-impl Inbox {
+impl MailboxReceiver {
     /// Waits for the next batch. Returns `None` when the mailbox is closed and empty.
     pub(super) async fn recv(&mut self) -> Option<PendingBatch> {
         self.batches.recv().await
     }
 
-    /// Returns the next batch, if there is one.
     pub(super) fn try_recv(&mut self) -> Option<PendingBatch> {
         self.batches.try_recv().ok()
     }

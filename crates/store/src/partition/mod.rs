@@ -45,7 +45,6 @@ use bytes::Bytes;
 use forward_receiver::ForwardReceiver;
 use forward_session::ForwardSessions;
 use futures_util::stream::BoxStream;
-use leader::GroupSequencer;
 use mailbox::Mailbox;
 pub use pending_batch::PendingBatch;
 use pending_batch::ResponseReceiver;
@@ -69,29 +68,10 @@ const MAILBOX_BATCHES_MAX: usize = 1024;
 /// for a second election if the first has no winner.
 pub const PRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The parts from which a partition is built.
-pub struct PartitionParts {
-    /// The id of the partition.
-    pub id: PartitionId,
-    /// The partition's log.
-    pub log: Log,
-    /// The Raft group that replicates the partition.
-    pub group: RaftGroup,
-    /// The state machine of the Raft group.
-    pub state_machine: Arc<PartitionStateMachine>,
-    /// Sends messages to the other brokers.
-    pub peers: Arc<Peers>,
-    /// Cancelled when the partition must not accept any more records.
-    pub stop: CancellationToken,
-}
-
 /// A partition, as it is used by readers and by writers of records.
 pub struct Partition {
-    /// The id of the partition.
     pub id: PartitionId,
-    /// The partition's log.
     pub log: Log,
-    /// The partition's topics.
     pub topics: Arc<TopicIndex>,
     pub(crate) group: RaftGroup,
     pub(crate) peers: Arc<Peers>,
@@ -113,37 +93,38 @@ pub struct Partition {
 impl Partition {
     /// Creates a partition, and the actor that decides the order of its records. No record is stored before the actor
     /// runs.
-    #[must_use]
-    pub fn new(parts: PartitionParts) -> (Self, PartitionActor) {
-        let PartitionParts { id, log, group, state_machine, peers, stop } = parts;
-        let (mailbox, inbox) = Mailbox::new();
+    pub fn new(
+        id: PartitionId,
+        group: RaftGroup,
+        state_machine: &PartitionStateMachine,
+        peers: Arc<Peers>,
+        stop: CancellationToken,
+    ) -> (Self, PartitionActor) {
+        let (mailbox, mailbox_receiver) = Mailbox::new();
         let forward_sessions = Arc::new(ForwardSessions::default());
-        let (topics, applied_state) =
-            (state_machine.topics.clone(), state_machine.applied_state.clone());
+        let applied_state = state_machine.applied_state.clone();
         let actor = PartitionActor {
             group: group.id(),
-            sequencer: Arc::new(GroupSequencer { group: group.clone(), log: log.clone() }),
-            applied_state: state_machine.applied_state.clone(),
+            proposer: Arc::new(group.clone()),
+            applied_state: applied_state.clone(),
             forward_sessions: forward_sessions.clone(),
             peers: peers.clone(),
             roles: group.roles(),
-            inbox,
+            mailbox: mailbox_receiver,
             stop: stop.clone(),
             state: actor::ActorState::default(),
         };
+        let forward_receiver =
+            ForwardReceiver::new(mailbox.clone(), group.roles(), forward_sessions.clone());
         let partition = Self {
-            forward_receiver: ForwardReceiver::new(
-                mailbox.clone(),
-                group.roles(),
-                forward_sessions.clone(),
-            ),
+            forward_receiver,
             high_watermark: state_machine.high_watermark(),
             queues: state_machine.applied_state.queues.clone(),
             move_ready: Notify::new(),
             rewrite_lock: Mutex::new(()),
             id,
-            log,
-            topics,
+            log: group.log().clone(),
+            topics: state_machine.topics.clone(),
             group,
             peers,
             stop,
@@ -187,7 +168,6 @@ impl Partition {
         self.applied_state.sequences.read(|table| table.highest(producer))
     }
 
-    /// Returns the Raft group that replicates the partition.
     pub fn group(&self) -> &RaftGroup {
         &self.group
     }
@@ -229,11 +209,8 @@ impl Partition {
     /// # Errors
     /// When it is not certain that the records are stored.
     pub async fn append_as_leader(&self, body: RecordBatch, term: Term) -> Result<(), StoreError> {
-        self.append(PendingBatch::from_leader(
-            body,
-            self.forward_sessions.open(self.peers.me(), term),
-        ))
-        .await
+        let session = self.forward_sessions.open(self.peers.me(), term);
+        self.append(PendingBatch::from_leader(body, session)).await
     }
 
     /// Stores copies of retained records before retention deletes the originals. Any broker may call this. On the
@@ -264,7 +241,6 @@ impl Partition {
 /// All partitions of the broker, and the partitioner that assigns records to them.
 pub struct Partitions {
     all: Vec<Partition>,
-    /// Assigns records to partitions.
     pub partitioner: Partitioner,
     /// Changes whenever a high watermark changes.
     pub commits: watch::Receiver<u64>,
@@ -272,7 +248,6 @@ pub struct Partitions {
 
 impl Partitions {
     /// Creates the set from all partitions, in the order of their ids from 0 on.
-    #[must_use]
     pub fn new(all: Vec<Partition>, commits: watch::Receiver<u64>) -> Self {
         let count = u32::try_from(all.len()).unwrap_or(u32::MAX);
         Self { all, partitioner: Partitioner::new(count), commits }
@@ -283,8 +258,6 @@ impl Partitions {
         self.all.iter()
     }
 
-    /// Returns the partition with this id, if it exists.
-    #[must_use]
     pub fn get(&self, id: PartitionId) -> Option<&Partition> {
         self.all.get(id.0 as usize)
     }
@@ -310,20 +283,11 @@ impl Partitions {
         self.find(QueueName::partition_of(name, self.partitioner.partitions()))
     }
 
-    /// Returns the number of partitions.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// Whether there are no partitions. A running broker always has at least one.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
-    }
-
     /// Returns the high watermark of every partition: the offset after the last record that readers may see.
-    #[must_use]
     pub fn ends(&self) -> Vec<Offset> {
         self.all.iter().map(Partition::end).collect()
     }

@@ -23,7 +23,7 @@ pub(super) type ResponseReceiver = oneshot::Receiver<Result<AppendResult, Produc
 
 /// A caller that waits until its records in a [`PendingBatch`] are stored.
 #[derive(Debug)]
-pub(super) struct Waiter {
+pub(super) struct BatchWaiter {
     /// The index of this waiter's first record in the batch. `records` is the number of its records.
     pub(super) first: u32,
     pub(super) records: u32,
@@ -45,14 +45,14 @@ pub struct PendingBatch {
     pub(super) sequenced: u32,
     /// Whether the batch may contain messages for a work queue.
     pub(super) has_messages: bool,
-    waiters: Vec<Waiter>,
+    waiters: Vec<BatchWaiter>,
 }
 
 impl PendingBatch {
     /// Returns a batch with the records of one caller, and a channel for the response. The response arrives within
-    /// about [`PRODUCE_TIMEOUT`], and says where the records are stored or why they are not. `once` counts the records
-    /// that have a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is released
-    /// when their outcome is known.
+    /// about [`PRODUCE_TIMEOUT`], and says where the records are stored or why they are not. `sequenced` counts the
+    /// records that have a sequence number (PRODUCE_ONCE). `permit` is the records' share of a memory budget, and is
+    /// released when their outcome is known.
     #[must_use]
     pub fn new(
         body: RecordBatch,
@@ -63,7 +63,7 @@ impl PendingBatch {
     }
 
     /// Returns a batch with records that the leader itself created. They are stored only if this broker still leads in
-    /// `stream.term`.
+    /// `session.term`.
     pub(super) fn from_leader(
         body: RecordBatch,
         session: ForwardSessionId,
@@ -78,7 +78,7 @@ impl PendingBatch {
         permit: Option<OwnedSemaphorePermit>,
     ) -> (Self, ResponseReceiver) {
         let (reply, receiver) = oneshot::channel();
-        let waiter = Waiter {
+        let waiter = BatchWaiter {
             first: 0,
             records: body.records,
             deadline: Instant::now() + PRODUCE_TIMEOUT,
@@ -139,19 +139,18 @@ impl PendingBatch {
             });
             next_us += last_time_us - first_time_us + 1;
             sequenced += batch.sequenced;
-            let batch_waiters = batch.waiters.into_iter();
-            waiters
-                .extend(batch_waiters.map(|entry| Waiter { first: first + entry.first, ..entry }));
+            let shift = |entry: BatchWaiter| BatchWaiter { first: first + entry.first, ..entry };
+            waiters.extend(batch.waiters.into_iter().map(shift));
         }
         Some(Self { body: builder.body.finish(), sequenced, has_messages, waiters })
     }
 
-    /// Filters a batch that may hold the records of several callers. Each caller for which `keep` returns false gets an
-    /// error, and that caller's records are removed. Returns `None` if no caller is left.
+    /// Filters a batch that may hold the records of several callers. Each caller for which `predicate` returns false
+    /// gets an error, and that caller's records are removed. Returns `None` if no caller is left.
     pub(super) fn retain(
         mut self,
-        predicate: impl Fn(&Waiter) -> bool,
-        error: impl Fn(&Waiter) -> ProduceError,
+        predicate: impl Fn(&BatchWaiter) -> bool,
+        error: impl Fn(&BatchWaiter) -> ProduceError,
     ) -> Option<Self> {
         if self.waiters.iter().all(&predicate) {
             return Some(self);
@@ -163,20 +162,16 @@ impl PendingBatch {
             waiter.notify(Err(error));
         }
         let mut builder = MergeBuilder::default();
-        let mut waiter = Vec::with_capacity(retained.len());
+        let mut waiters = Vec::with_capacity(retained.len());
         for entry in retained {
             let first = builder.body.records();
             let records = self.records().skip(entry.first as usize).take(entry.records as usize);
             records.for_each(|record| builder.push(record));
-            waiter.push(Waiter { first, ..entry });
+            waiters.push(BatchWaiter { first, ..entry });
         }
         let (body, sequenced) = (builder.body.finish(), builder.sequenced);
-        (!waiter.is_empty()).then_some(Self {
-            body,
-            sequenced,
-            has_messages: self.has_messages,
-            waiters: waiter,
-        })
+        let has_messages = self.has_messages;
+        (!waiters.is_empty()).then_some(Self { body, sequenced, has_messages, waiters })
     }
 
     /// Sends every waiter the offsets of its records.
@@ -210,7 +205,7 @@ impl PendingBatch {
     }
 }
 
-impl Waiter {
+impl BatchWaiter {
     /// Whether the leader itself wrote the records, for example state changes of its queues.
     pub(super) const fn is_from_leader(&self) -> bool {
         self.permit.is_none()
@@ -253,9 +248,11 @@ mod tests {
 
     use super::*;
 
-    type TestReceiver = oneshot::Receiver<Result<AppendResult, ProduceError>>;
-
-    fn batch(payloads: &[&str], time_us: u64, deadline: Instant) -> (PendingBatch, TestReceiver) {
+    fn batch(
+        payloads: &[&str],
+        time_us: u64,
+        deadline: Instant,
+    ) -> (PendingBatch, ResponseReceiver) {
         let mut builder = MergeBuilder::default();
         for payload in payloads {
             let sequence =

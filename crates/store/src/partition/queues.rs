@@ -52,13 +52,13 @@ pub struct ReceiveWaiter {
     pub worker: String,
     /// If no message is available by this time, the worker gets an empty response.
     pub deadline: Instant,
-    pub reply: oneshot::Sender<Result<Assignment, StoreError>>,
+    pub reply: oneshot::Sender<Result<MessageAssignment, StoreError>>,
 }
 
 /// The messages that were assigned to a worker by a committed `take` event.
 #[derive(Default)]
-pub struct Assignment {
-    pub pieces: Vec<MessageSlice>,
+pub struct MessageAssignment {
+    pub slices: Vec<MessageSlice>,
     pub visibility_timeout_ms: u32,
 }
 
@@ -72,8 +72,8 @@ pub struct QueueWrite {
 /// The content that a [`QueueWrite`] writes to the log.
 pub enum QueueOp {
     Event(QueueEvent),
-    /// Moves messages to another queue, such as dead letters back to their origin. One job moves a limited number. Only
-    /// messages with an id below `below` are moved, and only if they are not in flight.
+    /// Moves messages to another queue, such as dead letters back to their origin. One write moves a limited number.
+    /// Only messages with an id below `below` are moved, and only if they are not in flight.
     Redrive {
         to: Option<QueueName>,
         below: u64,
@@ -125,7 +125,6 @@ impl PartitionQueues {
         Self { table, requests, changed, retention_bytes: u64::MAX.into(), timestamps }
     }
 
-    /// Returns the present time.
     pub fn now(&self) -> ClockReading {
         ClockReading {
             log_ms: self.timestamps.now_us() / 1000,
@@ -193,12 +192,8 @@ impl PartitionQueues {
             let before =
                 pending.receipts.iter().map(|r| IdRange(position - r.id, r.count)).collect();
             let worker = pending.waiter.worker.clone();
-            let event = QueueEvent::AssignNew {
-                before,
-                visibility_timeout_ms: pending.visibility_timeout_ms,
-                worker,
-            }
-            .encode();
+            let visibility_timeout_ms = pending.visibility_timeout_ms;
+            let event = QueueEvent::AssignNew { before, visibility_timeout_ms, worker }.encode();
             let topic = QueueTopic::State.name_for(&pending.queue);
             extended.push(&Record { time_us, ..Record::new(&topic, b"", &event) });
         }
@@ -223,15 +218,11 @@ impl PartitionQueues {
                 && let Some(waiter) = waiters.pop_front()
             {
                 if !waiter.reply.is_closed() {
-                    let picked = assigner.pick(waiter.request.max).into_iter();
-                    let receipts =
-                        picked.map(|IdRange(id, count)| Receipt { id, count, attempt: 1 });
-                    assignments.push(PendingAssignment::new(
-                        &table,
-                        queue.clone(),
-                        waiter,
-                        receipts.collect(),
-                    ));
+                    let first_attempt = |IdRange(id, count)| Receipt { id, count, attempt: 1 };
+                    let picked = assigner.pick(waiter.request.max);
+                    let receipts = picked.into_iter().map(first_attempt).collect();
+                    let pending = PendingAssignment::new(&table, queue.clone(), waiter, receipts);
+                    assignments.push(pending);
                 }
             }
         }
@@ -239,13 +230,14 @@ impl PartitionQueues {
     }
 
     /// Sends a worker its messages, after their assignment (the `take` event) is committed. `base` is added to the
-    /// claim's ids, which may be positions within a batch. A message is left out if the assignment had no effect on it,
-    /// because an earlier event changed its state.
+    /// assigned ids, which may be positions within a batch. A message is left out if the assignment had no effect on
+    /// it, because an earlier event changed its state.
     pub fn complete_assignment(&self, pending: PendingAssignment, base: Offset) {
         let PendingAssignment { queue, waiter, visibility_timeout_ms, mut receipts } = pending;
         receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
-        let pieces = self.table().get(queue.as_str()).map(|queue| queue.in_flight(&receipts));
-        let assignment = Assignment { pieces: pieces.unwrap_or_default(), visibility_timeout_ms };
+        let slices = self.table().get(queue.as_str()).map(|queue| queue.in_flight(&receipts));
+        let assignment =
+            MessageAssignment { slices: slices.unwrap_or_default(), visibility_timeout_ms };
         if waiter.reply.send(Ok(assignment)).is_err() {
             self.nack(queue, receipts, 0, "the worker left before it got the message");
         }

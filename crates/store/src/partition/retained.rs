@@ -59,10 +59,8 @@ fn parse_copy_key(key: &[u8]) -> Option<(u64, u64, &str)> {
 /// If `record` is a copy of a retained record, returns it with the original's topic and time. Returns any other record
 /// unchanged.
 pub fn original<'a>(record: &Record<'a>) -> Record<'a> {
-    match Some(record.key)
-        .filter(|_| record.topic == RETAINED_COPIES_TOPIC)
-        .and_then(parse_copy_key)
-    {
+    let copy_key = (record.topic == RETAINED_COPIES_TOPIC).then_some(record.key);
+    match copy_key.and_then(parse_copy_key) {
         Some((_, time_us, topic)) => Record { time_us, topic, key: b"", ..*record },
         None => *record,
     }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_log::Log;
-use tokio_util::sync::CancellationToken;
 
 use crate::events::EventLog;
 use crate::replication::spawn_blocking_io;
@@ -31,30 +30,24 @@ const BYTES_PER_SECOND: u64 = 4 << 20;
 pub struct Scrubber {
     /// The logs, each with the name of its Raft group.
     pub logs: Vec<(String, Log)>,
-    /// The clock.
     pub clock: SharedClock,
-    /// The broker's list of events, to which errors are reported.
     pub events: Arc<EventLog>,
-    /// The broker's metrics.
     pub stats: Stats,
 }
 
 impl Scrubber {
-    /// Periodically checks the logs for corruption, until `stop` is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        let passes = async {
-            tokio::time::sleep(INITIAL_DELAY).await;
-            let mut next = tokio::time::interval(PASS_INTERVAL);
-            loop {
-                next.tick().await;
-                for (name, log) in &self.logs {
-                    self.pass(name, log).await;
-                }
-                let now = i64::try_from(self.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
-                self.stats.scrub_finished.set(now);
+    /// Periodically checks the logs for corruption.
+    pub async fn run(self) {
+        tokio::time::sleep(INITIAL_DELAY).await;
+        let mut next = tokio::time::interval(PASS_INTERVAL);
+        loop {
+            next.tick().await;
+            for (name, log) in &self.logs {
+                self.pass(name, log).await;
             }
-        };
-        stop.run_until_cancelled(passes).await;
+            let now = i64::try_from(self.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
+            self.stats.scrub_finished.set(now);
+        }
     }
 
     /// Reads all closed segments of one log.
@@ -109,7 +102,7 @@ mod tests {
         let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
         let logs = vec![("partition 0".to_owned(), log.clone())];
         let scrub = Scrubber { logs, clock, events: events.clone(), stats: stats.clone() };
-        tokio::spawn(scrub.run(CancellationToken::new()));
+        tokio::spawn(scrub.run());
         (events, stats)
     }
 

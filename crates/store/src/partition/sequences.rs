@@ -20,7 +20,7 @@
 //! afterwards.
 //!
 //! Invariants: runs are in the order of their sequences, do not overlap, are as long as possible, and lie above
-//! `forgotten`.
+//! `evicted_upto`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -124,7 +124,6 @@ impl ProducerSequences {
 
     /// Returns the data to save in a checkpoint: each producer's sequence numbers for the records before the offset
     /// `below`.
-    #[must_use]
     pub fn save(&self, below: Offset) -> Vec<SavedProducer> {
         let table = self.table.lock();
         // The producers are sorted by the log position of their newest record, so that all replicas write the same
@@ -172,7 +171,7 @@ impl ProducerSequences {
         }
         for producer in table.producers.values_mut() {
             // Checkpoints of AKLight's first version omit all sequence numbers that are more than `SEQUENCE_WINDOW`
-            // below the highest one. So these numbers are marked as `forgotten`.
+            // below the highest one. So these numbers are marked as evicted.
             let highest = producer.runs.back().map_or(0, SequenceRun::last);
             producer.evicted_upto = highest.saturating_sub(SEQUENCE_WINDOW + 1);
         }
@@ -182,7 +181,6 @@ impl ProducerSequences {
 
 impl SequenceTable {
     /// Returns whether a producer's record with this sequence number is stored, as far as that is known.
-    #[must_use]
     pub fn lookup(&self, producer: &str, sequence: u64) -> SequenceStatus {
         self.producers
             .get(producer)
@@ -191,7 +189,6 @@ impl SequenceTable {
 
     /// Returns the highest stored sequence number of a producer, or 0 if it has stored no record. Returns `None` if the
     /// producer is unknown and may have been evicted.
-    #[must_use]
     pub fn highest(&self, producer: &str) -> Option<u64> {
         match self.producers.get(producer) {
             Some(entry) => Some(entry.runs.back().map_or(entry.evicted_upto, SequenceRun::last)),

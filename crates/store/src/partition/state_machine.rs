@@ -24,7 +24,6 @@ use crate::timestamp::TimestampGenerator;
 pub struct AppliedState {
     /// The sequence numbers of stored records, which show whether a client repeats a record (PRODUCE_ONCE).
     pub sequences: ProducerSequences,
-    /// Creates the timestamps of the records.
     pub timestamps: Arc<TimestampGenerator>,
     /// The partition's work queues, and the requests that wait for them.
     pub queues: Arc<PartitionQueues>,
@@ -41,7 +40,6 @@ impl AppliedState {
     }
 
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
-    #[must_use]
     pub fn latest_us(&self) -> u64 {
         self.latest_us.load(Ordering::Acquire)
     }
@@ -58,7 +56,7 @@ pub struct PartitionStateMachine {
 /// The first part of a checkpoint, which is JSON. If the partition has had a queue, a zero byte and the state of the
 /// queues follow.
 #[derive(Default, Serialize, Deserialize)]
-struct Checkpoint {
+struct PartitionCheckpoint {
     topics: SavedTopics,
     /// The producers' sequence numbers, as AKLight's first version stored them. The field is now written as an empty
     /// list, only so that the first version can still read the checkpoint.
@@ -71,8 +69,8 @@ struct Checkpoint {
 }
 
 impl PartitionStateMachine {
-    /// Creates the state machine of one partition. All partitions share `stamp`, the source of timestamps, and
-    /// `commits`, which signals each change of a high watermark.
+    /// Creates the state machine of one partition. All partitions share `timestamps` and `commits`, which signals each
+    /// change of a high watermark.
     pub fn new(timestamps: Arc<TimestampGenerator>, commits: Arc<watch::Sender<u64>>) -> Self {
         let (high_watermark, _) = watch::channel(Offset(0));
         let (topics, applied_state) = (Arc::default(), Arc::new(AppliedState::new(timestamps)));
@@ -126,7 +124,8 @@ impl PartitionStateMachine {
     fn save(&self, topics: SavedTopics, below: Offset) -> io::Result<Vec<u8>> {
         let sequences = Some(self.applied_state.sequences.save(below));
         let retained = self.applied_state.retained.save();
-        let checkpoint = Checkpoint { topics, producers: SavedPairs::new(), sequences, retained };
+        let checkpoint =
+            PartitionCheckpoint { topics, producers: SavedPairs::new(), sequences, retained };
         let (mut bytes, queue_state) =
             (serde_json::to_vec(&checkpoint)?, self.applied_state.queues.table().save()?);
         if !queue_state.is_empty() {
@@ -196,7 +195,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         let queues = &self.applied_state.queues;
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         let saved = if checkpoint.is_empty() {
-            Checkpoint::default()
+            PartitionCheckpoint::default()
         } else {
             serde_json::from_slice(checkpoint)?
         };
@@ -222,9 +221,9 @@ impl ReplicatedStateMachine for PartitionStateMachine {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::RaftIndex;
     use aklight_common::clock::ManualClock;
     use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder};
-    use aklight_common::{RaftIndex, Term};
 
     use super::super::sequences::SequenceStatus;
     use super::*;
@@ -237,18 +236,16 @@ mod tests {
     fn apply(state_machine: &PartitionStateMachine, at: u64, topic: &str, sequences: &[u64]) {
         let mut builder = RecordBatchBuilder::new();
         for sequence in sequences {
-            let producer_sequence = Some(ProducerSequence { producer: "p", sequence: *sequence });
-            let record = Record {
+            let sequence = Some(ProducerSequence { producer: "p", sequence: *sequence });
+            builder.push(&Record {
                 time_us: 1_000 + at,
-                sequence: producer_sequence,
+                sequence,
                 ..Record::new(topic, b"", b"x")
-            };
-            builder.push(&record);
+            });
         }
         let body = builder.finish();
         let entry = CommittedEntry {
             index: RaftIndex(at),
-            term: Term(1),
             kind: BatchKind::Records,
             base_offset: Offset(at),
             body: &body,
@@ -264,10 +261,8 @@ mod tests {
     fn new_timestamps_follow_those_of_committed_records() {
         let (state_machine, timestamps) = new_state_machine();
         apply(&state_machine, 0, "t", &[1]);
-        assert_eq!(
-            (state_machine.applied_state.latest_us(), timestamps.next_us(500)),
-            (1_000, 1_001)
-        );
+        assert_eq!(state_machine.applied_state.latest_us(), 1_000);
+        assert_eq!(timestamps.next_us(500), 1_001);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::leader::{ProposalFuture, Sequencer};
+use super::leader::{ProposalFuture, Proposer};
 use super::*;
 use crate::replication::{
     AppliedEntry, CommittedEntry, Envelope, GroupId, Peer, PeerError, PeerTransport, Proposal,
@@ -68,14 +68,14 @@ struct FakeRaftState {
     no_lease_until: Option<Instant>,
 }
 
-struct FakeSequencer {
+struct FakeProposer {
     raft: Arc<FakeRaft>,
     me: u64,
     /// Whether callers store records in their own threads, as on a broker that has the only replica of the log.
     inline: bool,
 }
 
-impl Sequencer for FakeSequencer {
+impl Proposer for FakeProposer {
     fn check_free_space(&self, _: usize) -> Result<(), DiskSpaceError> {
         Ok(())
     }
@@ -133,7 +133,6 @@ impl FakeRaft {
             let base_offset = Offset(state.end);
             let entry = CommittedEntry {
                 index: RaftIndex(at as u64),
-                term: Term(state.term),
                 kind: BatchKind::Records,
                 base_offset,
                 body: &proposal.body,
@@ -272,7 +271,7 @@ impl PeerTransport for FakeTransport {
         _: Envelope,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        Box::pin(async { Err(PeerError::Refused("no calls here".to_owned())) })
+        Box::pin(async { Err(PeerError::refused("no calls here")) })
     }
 
     fn stream(
@@ -396,25 +395,20 @@ impl Simulation {
         for (me, timestamps) in (0..BROKERS).zip(generators) {
             let peers = Peers::new(BrokerId(me), Arc::new(FakeTransport(network.clone())));
             (0..BROKERS).for_each(|id| peers.set_address(BrokerId(id), "somewhere"));
-            let (mailbox, inbox) = Mailbox::new();
+            let (mailbox, mailbox_receiver) = Mailbox::new();
             let (sessions, role) = (Arc::new(ForwardSessions::default()), &roles[me as usize]);
-            forward_receivers.lock().push(ForwardReceiver::new(
-                mailbox.clone(),
-                role.subscribe(),
-                sessions.clone(),
-            ));
+            let receiver =
+                ForwardReceiver::new(mailbox.clone(), role.subscribe(), sessions.clone());
+            forward_receivers.lock().push(receiver);
+            let inline = seed % 2 == 1;
             let actor = PartitionActor {
                 group,
-                sequencer: Arc::new(FakeSequencer {
-                    raft: raft.clone(),
-                    me,
-                    inline: seed % 2 == 1,
-                }),
+                proposer: Arc::new(FakeProposer { raft: raft.clone(), me, inline }),
                 applied_state: state_machines[me as usize].applied_state.clone(),
                 forward_sessions: sessions,
                 peers: Arc::new(peers),
                 roles: role.subscribe(),
-                inbox,
+                mailbox: mailbox_receiver,
                 stop: stop.clone(),
                 state: actor::ActorState::default(),
             };
@@ -554,12 +548,9 @@ fn check(
             errors.push(format!("{client}: {number} is stored behind {before}"));
         }
     }
-    errors.extend(
-        occurrences
-            .iter()
-            .filter(|(_, n)| **n > 1)
-            .map(|(sequence, n)| format!("{sequence:?}: {n} times")),
-    );
+    for (sequence, n) in occurrences.iter().filter(|(_, n)| **n > 1) {
+        errors.push(format!("{sequence:?}: {n} times"));
+    }
     for ProduceResult { client, numbers, sequenced, result, waited } in results {
         if *waited > PRODUCE_TIMEOUT + Duration::from_millis(1) {
             errors.push(format!("{client} {numbers:?} completed after {waited:?}: {result:?}"));
@@ -599,12 +590,8 @@ fn check(
 async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
     let simulation = Simulation::new(seed);
     let (leader_churn, commits) = (simulation.leader_churn(), simulation.commits());
-    let clients: Vec<_> =
-        (0..6)
-            .map(|client| {
-                if client < 4 { simulation.connection(client) } else { simulation.producer(client) }
-            })
-            .collect();
+    let mut clients: Vec<_> = (0..4).map(|client| simulation.connection(client)).collect();
+    clients.extend((4..6).map(|client| simulation.producer(client)));
     let mut results = Vec::new();
     for client in clients {
         results.extend(client.await.expect("it ends"));

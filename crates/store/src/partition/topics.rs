@@ -90,27 +90,21 @@ impl TopicIndex {
         self.total.store(state.stats.len(), Ordering::Relaxed);
     }
 
-    /// Returns the number of topics.
-    #[must_use]
     pub fn total(&self) -> usize {
         self.total.load(Ordering::Relaxed)
     }
 
     /// Whether the maximum number of topics is reached.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.total() >= TOPICS_MAX
     }
 
-    /// Whether the partition has this topic.
-    #[must_use]
     pub fn contains(&self, topic: &str) -> bool {
         self.state.read().stats.contains_key(topic.as_bytes())
     }
 
     /// Looks up each of `topics` in this partition. For each one found, returns its index in `topics` and its
     /// statistics.
-    #[must_use]
     pub fn lookup_many(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();
         let find =
@@ -119,7 +113,6 @@ impl TopicIndex {
     }
 
     /// Returns the topics that match a pattern, with their statistics.
-    #[must_use]
     pub fn matching(&self, pattern: &Pattern) -> Vec<(String, TopicStats)> {
         self.search(pattern).flatten().collect()
     }
@@ -147,14 +140,12 @@ impl TopicIndex {
     }
 
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
-    #[must_use]
     pub fn latest_us(&self) -> u64 {
         let state = self.state.read();
         state.stats.values().map(|stats| stats.last_time_us).max().unwrap_or_default()
     }
 
     /// Returns the log index up to which retention has subtracted records from the topic counts.
-    #[must_use]
     pub fn subtracted_upto(&self) -> Option<RaftIndex> {
         self.state.read().subtracted_upto
     }
@@ -179,7 +170,6 @@ impl TopicIndex {
     }
 
     /// Returns the topics in the form in which a checkpoint saves them.
-    #[must_use]
     pub fn save(&self) -> SavedTopics {
         let state = self.state.read();
         let mut topics = Vec::new();

@@ -146,12 +146,8 @@ async fn acquire_remote_poll<'a>(
 /// # Errors
 /// When the leader does not confirm the copies, or this broker does not apply them in time.
 pub async fn rewrite_before(partition: &Partition, below: Offset) -> Result<(), StoreError> {
-    while send_to_leader(partition, QueueRequest::Rewrite { below: below.0 }, None)
-        .await?
-        .written
-        .messages
-        > 0
-    {}
+    let request = QueueRequest::Rewrite { below: below.0 };
+    while send_to_leader(partition, request.clone(), None).await?.written.messages > 0 {}
     let applied = partition.group().barrier(PRODUCE_TIMEOUT).await;
     applied.map_err(|error| StoreError::Unavailable(error.to_string()))
 }

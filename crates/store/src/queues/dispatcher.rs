@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::partition::queues::{
-    Assignment, PendingAssignment, PendingRequests, QueueOp, QueueWrite, QueueWriteResult,
+    MessageAssignment, PendingAssignment, PendingRequests, QueueOp, QueueWrite, QueueWriteResult,
 };
 use crate::replication::Role;
 
@@ -146,15 +146,11 @@ impl DispatchRound {
                 }
                 QueueOp::Event(event) => self.add(&write.queue, event),
                 QueueOp::Redrive { to, below } => {
-                    if let Some(ids) =
-                        table.get(write.queue.as_str()).and_then(|q| q.redrivable(*below))
-                    {
+                    let queue = table.get(write.queue.as_str());
+                    if let Some(ids) = queue.and_then(|queue| queue.redrivable(*below)) {
                         messages = ids.iter().map(|ids| u64::from(ids.1)).sum();
-                        let event = QueueEvent::Move {
-                            messages: ids,
-                            to: to.clone(),
-                            is_dead_letter: false,
-                        };
+                        let to = to.clone();
+                        let event = QueueEvent::Move { messages: ids, to, is_dead_letter: false };
                         self.add(&write.queue, &event);
                     }
                 }
@@ -199,18 +195,12 @@ impl DispatchRound {
                     let worker = waiter.worker.clone();
                     let assignment =
                         PendingAssignment::new(table, name.clone(), waiter, messages.clone());
-                    self.add(
-                        name,
-                        &QueueEvent::Assign {
-                            messages,
-                            visibility_timeout_ms: assignment.visibility_timeout_ms,
-                            worker,
-                        },
-                    );
+                    let visibility_timeout_ms = assignment.visibility_timeout_ms;
+                    self.add(name, &QueueEvent::Assign { messages, visibility_timeout_ms, worker });
                     self.assignments.push(assignment);
                 } else if has_capacity && waiter.deadline <= instant {
                     // A worker that has left needs no response.
-                    let _ = waiter.reply.send(Ok(Assignment::default()));
+                    let _ = waiter.reply.send(Ok(MessageAssignment::default()));
                 } else {
                     first = Some(first.map_or(waiter.deadline, |first| first.min(waiter.deadline)));
                     waiters.push_back(waiter);

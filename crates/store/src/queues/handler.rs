@@ -10,12 +10,11 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::delivered::DeliveredMessages;
 use super::read::read;
-use super::request::{QueueRequest, QueueResponse, encode_response};
+use super::request::{DeliveredMessages, QueueRequest, QueueResponse, encode_response};
 use crate::error::StoreError;
 use crate::partition::queues::{
-    Assignment, QueueOp, QueueWriteResult, ReceiveRequest, ReceiveWaiter,
+    MessageAssignment, QueueOp, QueueWriteResult, ReceiveRequest, ReceiveWaiter,
 };
 use crate::partition::{PRODUCE_TIMEOUT, Partition};
 use crate::replication::{PeerError, Role};
@@ -32,8 +31,7 @@ const READ_FAILURE_DELAY_MS: u32 = 15_000;
 /// # Errors
 /// When the request cannot be decoded.
 pub async fn serve_peer(partition: &Partition, request: &[u8]) -> Result<Bytes, PeerError> {
-    let request = serde_json::from_slice(request);
-    let request = request.map_err(|error| PeerError::Refused(error.to_string()))?;
+    let request = serde_json::from_slice(request).map_err(PeerError::refused)?;
     Ok(encode_response(serve(partition, request).await))
 }
 
@@ -74,7 +72,7 @@ fn interrupted() -> StoreError {
     StoreError::Unknown("the leader of the partition changed".to_owned())
 }
 
-/// Passes a job to this broker's dispatcher, and waits until its records are committed.
+/// Passes a write to this broker's dispatcher, and waits until its records are committed.
 ///
 /// # Errors
 /// When it is not certain that the records are committed.
@@ -102,7 +100,7 @@ async fn receive(
         queues.changed.notify_one();
         let assignment = receiver.await.map_err(|_| interrupted())??;
         let messages = read_messages(partition, &queue, &assignment).await.inspect_err(|_| {
-            let receipts = assignment.pieces.iter().map(|piece| piece.receipt).collect();
+            let receipts = assignment.slices.iter().map(|slice| slice.receipt).collect();
             let reason = "the broker could not read the message";
             queues.nack(queue.clone(), receipts, READ_FAILURE_DELAY_MS, reason);
         })?;
@@ -115,23 +113,20 @@ async fn receive(
 async fn read_messages(
     partition: &Partition,
     queue: &QueueName,
-    assignment: &Assignment,
+    assignment: &MessageAssignment,
 ) -> Result<DeliveredMessages, StoreError> {
     let (mut receipts, mut body) = (Vec::<(Receipt, u64)>::new(), RecordBatchBuilder::new());
-    let reading = read(partition, queue, &assignment.pieces, |piece, id, record| {
+    let reading = read(partition, queue, &assignment.slices, |slice, id, record| {
         match receipts.last_mut() {
-            Some((last, _)) if last.ids().end == id && id > piece.receipt.id => last.count += 1,
-            _ => receipts.push((Receipt::new(id, piece.receipt.attempt), piece.first_delivered_ms)),
+            Some((last, _)) if last.ids().end == id && id > slice.receipt.id => last.count += 1,
+            _ => receipts.push((Receipt::new(id, slice.receipt.attempt), slice.first_delivered_ms)),
         }
         // The worker does not need the topic, so a one-letter placeholder is used to save space.
         body.push(&Record { topic: "q", sequence: None, ..*record });
     });
     reading.await?;
-    Ok(DeliveredMessages {
-        receipts,
-        visibility_timeout_ms: assignment.visibility_timeout_ms,
-        body: body.finish(),
-    })
+    let visibility_timeout_ms = assignment.visibility_timeout_ms;
+    Ok(DeliveredMessages { receipts, visibility_timeout_ms, body: body.finish() })
 }
 
 /// Copies some of the unfinished messages before the offset `below` to the end of the log. A count of 0 in the result
@@ -142,25 +137,22 @@ async fn rewrite_batch(partition: &Partition, below: u64) -> Result<QueueWriteRe
     let guard = tokio::time::timeout(PRODUCE_TIMEOUT, partition.rewrite_lock.lock()).await;
     let _guard = guard.map_err(|_| StoreError::Unavailable("the disk is busy".to_owned()))?;
     let found = partition.queues.table().iter().find_map(|queue| {
-        let pieces = queue.older_than(below, REWRITE_BATCH_BYTES);
-        (!pieces.is_empty()).then(|| (queue.name().clone(), pieces))
+        let slices = queue.older_than(below, REWRITE_BATCH_BYTES);
+        (!slices.is_empty()).then(|| (queue.name().clone(), slices))
     });
-    let Some((queue, pieces)) = found else { return Ok(QueueWriteResult::default()) };
+    let Some((queue, slices)) = found else { return Ok(QueueWriteResult::default()) };
     let (mut records, mut bytes) = (Vec::new(), 0);
-    let reading = read(partition, &queue, &pieces, |_, id, record| {
-        // `pieces` was chosen by estimated sizes, so the limit is checked again with the real sizes. Messages that do
+    let reading = read(partition, &queue, &slices, |_, id, record| {
+        // `slices` was chosen by estimated sizes, so the limit is checked again with the real sizes. Messages that do
         // not fit follow in the next batch.
         if bytes < REWRITE_BATCH_BYTES {
             bytes += u64::from(size(record));
-            records.push((
-                record.key.to_vec(),
-                record.payload.to_vec(),
-                carried_headers(id, record),
-            ));
+            let headers = carried_headers(id, record);
+            records.push((record.key.to_vec(), record.payload.to_vec(), headers));
         }
     });
     reading.await?;
     write(partition, queue, QueueOp::Rewrite(records)).await?;
-    let messages = pieces.iter().map(|piece| u64::from(piece.receipt.count)).sum();
+    let messages = slices.iter().map(|slice| u64::from(slice.receipt.count)).sum();
     Ok(QueueWriteResult { messages, ..QueueWriteResult::default() })
 }

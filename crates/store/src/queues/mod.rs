@@ -10,15 +10,13 @@
 //! writes dead letters.
 
 mod client;
-mod delivered;
 mod dispatcher;
 mod handler;
 mod read;
 mod request;
 
 pub use client::{rewrite_before, send_to_leader};
-pub use delivered::{DeliveredMessage, DeliveredMessages};
 pub use dispatcher::dispatch;
 pub use handler::{serve_peer, write};
 pub use read::read;
-pub use request::QueueRequest;
+pub use request::{DeliveredMessage, DeliveredMessages, QueueRequest};

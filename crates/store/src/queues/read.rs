@@ -10,7 +10,7 @@ use crate::partition::Partition;
 use crate::partition::queues::QueueOp;
 use crate::read::reader;
 
-/// Passes the messages of `pieces` to `sink` in order. `sink` gets each message's id, and its record as the client sent
+/// Passes the messages of `slices` to `sink` in order. `sink` gets each message's id, and its record as the client sent
 /// it.
 ///
 /// A message whose record is gone is left out. Usually retention has just copied the message to the end of the log.
@@ -22,10 +22,10 @@ use crate::read::reader;
 pub async fn read(
     partition: &Partition,
     queue: &QueueName,
-    pieces: &[MessageSlice],
+    slices: &[MessageSlice],
     mut sink: impl FnMut(&MessageSlice, u64, &Record<'_>),
 ) -> Result<(), StoreError> {
-    let mut cursor = MessageCursor { pieces, consumed: 0 };
+    let mut cursor = MessageCursor { slices, consumed: 0 };
     let mut lost = Vec::new();
     while let Some((_, id, from)) = cursor.first() {
         if from >= partition.end().0 {
@@ -41,9 +41,9 @@ pub async fn read(
             let (offset, record) = record?;
             let end = batches[0].header.end_offset().0;
             let next = cursor.first().filter(|(_, _, at)| (offset.0..end).contains(at));
-            let Some((piece, id, at)) = next else { break };
+            let Some((slice, id, at)) = next else { break };
             if at == offset.0 {
-                with_original(&record, |record| sink(piece, id, record));
+                with_original(&record, |record| sink(slice, id, record));
                 cursor.advance();
             }
         }
@@ -78,24 +78,24 @@ fn with_original(record: &Record<'_>, sink: impl FnOnce(&Record<'_>)) {
 
 /// A cursor over the messages that remain to be read. Each `MessageSlice` is a range of messages with consecutive ids.
 struct MessageCursor<'a> {
-    pieces: &'a [MessageSlice],
-    /// The number of messages of `pieces[0]` that were already read.
+    slices: &'a [MessageSlice],
+    /// The number of messages of `slices[0]` that were already read.
     consumed: u32,
 }
 
 impl<'a> MessageCursor<'a> {
-    /// Returns the next message: its piece, its id and the offset of its record.
+    /// Returns the next message: its slice, its id and the offset of its record.
     fn first(&self) -> Option<(&'a MessageSlice, u64, u64)> {
-        let (piece, consumed) = (self.pieces.first()?, u64::from(self.consumed));
-        Some((piece, piece.receipt.id + consumed, piece.offset + consumed))
+        let (slice, consumed) = (self.slices.first()?, u64::from(self.consumed));
+        Some((slice, slice.receipt.id + consumed, slice.offset + consumed))
     }
 
     fn advance(&mut self) {
         self.consumed += 1;
-        if let Some((piece, rest)) = self.pieces.split_first()
-            && self.consumed == piece.receipt.count
+        if let Some((slice, rest)) = self.slices.split_first()
+            && self.consumed == slice.receipt.count
         {
-            (self.pieces, self.consumed) = (rest, 0);
+            (self.slices, self.consumed) = (rest, 0);
         }
     }
 }

@@ -40,7 +40,6 @@ pub struct IngestTimes<'a> {
 
 impl<'a> IngestTimes<'a> {
     /// Prepares a search by time in a partition. The clock is read once, here.
-    #[must_use]
     pub fn new(partition: &'a Partition) -> Self {
         Self { partition, now_us: partition.now_us(), ranges: OnceCell::new() }
     }
@@ -65,7 +64,6 @@ impl<'a> IngestTimes<'a> {
 
     /// Returns when the record at the offset `at` was received. This is its timestamp `time_us`, unless the timestamp
     /// is far in the future. In that case, returns the latest time at which the record can have been received.
-    #[must_use]
     pub fn ingest_time_us(&self, at: Offset, time_us: u64) -> u64 {
         if time_us <= self.now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             return time_us;

@@ -61,7 +61,6 @@ impl IntoIterator for LatestRecords {
 }
 
 /// Returns the topics that match one of the patterns, ordered by name, each with the position of its newest record.
-#[must_use]
 pub fn find_latest(partitions: &Partitions, patterns: &[Pattern]) -> Vec<LatestRecord> {
     let mut all = LatestRecords::default();
     for partition in partitions.iter() {
@@ -98,15 +97,12 @@ pub fn read_latest_by_name(
     for candidate in all.chunk_by(|one, next| one.0 == next.0) {
         let offsets: Vec<_> = candidate.iter().map(|(_, offset, _)| *offset).collect();
         let mut rest = candidate.iter();
-        reader::read_offsets(
-            partitions.find(candidate[0].0)?,
-            &offsets,
-            &mut |_, offset, record| {
-                if let Some((.., index)) = rest.find(|(_, target, _)| *target == offset) {
-                    sink(*index, record);
-                }
-            },
-        )?;
+        let partition = partitions.find(candidate[0].0)?;
+        reader::read_offsets(partition, &offsets, &mut |_, offset, record| {
+            if let Some((.., index)) = rest.find(|(_, target, _)| *target == offset) {
+                sink(*index, record);
+            }
+        })?;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
 use aklight_log::{Batch, ReadError};
 
-use crate::error::{Gap, StoreError};
+use crate::error::{LogGap, StoreError};
 use crate::partition::Partition;
 
 /// The number of bytes of the log that are read at once. It is large enough that the system call costs
@@ -21,7 +21,6 @@ const FIRST_READ_BYTES: usize = 16 << 10;
 const NEAR_RECORDS: u64 = 512;
 
 /// Whether there are so few records between two offsets that an index lookup is not worthwhile.
-#[must_use]
 pub const fn is_near(from: Offset, to: Offset) -> bool {
     to.0.saturating_sub(from.0) <= NEAR_RECORDS
 }
@@ -52,7 +51,7 @@ pub type RecordSink<'a> = &'a mut dyn FnMut(PartitionId, Offset, &Record<'_>);
 /// The list is empty if no record is stored there yet.
 ///
 /// # Errors
-/// A [`Gap`] if the records were deleted or are corrupt. Any other error ends the read.
+/// A [`LogGap`] if the records were deleted or are corrupt. Any other error ends the read.
 pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch>, StoreError> {
     read_up_to(partition, from, to, READ_BYTES)
 }
@@ -81,7 +80,7 @@ pub fn read_up_to(
     let id = partition.id;
     match partition.log.read_offsets(from, to, bytes_max) {
         Ok(batches) => Ok(batches),
-        Err(ReadError::Purged { first, .. }) => Err(StoreError::Gap(Gap {
+        Err(ReadError::Purged { first, .. }) => Err(StoreError::Gap(LogGap {
             resume: first,
             text: format!("the first offset kept in partition {id} is {first}"),
         })),
@@ -91,7 +90,7 @@ pub fn read_up_to(
                 file.display()
             )))
         }
-        Err(ReadError::Corrupt { from, resume, file, .. }) => Err(StoreError::Gap(Gap {
+        Err(ReadError::Corrupt { from, resume, file, .. }) => Err(StoreError::Gap(LogGap {
             resume,
             text: format!(
                 "the records from offset {from} on in partition {id} are corrupt on disk (set aside in {}): the next offset that can be read is {resume}",

@@ -5,7 +5,7 @@
 //! return records that are not wanted, so its caller must check each record.
 
 use aklight_auth::{Acl, Permission};
-use aklight_common::matcher::Matcher;
+use aklight_common::matcher::TopicMatcher;
 use aklight_common::record::RawRecords;
 use aklight_common::{Offset, Pattern};
 use aklight_log::{Batch, BatchChunk, TopicSearch};
@@ -26,11 +26,11 @@ const YIELD_AFTER_BYTES: usize = 256 << 10;
 
 /// Decides which topics a scan returns.
 pub struct TopicFilter {
-    matcher: Matcher,
+    matcher: TopicMatcher,
     /// The permissions of the reader. If they cover the whole pattern, `Acl::UNLIMITED` is stored instead, so that
     /// topics need not be checked one by one.
     acl: Acl,
-    /// The same test as `has`, as a closure. The log calls it with the topic names in its indexes.
+    /// The same test as `matches`, as a closure. The log calls it with the topic names in its indexes.
     predicate: Box<dyn Fn(&str) -> bool + Send + Sync>,
     /// Searches the bytes of a batch for the topic's name, if only one topic is wanted. This takes a fraction of the
     /// time needed to go through the batch's records.
@@ -42,11 +42,11 @@ impl TopicFilter {
     pub(crate) fn new(pattern: &Pattern, acl: Acl) -> Self {
         let acl = if acl.has(Permission::Read, pattern) { Acl::UNLIMITED } else { acl };
         let literal = pattern.as_literal().map(|topic| Finder::new(topic).into_owned());
-        let (index_matcher, allowed) = (Matcher::new(pattern), acl.clone());
+        let (index_matcher, allowed) = (TopicMatcher::new(pattern), acl.clone());
         let predicate = Box::new(move |topic: &str| {
             index_matcher.matches(topic.as_bytes()) && allowed.can_read(topic.as_bytes())
         });
-        Self { matcher: Matcher::new(pattern), acl, predicate, literal }
+        Self { matcher: TopicMatcher::new(pattern), acl, predicate, literal }
     }
 
     /// Whether a topic matches.
@@ -107,7 +107,7 @@ impl ScanChunk {
 }
 
 /// Reads a partition's records on some topics, one after another.
-pub struct Scan<'a> {
+pub struct TopicScan<'a> {
     partition: &'a Partition,
     filter: &'a TopicFilter,
     executor: &'a BlockingExecutor,
@@ -122,7 +122,7 @@ pub struct Scan<'a> {
     bytes_since_yield: usize,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> TopicScan<'a> {
     pub(crate) fn new(
         partition: &'a Partition,
         from: Offset,

@@ -22,7 +22,7 @@ use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_log::Batch;
 
 use super::reader::{self, RecordSink};
-use crate::error::{Gap, StoreError};
+use crate::error::{LogGap, StoreError};
 use crate::partition::{Partition, Partitions};
 
 /// The maximum number of patterns that one connection can subscribe to. Each pattern needs memory: a few
@@ -43,7 +43,7 @@ struct SubscriptionPosition {
     /// A lower bound for this subscription's position in each partition. The actual position is the higher of `next`
     /// and [`SubscriptionSet::cursor`], the read position that all subscriptions of the connection share. `next`
     /// initially equals `start`. When a new subscription starts at older records, this subscription's actual position
-    /// is first saved in `next`, and then `walk` is moved back.
+    /// is first saved in `next`, and then `cursor` is moved back.
     next: Vec<Offset>,
 }
 
@@ -73,7 +73,7 @@ pub struct PushResult {
     /// Whether more records can be sent immediately.
     pub more: bool,
     /// The parts of the log that could not be read and were skipped.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<LogGap>,
 }
 
 impl SubscriptionSet {

@@ -33,9 +33,8 @@ pub struct TopicSet {
 }
 
 impl TopicSet {
-    /// Returns the topics that match one of `patterns`, are accepted by the function `test`, and have a record at or
-    /// after `since_us` (microseconds since the Unix epoch).
-    #[must_use]
+    /// Returns the topics that match one of `patterns`, are accepted by `predicate`, and have a record at or after
+    /// `since_us` (microseconds since the Unix epoch).
     pub fn from_patterns(
         partition: &Partition,
         patterns: &[Pattern],
@@ -49,15 +48,9 @@ impl TopicSet {
     }
 
     /// Returns the set of the names in `topics` that exist in the partition.
-    #[must_use]
     pub fn from_existing(partition: &Partition, topics: &[&str]) -> Self {
-        Self::new(
-            partition
-                .topics
-                .lookup_many(topics)
-                .into_iter()
-                .map(|(index, _)| topics[index].to_owned()),
-        )
+        let existing = partition.topics.lookup_many(topics).into_iter();
+        Self::new(existing.map(|(index, _)| topics[index].to_owned()))
     }
 
     fn new(topics: impl Iterator<Item = String>) -> Self {
@@ -90,7 +83,6 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
 }
 
 /// Returns the time at which the partition's oldest record was received, in microseconds since the Unix epoch.
-#[must_use]
 pub fn first_us(partition: &Partition) -> Option<u64> {
     let start = partition.start();
     let batches = reader::read_one(partition, start).ok()?;
@@ -98,7 +90,6 @@ pub fn first_us(partition: &Partition) -> Option<u64> {
 }
 
 /// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
-#[must_use]
 pub fn offset_for_time(partition: &Partition, time_us: u64) -> Offset {
     let (times, end) = (IngestTimes::new(partition), partition.end());
     let first = times.ranges().iter().find_map(|range| {
@@ -219,7 +210,7 @@ fn scan_monotonic_range<'a>(
         for batch in &batches {
             let BatchHeader { base_offset, first_time_us, .. } = batch.header;
             let ingest_time_us = times.ingest_time_us(base_offset, first_time_us);
-            // `came_in_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
+            // `ingest_time_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
             // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its
             // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
             // `time_range`, none of them is wanted.

@@ -200,7 +200,7 @@ impl PatternWatch {
 }
 
 /// Works like [`SubscriptionSet::push_batches`], but skips the parts of the log in which `watches` found no match.
-/// `live` must subscribe only to the patterns of these watches.
+/// `subscriptions` must subscribe only to the patterns of these watches.
 pub(crate) fn push(
     watches: &mut [PatternWatch],
     subscriptions: &mut SubscriptionSet,

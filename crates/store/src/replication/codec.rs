@@ -65,7 +65,6 @@ pub(super) fn encode_stored_membership(stored: &StoredMembership) -> io::Result<
     Ok(serde_json::to_vec(&file)?)
 }
 
-/// Reads what [`encode_stored_membership`] wrote.
 pub(super) fn decode_stored_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
     let file: StoredMembershipFile = serde_json::from_slice(bytes)?;
     let at = file.log_id.map(|(term, index)| log_id(term, index));
@@ -81,7 +80,6 @@ pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
     bytes
 }
 
-/// Reads what [`encode_vote`] wrote.
 pub(super) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let (term, rest) = number(bytes)?;
     let (voted_for, rest) = number(rest)?;
@@ -99,7 +97,6 @@ pub(super) fn encode_log_id(id: Option<&LogId>) -> Vec<u8> {
     })
 }
 
-/// Reads what [`encode_log_id`] wrote.
 pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
     if bytes.is_empty() {
         return Ok(None);
@@ -112,7 +109,6 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
     Ok(Some(log_id(term, index)))
 }
 
-/// Converts an entry of openraft into a batch of the log.
 pub(super) fn entry_to_batch(entry: Entry) -> io::Result<Batch> {
     let (kind, body) = match entry.payload {
         EntryPayload::Blank => (BatchKind::Blank, RecordBatch::default()),
@@ -125,7 +121,6 @@ pub(super) fn entry_to_batch(entry: Entry) -> io::Result<Batch> {
     Ok(Batch::new(index, term, kind, body))
 }
 
-/// Converts a batch of the log into an entry of openraft.
 pub(super) fn batch_to_entry(batch: Batch) -> io::Result<Entry> {
     let header = batch.header;
     let payload = match header.kind {

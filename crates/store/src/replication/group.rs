@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::{BrokerId, Offset, RaftIndex, Term};
+use aklight_common::{BrokerId, RaftIndex, Term};
 use aklight_log::{Log, LogHealth};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver as _;
@@ -21,15 +21,14 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::core::{Consensus, elect, start_raft};
+use super::consensus::{Consensus, elect, start_raft};
 use super::error::GroupError;
+use super::leader_rpc::SingleFlight;
 use super::log_store::LogStore;
 use super::peers::Peers;
-use super::replicated_state::ReplicatedStateMachine;
 use super::role::{self, Role};
 use super::single_replica::SingleReplica;
-use super::singleflight::SingleFlight;
-use super::state_machine::{StateMachineAdapter, spawn_blocking_io};
+use super::state_machine::{ReplicatedStateMachine, StateMachineAdapter, spawn_blocking_io};
 use super::terms::TermValidator;
 use super::transport::{GroupId, Peer};
 use super::types::{AppliedEntry, Proposal, ProposeError, RaftTypes, log_id};
@@ -47,13 +46,10 @@ const REOPEN_BYTES: u64 = 1 << 20;
 
 /// What a Raft group needs to start on this broker.
 pub struct GroupConfig {
-    /// The id of the group.
     pub id: GroupId,
     /// The group's log, which is open and not corrupt.
     pub log: Log,
-    /// The state machine that the group replicates.
     pub state_machine: Arc<dyn ReplicatedStateMachine>,
-    /// The other brokers.
     pub peers: Arc<Peers>,
     /// Which brokers have replicas of the group's log at first. Used only if the group is new.
     pub bootstrap: BootstrapMode,
@@ -81,7 +77,6 @@ enum ProposalReceiver {
 /// Which broker leads a Raft group, and whether the local replica can be written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupHealth {
-    /// The broker that leads, if there is one.
     pub leader: Option<BrokerId>,
     /// Why the log can no longer be written, or `None` if it can.
     pub failed: Option<String>,
@@ -92,8 +87,8 @@ pub struct GroupHealth {
 pub struct RaftGroup {
     pub(super) id: GroupId,
     core: Arc<RwLock<Consensus>>,
-    /// Held while the group switches to openraft from [`Alone`], the code that runs a group with only one replica. The
-    /// `bool` says whether the group was shut down.
+    /// Held while the group switches to openraft from [`SingleReplica`]. The `bool` says whether the group was shut
+    /// down.
     switch_lock: Arc<Mutex<bool>>,
     pub(super) state: StateMachineAdapter,
     pub(super) peers: Arc<Peers>,
@@ -113,12 +108,8 @@ impl RaftGroup {
         let id = config.id;
         // `recover` runs in a separate task, so that several Raft groups can read their logs in parallel.
         let started = AbortOnDropHandle::new(tokio::spawn(Self::recover(config))).await;
-        let join_error = |join_error| GroupError {
-            id,
-            what: "does not start",
-            cause: io::Error::other(join_error),
-        };
-        started.map_err(join_error)?
+        let failed = |cause| GroupError { id, what: "does not start", cause };
+        started.map_err(io::Error::other).map_err(failed)?
     }
 
     /// Starts the group from the entries that its log holds.
@@ -138,9 +129,8 @@ impl RaftGroup {
             }
             BootstrapMode::Join => false,
         };
-        // The Raft group runs without openraft (as `Alone`) only if this broker knows no other brokers. If it knows
-        // any, it must not lead by itself: its data directory may be an old copy, and another broker may be the leader
-        // by now.
+        // The Raft group runs without openraft only if this broker knows no other brokers. If it knows any, it must not
+        // lead by itself: its data directory may be an old copy, and another broker may be the leader by now.
         let single = if peers.others().is_empty() {
             let single = SingleReplica::start(peers.me(), &log, &state, &mut store).await;
             single.map_err(|e| failed("cannot be recovered", e))?
@@ -189,13 +179,12 @@ impl RaftGroup {
         }
     }
 
-    /// Allows other brokers to have replicas of the log. [`Alone`] can manage only a single replica, so this function
-    /// replaces it with openraft. Until openraft has elected a leader, no entry is proposed, and callers have to try
-    /// again.
+    /// Allows other brokers to have replicas of the log. [`SingleReplica`] cannot do that, so this function replaces it
+    /// with openraft. Until openraft has elected a leader, no entry is proposed, and callers have to try again.
     pub(super) async fn ensure_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
         let group = self.clone();
         // The switch to openraft (`switch_to_raft`) runs in a separate task, so that it completes even if the caller is
-        // cancelled. A half-done switch could leave the group with neither `Alone` nor openraft running.
+        // cancelled. A half-done switch could leave the group with no consensus running at all.
         tokio::spawn(async move { group.switch_to_raft().await }).await.map_err(io::Error::other)?
     }
 
@@ -281,13 +270,11 @@ impl RaftGroup {
             elect(raft).await?;
         }
         let mut roles = self.roles.subscribe();
-        tokio::time::timeout(
-            RECOVERY_TIMEOUT,
-            roles.wait_for(|role| matches!(role, Role::Leader(_))),
-        )
-        .await
-        .map_err(|_| io::Error::other("it took too long"))?
-        .map_err(io::Error::other)?;
+        let elected = roles.wait_for(|role| matches!(role, Role::Leader(_)));
+        tokio::time::timeout(RECOVERY_TIMEOUT, elected)
+            .await
+            .map_err(|_| io::Error::other("it took too long"))?
+            .map_err(io::Error::other)?;
         self.checkpoint_membership(is_new);
         Ok(())
     }
@@ -302,51 +289,40 @@ impl RaftGroup {
     }
 
     /// Whether this broker has the only replica of the log and commits entries without the Raft library (openraft).
-    #[must_use]
     pub fn is_single_replica(&self) -> bool {
         matches!(&*self.core.read(), Consensus::Single(_))
     }
 
     /// Whether other brokers have replicas of the group's log too.
-    #[must_use]
     pub fn is_replicated(&self) -> bool {
         !self.state.has_no_known_peers()
     }
 
     /// Whether reopening the local replica might make it writable again. The disk must have space. Without other
     /// replicas, the log itself must have failed, because an entry that cannot be applied would fail again.
-    #[must_use]
     pub fn may_reopen(&self) -> bool {
         let is_repairable = self.is_replicated() || self.log.health() != LogHealth::Writable;
         is_repairable && self.log.check_space(REOPEN_BYTES).is_ok()
     }
 
     /// Whether a read of the local replica has found corruption that can be repaired from another replica.
-    #[must_use]
     pub fn needs_repair(&self) -> bool {
         self.is_replicated() && self.log.has_found_corruption()
     }
 
-    /// Returns the local replica.
-    #[must_use]
     pub const fn log(&self) -> &Log {
         &self.log
     }
 
-    /// Returns the id of the group.
-    #[must_use]
     pub const fn id(&self) -> GroupId {
         self.id
     }
 
-    /// Returns this broker's current role in the group.
-    #[must_use]
     pub fn role(&self) -> Role {
         *self.roles.borrow()
     }
 
     /// Returns a receiver that follows this broker's role in the group.
-    #[must_use]
     pub fn roles(&self) -> watch::Receiver<Role> {
         self.roles.subscribe()
     }
@@ -379,10 +355,8 @@ impl RaftGroup {
     ) -> Result<PendingProposal, ProposeError> {
         let raft = match self.core() {
             Consensus::Single(single) if single.term() == term => {
-                return single
-                    .propose(proposal)
-                    .await
-                    .map(|receiver| PendingProposal(ProposalReceiver::Single(receiver)));
+                let receiver = single.propose(proposal).await?;
+                return Ok(PendingProposal(ProposalReceiver::Single(receiver)));
             }
             Consensus::Single(_) => return Err(ProposeError::NoLeader),
             Consensus::Raft(raft) => raft,
@@ -427,7 +401,7 @@ impl RaftGroup {
         self.checkpoint().await?;
         let batches = self.log.read_indexes(upto, upto.next(), 1).map_err(io::Error::other)?;
         let Some(last) = batches.first() else { return Ok(()) };
-        let end = Offset(last.header.base_offset.0 + u64::from(last.header.records));
+        let end = last.header.end_offset();
         let id = log_id(last.header.term.0, upto.0);
         self.state.allow_purge(id, end);
         let switch_lock = self.switch_lock.lock().await;
@@ -447,13 +421,11 @@ impl RaftGroup {
     }
 
     /// Returns the index of the last entry that is applied.
-    #[must_use]
     pub fn applied(&self) -> Option<RaftIndex> {
         self.state.applied().map(|id| RaftIndex(id.index))
     }
 
     /// Returns which broker leads, and whether the log can still be written.
-    #[must_use]
     pub fn status(&self) -> GroupHealth {
         let stopped = match self.core() {
             Consensus::Single(single) => single.failure(),

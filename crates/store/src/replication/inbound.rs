@@ -34,24 +34,25 @@ impl RaftGroup {
         match kind {
             RpcKind::Append | RpcKind::Heartbeat => {
                 let request = self.append_request(body)?;
-                let response = raft.append_entries(request).await.map_err(refused)?;
+                let response = raft.append_entries(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_append_response(&response))
             }
             RpcKind::Vote => {
                 let request = self.vote_request(body, local_vote())?;
-                let response = raft.vote(request).await.map_err(refused)?;
+                let response = raft.vote(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
             RpcKind::PreVote => {
                 let request = self.vote_request(body, local_vote())?;
-                let response = raft.pre_vote(request).await.map_err(refused)?;
+                let response = raft.pre_vote(request).await.map_err(PeerError::refused)?;
                 Ok(wire::encode_vote_response(&response))
             }
             RpcKind::TransferLeader => {
-                let request = wire::decode_transfer(body).map_err(refused)?;
-                self.terms.check(request.from_leader()).map_err(refused)?;
-                let response = raft.handle_transfer_leader(request).await.map_err(refused)?;
-                response.map_err(refused)?;
+                let request = wire::decode_transfer(body).map_err(PeerError::refused)?;
+                self.terms.check(request.from_leader()).map_err(PeerError::refused)?;
+                let response =
+                    raft.handle_transfer_leader(request).await.map_err(PeerError::refused)?;
+                response.map_err(PeerError::refused)?;
                 Ok(Bytes::new())
             }
             other => Err(PeerError::Refused(format!("a group does not handle {other:?}"))),
@@ -59,14 +60,14 @@ impl RaftGroup {
     }
 
     fn append_request(&self, body: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
-        let request = wire::decode_append(body).map_err(refused)?;
-        self.terms.check(&request.vote).map_err(refused)?;
+        let request = wire::decode_append(body).map_err(PeerError::refused)?;
+        self.terms.check(&request.vote).map_err(PeerError::refused)?;
         Ok(request)
     }
 
     fn vote_request(&self, body: Bytes, local: Vote) -> Result<VoteRequest<RaftTypes>, PeerError> {
-        let request = wire::decode_vote_request(body, local).map_err(refused)?;
-        self.terms.check(&request.vote).map_err(refused)?;
+        let request = wire::decode_vote_request(body, local).map_err(PeerError::refused)?;
+        self.terms.check(&request.vote).map_err(PeerError::refused)?;
         Ok(request)
     }
 
@@ -114,7 +115,7 @@ impl RaftGroup {
         raft.stream_append(requests)
             .map(|response| match response {
                 Ok(response) => Ok(wire::encode_append_response(&response)),
-                Err(fatal) => Err(refused(fatal)),
+                Err(fatal) => Err(PeerError::refused(fatal)),
             })
             .boxed()
     }
@@ -131,14 +132,14 @@ impl RaftGroup {
                 let received = match incoming.push(body) {
                     Ok(IncomingSnapshot::Complete(vote, snapshot)) => {
                         if let Err(error) = group.terms.check(&vote) {
-                            return Some((Err(refused(error)), None));
+                            return Some((Err(PeerError::refused(error)), None));
                         }
                         let Some(raft) = group.raft() else {
                             return Some((Err(single_replica_error()), None));
                         };
                         let installed = raft.install_full_snapshot(vote, snapshot).await;
                         let response = installed.map(|response| wire::encode_vote(&response.vote));
-                        return Some((response.map_err(refused), None));
+                        return Some((response.map_err(PeerError::refused), None));
                     }
                     received => received,
                 };
@@ -169,13 +170,14 @@ impl RaftGroup {
     /// broker is repaired.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         if self.applied() < Some(index) {
-            return Err(refused(format!("it has not applied entry {index} yet")));
+            return Err(PeerError::refused(format!("it has not applied entry {index} yet")));
         }
         let snapshot = match self.log.bounds().purged {
             Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
             _ => Ok(None),
         };
-        Ok(snapshot.map_err(refused)?.map(|snapshot| snapshot.snapshot).unwrap_or_default())
+        let snapshot = snapshot.map_err(PeerError::refused)?;
+        Ok(snapshot.map(|snapshot| snapshot.snapshot).unwrap_or_default())
     }
 }
 
@@ -191,11 +193,12 @@ pub fn committed_entries(
 ) -> Result<Bytes, PeerError> {
     let to = to.min(committed);
     let batches = if from < to {
-        log.read_indexes(RaftIndex(from), RaftIndex(to), ENTRIES_BYTES_MAX).map_err(refused)?
+        log.read_indexes(RaftIndex(from), RaftIndex(to), ENTRIES_BYTES_MAX)
+            .map_err(PeerError::refused)?
     } else {
         Vec::new()
     };
-    wire::encode_entries(&batches).map_err(refused)
+    wire::encode_entries(&batches).map_err(PeerError::refused)
 }
 
 /// The maximum size in bytes of the entries in one response to a broker that repairs its replica.
@@ -212,7 +215,7 @@ impl IncomingSnapshot {
         let refuse = |text: &str| Err(PeerError::Refused(text.to_owned()));
         let received = match self {
             Self::Empty => {
-                let header = wire::decode_snapshot_header(body).map_err(refused)?;
+                let header = wire::decode_snapshot_header(body).map_err(PeerError::refused)?;
                 if header.bytes > MESSAGE_BYTES_MAX * 16 {
                     return refuse(&format!("a snapshot of {} bytes is too long", header.bytes));
                 }
@@ -241,9 +244,5 @@ impl IncomingSnapshot {
 /// Returns the error for a Raft message about a group whose only replica is on this broker. No other broker can have a
 /// valid vote or entries for such a group.
 fn single_replica_error() -> PeerError {
-    PeerError::Refused("this broker has the only replica of this group".to_owned())
-}
-
-fn refused(error: impl std::fmt::Display) -> PeerError {
-    PeerError::Refused(error.to_string())
+    PeerError::refused("this broker has the only replica of this group")
 }

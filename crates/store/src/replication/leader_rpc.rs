@@ -9,17 +9,17 @@
 //! request ([`SingleFlight`]). The leader always confirms its leadership with a majority before it responds. It does
 //! not rely on a leader lease, because a lease is safe only if the clocks of all brokers run at the same rate.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex, Term};
 use bytes::Bytes;
 use openraft::raft::ReadPolicy;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::group::{PendingProposal, RaftGroup};
 use super::role::Role;
-use super::singleflight::{LatestResponse, SingleFlight};
 use super::transport::{PeerError, RpcKind};
 use super::types::{Proposal, ProposeError};
 use super::wire;
@@ -31,6 +31,26 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a request is repeated. It is much shorter than the time needed to elect a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Lets several callers share one request for the commit index of a Raft group's leader. Only one such request runs at
+/// a time.
+///
+/// A response is valid for every caller that arrived before the request was sent, because it covers everything that was
+/// committed by then.
+#[derive(Debug, Default)]
+pub(super) struct SingleFlight {
+    /// The number of requests sent so far.
+    sent: AtomicU64,
+    /// The leader's latest response. Locked while a request to the leader is running.
+    latest: Mutex<LatestResponse>,
+}
+
+#[derive(Debug, Default)]
+struct LatestResponse {
+    /// The serial number of the completed request. The first request has number 1.
+    request_id: u64,
+    committed: Option<RaftIndex>,
+}
+
 impl RaftGroup {
     /// Stores a command through the leader, and waits until it is applied on this broker too.
     ///
@@ -38,7 +58,7 @@ impl RaftGroup {
     /// When the deadline has passed, or the group has stopped.
     pub async fn write(&self, command: Proposal, wait: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + wait;
-        let body = wire::encode_proposal(&command).map_err(|e| self.stopped(&e.to_string()))?;
+        let body = wire::encode_proposal(&command);
         let index = loop {
             let written = match self.role() {
                 Role::Leader(term) => {
@@ -125,22 +145,19 @@ impl RaftGroup {
 
     /// Executes a command that another broker has sent with [`Self::write`].
     pub(super) async fn handle_command(&self, body: Bytes) -> Result<Bytes, PeerError> {
-        let refused = |error: &dyn std::fmt::Display| PeerError::Refused(error.to_string());
-        let command = wire::decode_proposal(body).map_err(|error| refused(&error))?;
+        let command = wire::decode_proposal(body).map_err(PeerError::refused)?;
         let Role::Leader(term) = self.role() else {
-            return Err(refused(&ProposeError::NoLeader));
+            return Err(PeerError::refused(ProposeError::NoLeader));
         };
-        let proposed = self.propose_command(&command, term).await;
-        let proposed = proposed.map_err(|error| refused(&error))?;
-        self.committed(proposed).await.map_err(|error| refused(&error))?;
+        let proposed = self.propose_command(&command, term).await.map_err(PeerError::refused)?;
+        self.committed(proposed).await.map_err(PeerError::refused)?;
         Ok(wire::encode_index(self.applied()))
     }
 
     /// Handles another broker's request for the last committed entry. The other broker's side of this exchange is
     /// [`Self::barrier`].
     pub(super) async fn handle_barrier(&self) -> Result<Bytes, PeerError> {
-        let confirmed = self.read_index().await;
-        confirmed.map(wire::encode_index).map_err(|error| PeerError::Refused(error.to_string()))
+        self.read_index().await.map(wire::encode_index).map_err(PeerError::refused)
     }
 
     async fn propose_command(

@@ -79,10 +79,10 @@ impl LogStore {
         let voters = vec![nodes.keys().copied().collect()];
         let membership = Membership::new(voters, nodes).map_err(io::Error::other)?;
         let first = Entry { log_id: log_id(0, 0), payload: Payload::Membership(membership) };
-        let (done, receiver) = oneshot::channel();
+        let (done, finished) = completion();
         let batches = vec![codec::entry_to_batch(first)?];
-        self.log.append(batches, completion_callback(done)).map_err(io::Error::other)?;
-        finished(receiver).await?;
+        self.log.append(batches, done).map_err(io::Error::other)?;
+        finished.await?;
         Ok(true)
     }
 
@@ -157,7 +157,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let vote = self.log.read_vote().map_err(io::Error::other)?;
+        let vote = self.log.read_vote();
         let Some(bytes) = vote else { return Ok(None) };
         let last = self.get_log_state().await?.last_log_id;
         let logged = last.map_or(0, |id| id.leader_id.term);
@@ -190,9 +190,9 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.terms.observe(vote);
-        let (done, receiver) = oneshot::channel();
-        self.log.save_vote(codec::encode_vote(vote), completion_callback(done));
-        finished(receiver).await
+        let (done, finished) = completion();
+        self.log.save_vote(codec::encode_vote(vote), done);
+        finished.await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -223,13 +223,13 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        let (done, receiver) = oneshot::channel();
-        self.log.truncate_after(last.map(|id| RaftIndex(id.index)), completion_callback(done));
-        finished(receiver).await
+        let (done, finished) = completion();
+        self.log.truncate_after(last.map(|id| RaftIndex(id.index)), done);
+        finished.await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let (done, receiver) = oneshot::channel();
+        let (done, finished) = completion();
         // The purge may go past the end of the log. The log then needs the offset of its next record (`end_offset`).
         // The installed snapshot provides that offset (`snapshot_end`). Without a snapshot, the log keeps its current
         // end offset.
@@ -238,8 +238,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let snapshot_end = self.state.end_of(upto);
         let end_offset = snapshot_end.or_else(|| is_past_end.then_some(bounds.end_offset));
         let (term, upto) = (Term(upto.leader_id.term), RaftIndex(upto.index));
-        self.log.purge_to(term, upto, end_offset, completion_callback(done));
-        finished(receiver).await
+        self.log.purge_to(term, upto, end_offset, done);
+        finished.await
     }
 }
 
@@ -253,20 +253,15 @@ pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
 /// Returns how many entries of a log are known to be committed. It is meant for a log whose Raft group is not running.
 #[must_use]
 pub fn committed_hint(log: &Log) -> u64 {
-    let stored = log.read_committed().and_then(|bytes| codec::decode_log_id(&bytes).ok().flatten());
+    let stored = log.read_committed().and_then(|bytes| committed_index(&bytes));
     let end = log.bounds().last.map_or(0, |(_, index)| index.0 + 1);
-    stored.map_or(0, |id| (id.index + 1).min(end))
+    stored.map_or(0, |index| (index.0 + 1).min(end))
 }
 
-/// Returns a callback that sends an operation's result to the task that waits on `done`. The log's writer thread calls
-/// it.
-fn completion_callback(done: oneshot::Sender<io::Result<()>>) -> aklight_log::DoneCallback {
-    Box::new(move |result| {
-        // Sending fails only if the waiting task was cancelled. Then no task needs the result.
-        let _ = done.send(result);
-    })
-}
-
-async fn finished(receiver: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
-    receiver.await.map_err(|_| io::Error::other("the log was closed"))?
+/// Returns a callback for the log's writer thread, and a future for the result that the thread passes to it.
+fn completion() -> (aklight_log::DoneCallback, impl Future<Output = io::Result<()>>) {
+    let (sender, receiver) = oneshot::channel::<io::Result<()>>();
+    // Sending fails only if the waiting task was cancelled. Then no task needs the result.
+    let done: aklight_log::DoneCallback = Box::new(move |result| drop(sender.send(result)));
+    (done, async move { receiver.await.map_err(|_| io::Error::other("the log was closed"))? })
 }

@@ -19,8 +19,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The brokers that have replicas of a Raft group's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
-    /// The brokers that vote.
+pub struct GroupMembers {
     pub voters: BTreeSet<BrokerId>,
     /// The brokers that receive all entries but do not vote.
     pub learners: BTreeSet<BrokerId>,
@@ -30,9 +29,8 @@ pub struct Members {
     pub committed: bool,
 }
 
-impl Members {
+impl GroupMembers {
     /// Whether a broker has a replica of the group's log.
-    #[must_use]
     pub fn contains(&self, broker: BrokerId) -> bool {
         self.voters.contains(&broker) || self.learners.contains(&broker)
     }
@@ -41,7 +39,6 @@ impl Members {
 /// The state of a Raft group as this broker sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftGroupState {
-    /// The current Raft term.
     pub term: Term,
     /// The role of this broker in the current term. [`RaftGroup::role`] may still return the role of an earlier term.
     pub role: Role,
@@ -49,15 +46,12 @@ pub struct RaftGroupState {
     pub last: Option<RaftIndex>,
     /// The last entry that this broker knows to be committed.
     pub committed: Option<RaftIndex>,
-    /// The brokers that have replicas of the Raft group's log.
-    pub members: Members,
+    pub members: GroupMembers,
     /// The last entry that each replica is known to have. Only the leader knows this.
     pub replicas: BTreeMap<BrokerId, Option<RaftIndex>>,
 }
 
 impl RaftGroup {
-    /// Returns the current state of the group as this broker sees it.
-    #[must_use]
     pub fn view(&self) -> RaftGroupState {
         let Some(raft) = self.raft() else { return self.single_replica_view() };
         let metrics = raft.metrics();
@@ -66,22 +60,20 @@ impl RaftGroup {
         let configs = membership.get_joint_config();
         let index = |id: &super::types::LogId| RaftIndex(id.index);
         let brokers = |ids: &mut dyn Iterator<Item = u64>| ids.map(BrokerId).collect();
+        let replicas = metrics.replication.iter().flatten();
         RaftGroupState {
             term: Term(metrics.current_term),
             role: role_of(&metrics, self.peers.me()),
             last: metrics.last_log_index.map(RaftIndex),
             committed: metrics.local_committed.as_ref().map(index),
-            members: Members {
+            members: GroupMembers {
                 voters: brokers(&mut membership.voter_ids()),
                 learners: brokers(&mut membership.non_write_voter_ids()),
                 changing: configs.len() > 1,
                 committed: metrics.membership_config.log_id().as_ref().map(|id| id.index)
                     <= metrics.local_committed.as_ref().map(|id| id.index),
             },
-            replicas: metrics
-                .replication
-                .iter()
-                .flatten()
+            replicas: replicas
                 .map(|(id, matched)| (BrokerId(*id), matched.as_ref().map(index)))
                 .collect(),
         }
@@ -98,18 +90,15 @@ impl RaftGroup {
             },
             last: last.map(|(_, index)| index),
             committed: self.applied(),
-            members: Members {
-                voters: BTreeSet::from([me]),
-                learners: BTreeSet::new(),
-                changing: false,
+            members: GroupMembers {
+                voters: [me].into(),
                 committed: true,
+                ..GroupMembers::default()
             },
             replicas: BTreeMap::from([(me, last.map(|(_, index)| index))]),
         }
     }
 
-    /// Returns the brokers that vote in this group.
-    #[must_use]
     pub fn voters(&self) -> Vec<BrokerId> {
         self.view().members.voters.into_iter().collect()
     }
@@ -122,11 +111,8 @@ impl RaftGroup {
         let node = BasicNode { addr: peer.address.clone() };
         let raft = self.ensure_raft().await?;
         let added = raft.add_learner(peer.id.0, node, false);
-        timeout(CHANGE_TIMEOUT, added)
-            .await
-            .map_err(io::Error::other)?
-            .map_err(io::Error::other)?;
-        Ok(())
+        let result = timeout(CHANGE_TIMEOUT, added).await.map_err(io::Error::other)?;
+        result.map(drop).map_err(io::Error::other)
     }
 
     /// Makes these brokers the voters. Each of them must already have a replica of the group's log. A broker that was a
@@ -135,8 +121,7 @@ impl RaftGroup {
     /// # Errors
     /// When the change is not complete in time.
     pub async fn set_voters(&self, voters: &BTreeSet<BrokerId>) -> io::Result<()> {
-        let ids: BTreeSet<u64> = voters.iter().map(|id| id.0).collect();
-        self.change(ChangeMembers::ReplaceAllVoters(ids)).await
+        self.change(ChangeMembers::ReplaceAllVoters(voters.iter().map(|id| id.0).collect())).await
     }
 
     /// Removes these learners (members that do not vote) from the group. Only the leader can do this.
@@ -144,18 +129,14 @@ impl RaftGroup {
     /// # Errors
     /// When the change is not complete in time.
     pub async fn remove_learners(&self, learners: &BTreeSet<BrokerId>) -> io::Result<()> {
-        let ids: BTreeSet<u64> = learners.iter().map(|id| id.0).collect();
-        self.change(ChangeMembers::RemoveNodes(ids)).await
+        self.change(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect())).await
     }
 
     async fn change(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {
         let raft = self.ensure_raft().await?;
         let changed = raft.change_membership(change, false);
-        timeout(CHANGE_TIMEOUT, changed)
-            .await
-            .map_err(io::Error::other)?
-            .map_err(io::Error::other)?;
-        Ok(())
+        let result = timeout(CHANGE_TIMEOUT, changed).await.map_err(io::Error::other)?;
+        result.map(drop).map_err(io::Error::other)
     }
 
     /// Transfers the leadership to another broker. That broker receives all entries before it takes over.

@@ -21,7 +21,7 @@
 //! `terms` refuses terms that cannot have been reached yet.
 
 mod codec;
-mod core;
+mod consensus;
 mod error;
 mod group;
 mod inbound;
@@ -30,10 +30,8 @@ mod log_store;
 mod members;
 mod network;
 mod peers;
-mod replicated_state;
 mod role;
 mod single_replica;
-mod singleflight;
 mod state_machine;
 mod terms;
 mod transport;
@@ -45,15 +43,15 @@ pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};
 #[cfg(test)]
-pub use members::Members;
+pub use members::GroupMembers;
 pub use members::RaftGroupState;
 pub use peers::Peers;
-pub use replicated_state::{CommittedEntry, ReplicatedStateMachine};
 pub use role::Role;
+pub use state_machine::{CommittedEntry, ReplicatedStateMachine};
 pub(crate) use state_machine::{end_of_snapshot, spawn_blocking_io, state_of_checkpoint};
 pub use transport::{
-    Envelope, GroupId, Lane, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler,
-    PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
+    Envelope, GroupId, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler, PeerTransport,
+    ResponseStream, RpcKind, RpcLane, WIRE_VERSION,
 };
 pub use types::{AppliedEntry, Proposal, ProposeError};
 pub use wire::decode_entries;

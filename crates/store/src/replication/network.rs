@@ -5,7 +5,6 @@
 //! openraft opens another. A connection that fails silently is therefore replaced within the time that a few elections
 //! take.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,7 +43,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
 /// Creates the clients through which openraft reaches one group's replicas on other brokers.
-pub(super) struct Network {
+pub(super) struct RaftClientFactory {
     pub(super) peers: Arc<Peers>,
     pub(super) group: GroupId,
     pub(super) terms: Arc<TermValidator>,
@@ -61,14 +60,14 @@ pub(super) struct RaftClient {
     appends: RpcKind,
 }
 
-impl Network {
+impl RaftClientFactory {
     fn client(&self, target: u64, appends: RpcKind) -> RaftClient {
         let (peers, group, terms) = (self.peers.clone(), self.group, self.terms.clone());
         RaftClient { peers, group, target: BrokerId(target), terms, appends }
     }
 }
 
-impl RaftNetworkFactory<RaftTypes> for Network {
+impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> RaftClient {
@@ -92,10 +91,8 @@ impl RaftNetworkFactory<RaftTypes> for Network {
 
 impl RaftClient {
     async fn call(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, RPCError<RaftTypes>> {
-        self.peers
-            .call(self.target, self.group, kind, body, CALL_TIMEOUT)
-            .await
-            .map_err(unreachable)
+        let response = self.peers.call(self.target, self.group, kind, body, CALL_TIMEOUT).await;
+        response.map_err(unreachable)
     }
 
     async fn request_vote(
@@ -115,10 +112,9 @@ fn decode_append_result(
     terms: &TermValidator,
     response: Bytes,
 ) -> Result<AppendResult<RaftTypes>, PeerError> {
-    let refused = |error: &dyn std::fmt::Display| PeerError::Refused(error.to_string());
-    let response = wire::decode_append_response(response).map_err(|error| refused(&error))?;
+    let response = wire::decode_append_response(response).map_err(PeerError::refused)?;
     if let Err(AppendError::HigherVote(vote)) = &response {
-        terms.check(vote).map_err(|error| refused(&error))?;
+        terms.check(vote).map_err(PeerError::refused)?;
     }
     Ok(response)
 }
@@ -195,12 +191,9 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
-        let failed = |error: &dyn std::fmt::Display| {
-            StreamingError::Unreachable(Unreachable::from_string(error))
-        };
         let data = snapshot.snapshot;
-        let header = wire::encode_snapshot_header(&vote, &snapshot.meta, &data)
-            .map_err(|error| failed(&error))?;
+        let header =
+            wire::encode_snapshot_header(&vote, &snapshot.meta, &data).map_err(streaming_error)?;
         let chunks = stream::iter(
             (0..data.len())
                 .step_by(SNAPSHOT_CHUNK_BYTES)
@@ -212,13 +205,13 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 .peers
                 .stream(self.target, self.group, RpcKind::Snapshot, bodies, CALL_TIMEOUT)
                 .await
-                .map_err(|error| failed(&error))?;
+                .map_err(streaming_error)?;
             let mut last = Bytes::new();
             while let Some(response) = responses.next().await {
-                last = response.map_err(|error| failed(&error))?;
+                last = response.map_err(streaming_error)?;
             }
-            let vote = wire::decode_vote(last).map_err(|error| failed(&error))?;
-            self.terms.check(&vote).map(|()| vote).map_err(|error| failed(&error))
+            let vote = wire::decode_vote(last).map_err(streaming_error)?;
+            self.terms.check(&vote).map(|()| vote).map_err(streaming_error)
         };
         tokio::select! {
             biased;
@@ -292,6 +285,10 @@ fn decode_responses(
 
 fn unreachable(error: impl std::fmt::Display) -> RPCError<RaftTypes> {
     RPCError::Unreachable(Unreachable::from_string(error))
+}
+
+fn streaming_error(error: impl std::fmt::Display) -> StreamingError<RaftTypes> {
+    StreamingError::Unreachable(Unreachable::from_string(error))
 }
 
 #[cfg(test)]

@@ -32,25 +32,19 @@ struct PeerDirectory {
 }
 
 impl Peers {
-    /// Creates an instance that knows no brokers yet.
-    #[must_use]
     pub fn new(me: BrokerId, transport: Arc<dyn PeerTransport>) -> Self {
         Self { me, transport, directory: RwLock::default() }
     }
 
-    /// Returns the id of this broker.
-    #[must_use]
     pub const fn me(&self) -> BrokerId {
         self.me
     }
 
     /// Returns the cluster's id. It is empty while this broker belongs to no cluster.
-    #[must_use]
     pub fn cluster(&self) -> String {
         self.directory.read().cluster.clone()
     }
 
-    /// Sets the cluster's id.
     pub fn set_cluster(&self, cluster: &str) {
         cluster.clone_into(&mut self.directory.write().cluster);
     }
@@ -61,24 +55,18 @@ impl Peers {
     }
 
     /// Whether a broker's address is known.
-    #[must_use]
     pub fn contains(&self, id: BrokerId) -> bool {
         self.directory.read().addresses.contains_key(&id)
     }
 
     /// Returns all brokers whose address is known. This can include this broker.
-    #[must_use]
     pub fn all(&self) -> Vec<Peer> {
         let directory = self.directory.read();
-        directory
-            .addresses
-            .iter()
-            .map(|(id, address)| Peer { id: *id, address: address.clone() })
-            .collect()
+        let addresses = directory.addresses.iter();
+        addresses.map(|(id, address)| Peer { id: *id, address: address.clone() }).collect()
     }
 
     /// Returns all known brokers except this one.
-    #[must_use]
     pub fn others(&self) -> Vec<Peer> {
         self.all().into_iter().filter(|peer| peer.id != self.me).collect()
     }

@@ -12,19 +12,19 @@ use super::state_machine::StateMachineAdapter;
 use super::types::RaftTypes;
 
 /// The role of this broker in a Raft group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
     /// This broker leads and has applied all entries of earlier terms, so its state is complete.
     Leader(Term),
     /// This broker follows another one.
     Follower(BrokerId),
     /// No leader is known, or this broker was elected but is not ready to lead yet.
+    #[default]
     NoLeader,
 }
 
 impl Role {
     /// Returns the leader, as far as this broker knows.
-    #[must_use]
     pub const fn leader(self, me: BrokerId) -> Option<BrokerId> {
         match self {
             Self::Leader(_) => Some(me),
@@ -99,7 +99,6 @@ pub(super) fn role_of(metrics: &Metrics, me: BrokerId) -> Role {
 
 #[cfg(test)]
 mod tests {
-    use openraft::vote::RaftVote as _;
 
     use super::super::types::{Vote, log_id};
     use super::*;
@@ -115,8 +114,7 @@ mod tests {
         applied: u64,
     ) -> Metrics {
         let mut metrics = Metrics::new_initial(ME.0);
-        let leader_id = openraft::vote::leader_id_std::LeaderId { term: voted, voted_for: 1 };
-        metrics.vote = Vote::from_leader_id(leader_id, true);
+        metrics.vote = Vote::new_committed(voted, 1);
         (metrics.state, metrics.current_leader) = (state, leader);
         metrics.current_term = term;
         metrics.last_applied = Some(log_id(applied, 7));

@@ -14,8 +14,8 @@
 //!
 //! The files are the same as those that openraft writes, so this mode and openraft can each open the files that the
 //! other has written. Each start of the broker begins a new term. When a second replica is added, this mode ends and
-//! openraft starts on the same log ([`Group::ensure_raft`](super::Group)), so the two never write at the same time.
-//! A group that loses its other replicas stays with openraft until the broker is restarted.
+//! openraft starts on the same log (`RaftGroup::ensure_raft`), so the two never write at the same time. A group that
+//! loses its other replicas stays with openraft until the broker is restarted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,9 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use aklight_common::{BrokerId, Offset, Term};
 use aklight_log::Log;
 use openraft::EntryPayload;
-use openraft::impls::leader_id_std::LeaderId;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
-use openraft::vote::RaftVote as _;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot, watch};
 
@@ -119,7 +117,7 @@ impl SingleReplica {
         let voted = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let term = voted.max(last.map_or(0, |(term, _)| term.0)) + 1;
         // The broker's vote for itself must be on disk before the first entry of the new term is written.
-        store.save_vote(&Vote::from_leader_id(LeaderId { term, voted_for: me.0 }, true)).await?;
+        store.save_vote(&Vote::new_committed(term, me.0)).await?;
         let end = last.map_or(0, |(_, index)| index.0 + 1);
         let mut next = first_unapplied(state);
         while next < end {
@@ -175,8 +173,8 @@ impl SingleReplica {
         // in the log when the entry is applied.
         let proposal = Proposal { base_offset: Some(position.offset), ..proposal };
         let entry = Entry { log_id: log_id(self.term, index), payload: Payload::Normal(proposal) };
-        let stopped = |error: &dyn std::fmt::Display| ProposeError::Stopped(error.to_string());
-        let batch = codec::entry_to_batch(entry.clone()).map_err(|error| stopped(&error))?;
+        let stopped = |error: io::Error| ProposeError::Stopped(error.to_string());
+        let batch = codec::entry_to_batch(entry.clone()).map_err(stopped)?;
         let (reply, receiver) = oneshot::channel();
         self.pending.lock().push_back(PendingEntry { entry, reply });
         let is_inline = Arc::new(AtomicBool::new(true));

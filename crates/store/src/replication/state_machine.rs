@@ -20,8 +20,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use aklight_common::record::RecordBatch;
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Log, LogPosition};
+use aklight_log::{BatchKind, Log, LogPosition};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -32,7 +33,6 @@ use tokio::runtime::RuntimeFlavor;
 use tokio::sync::watch;
 
 use super::codec;
-use super::replicated_state::{CommittedEntry, ReplicatedStateMachine};
 use super::types::{
     AppliedEntry, Entry, LogId, RaftTypes, Snapshot, SnapshotMeta, StoredMembership, log_id,
 };
@@ -41,6 +41,49 @@ use super::types::{
 /// to be applied again, which takes some hundredths of a second. A smaller value would cost too much: each checkpoint
 /// needs three syncs, and one of them holds up all appends to the log.
 const CHECKPOINT_BYTES: usize = 32 << 20;
+
+/// A committed entry.
+#[derive(Debug)]
+pub struct CommittedEntry<'a> {
+    pub index: RaftIndex,
+    pub kind: BatchKind,
+    /// The offset of the entry's first record. For an entry without records, the offset of the next record.
+    pub base_offset: Offset,
+    /// The entry's content: records for a partition, or a command for the metadata.
+    pub body: &'a RecordBatch,
+}
+
+/// The state that a group replicates. It receives each committed entry, in order and once.
+pub trait ReplicatedStateMachine: Send + Sync + 'static {
+    /// Applies an entry. An error stops the Raft group, so return an error only if it is unsafe to continue.
+    ///
+    /// # Errors
+    /// When the entry is invalid, which means that the log is corrupt.
+    fn apply(&self, entry: &CommittedEntry<'_>) -> io::Result<()>;
+
+    /// Reports that the records between the last applied record and this offset are corrupt and lost.
+    fn skip_lost(&self, upto: Offset);
+
+    /// Returns the encoded state, as of the last applied entry.
+    ///
+    /// # Errors
+    /// When the state cannot be encoded.
+    fn checkpoint(&self) -> io::Result<Vec<u8>>;
+
+    /// Restores the state of a checkpoint that ends at `next_offset`. An empty checkpoint stands for the state before
+    /// the first entry.
+    ///
+    /// # Errors
+    /// When the bytes are not a checkpoint of this state machine.
+    fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()>;
+
+    /// Returns the state as it was before the record at offset `start` was applied, in the format that
+    /// [`ReplicatedStateMachine::restore`] reads. Returns `None` if this state machine keeps no earlier states.
+    fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
+        let _ = start;
+        None
+    }
+}
 
 /// The id of a log entry, and the offset of the next record after that entry.
 #[derive(Debug, Clone, Copy)]
@@ -136,13 +179,10 @@ impl StateMachineAdapter {
         }
         // openraft expects a snapshot that covers all purged entries, even after a restart. So a snapshot is reported
         // up to the entry `newest`.
-        let newest = match this.is_ahead_of_log() {
-            Some(applied) => Some(applied),
-            None => purged.map(|(term, index)| AppliedUpTo {
-                log_id: log_id(term.0, index.0),
-                end: this.log.bounds().start_offset,
-            }),
-        };
+        let end = this.log.bounds().start_offset;
+        let purged =
+            purged.map(|(term, index)| AppliedUpTo { log_id: log_id(term.0, index.0), end });
+        let newest = this.is_ahead_of_log().or(purged);
         this.progress.lock().snapshot = newest;
         Ok(this)
     }
@@ -211,11 +251,8 @@ impl StateMachineAdapter {
         if progress.is_partly_applied {
             return Err(io::Error::other("the state is not saved: an entry could not be applied"));
         }
-        let mut memberships = progress
-            .memberships
-            .iter()
-            .map(codec::encode_stored_membership)
-            .collect::<io::Result<Vec<_>>>()?;
+        let memberships = progress.memberships.iter().map(codec::encode_stored_membership);
+        let mut memberships = memberships.collect::<io::Result<Vec<_>>>()?;
         let membership = match memberships.pop() {
             Some(newest) => newest,
             None => codec::encode_stored_membership(&StoredMembership::default())?,
@@ -257,10 +294,8 @@ impl StateMachineAdapter {
     fn restore(&self, bytes: &[u8]) -> io::Result<()> {
         let (header, state) = decode_checkpoint(bytes)?;
         let next_offset = Offset(header.next_offset);
-        let memberships = header
-            .earlier
-            .iter()
-            .chain([&header.membership])
+        let memberships = header.earlier.iter().chain([&header.membership]);
+        let memberships = memberships
             .map(|bytes| codec::decode_stored_membership(bytes))
             .collect::<io::Result<_>>()?;
         // The lock is held for both changes. Otherwise a checkpoint that is written in between could combine the new
@@ -291,7 +326,6 @@ impl StateMachineAdapter {
             EntryPayload::Normal(proposal) => {
                 let applied = self.state_machine.apply(&CommittedEntry {
                     index: RaftIndex(entry.log_id.index),
-                    term: Term(entry.log_id.leader_id.term),
                     kind: proposal.kind,
                     base_offset,
                     body: &proposal.body,

@@ -14,9 +14,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::impls::leader_id_std::LeaderId;
-use openraft::vote::RaftVote as _;
-
 use super::types::Vote;
 
 /// The maximum amount by which the Raft term in a message may exceed this broker's own term in that Raft group. A real
@@ -33,7 +30,7 @@ const TERM_MARGIN: u64 = 1 << 20;
 #[error(
     "term {received} is refused: this broker's replica is in term {current}, and no broker can miss {TERM_JUMP_MAX} elections. Restart the broker that sent this term with this release; if it sends the term again, replace that broker (aklight cluster replace)"
 )]
-pub(super) struct BadTerm {
+pub(super) struct ImpossibleTermError {
     received: u64,
     current: u64,
 }
@@ -48,10 +45,10 @@ impl TermValidator {
     /// # Errors
     /// When the vote's term is too far ahead of the current term. A replica that has not seen an election yet accepts
     /// any term.
-    pub(super) fn check(&self, vote: &Vote) -> Result<(), BadTerm> {
+    pub(super) fn check(&self, vote: &Vote) -> Result<(), ImpossibleTermError> {
         let (received, current) = (vote.leader_id.term, self.0.load(Ordering::Acquire));
         if current > 0 && received.saturating_sub(current) > TERM_JUMP_MAX {
-            return Err(BadTerm { received, current });
+            return Err(ImpossibleTermError { received, current });
         }
         Ok(())
     }
@@ -67,8 +64,7 @@ impl TermValidator {
         let mut vote = stored;
         if stored.leader_id.term.saturating_sub(logged) > TERM_JUMP_MAX {
             // No broker has the id 0, so this is a vote for nobody.
-            let leader = LeaderId { term: logged + TERM_MARGIN, voted_for: 0 };
-            vote = Vote::from_leader_id(leader, false);
+            vote = Vote::new(logged + TERM_MARGIN, 0);
             tracing::warn!(
                 stored = stored.leader_id.term,
                 logged,
@@ -86,7 +82,7 @@ mod tests {
     use super::*;
 
     fn vote(term: u64) -> Vote {
-        Vote::from_leader_id(LeaderId { term, voted_for: 2 }, false)
+        Vote::new(term, 2)
     }
 
     #[test]

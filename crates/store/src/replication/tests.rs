@@ -19,16 +19,14 @@ use futures_util::stream::BoxStream;
 use openraft::StorageError;
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::vote::RaftVote as _;
 use tokio::time::sleep;
 
 use super::codec;
 use super::group::{BootstrapMode, GroupConfig, RaftGroup};
 use super::log_store::LogStore;
 use super::peers::Peers;
-use super::replicated_state::{CommittedEntry, ReplicatedStateMachine};
 use super::role::Role;
-use super::state_machine::StateMachineAdapter;
+use super::state_machine::{CommittedEntry, ReplicatedStateMachine, StateMachineAdapter};
 use super::transport::{
     Envelope, GroupId, NoPeers, Peer, PeerError, PeerTransport, ResponseStream, RpcKind,
 };
@@ -122,15 +120,9 @@ async fn an_unreachable_follower_is_retried_with_backoff() {
     let peers = Arc::new(Peers::new(BrokerId(1), transport.clone()));
     let unreachable = Peer { id: BrokerId(2), address: "away:7090".to_owned() };
     peers.set_address(unreachable.id, &unreachable.address);
-    let group = RaftGroup::start(GroupConfig {
-        id: GroupId::Partition(PartitionId(0)),
-        log: empty_log(dir.path()),
-        state_machine: Arc::new(NoopStateMachine),
-        peers,
-        bootstrap: single(1),
-    })
-    .await
-    .expect("it leads as the only replica");
+    let id = GroupId::Partition(PartitionId(0));
+    let config = GroupConfig { id, peers, ..group_on(1, empty_log(dir.path()), single(1)) };
+    let group = RaftGroup::start(config).await.expect("it leads as the only replica");
     group.add_learner(&unreachable).await.expect("the follower is added");
     tokio::time::pause();
     for _ in 0..100 {
@@ -152,13 +144,15 @@ fn single(me: u64) -> BootstrapMode {
 
 fn group_on(me: u64, log: Log, bootstrap: BootstrapMode) -> GroupConfig {
     let peers = Arc::new(Peers::new(BrokerId(me), Arc::new(NoPeers)));
-    GroupConfig {
-        id: GroupId::Metadata,
-        log,
-        state_machine: Arc::new(NoopStateMachine),
-        peers,
-        bootstrap,
-    }
+    let state_machine = Arc::new(NoopStateMachine);
+    GroupConfig { id: GroupId::Metadata, log, state_machine, peers, bootstrap }
+}
+
+fn save_vote(log: &Log, vote: Vote) {
+    let (done, saved) = std::sync::mpsc::channel();
+    let done = Box::new(move |result| done.send(result).expect("waited for"));
+    log.save_vote(codec::encode_vote(&vote), done);
+    saved.recv().expect("a result").expect("saved");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,14 +173,9 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
     let snapshot = snapshot.expect("there is one");
 
     let log = empty_log(&dir.path().join("b"));
-    let never_committed = |index| {
-        Batch::new(
-            RaftIndex(index),
-            Term(5),
-            BatchKind::Command,
-            RecordBatch::opaque(Bytes::from_static(b"y")),
-        )
-    };
+    let body = RecordBatch::opaque(Bytes::from_static(b"y"));
+    let never_committed =
+        |index| Batch::new(RaftIndex(index), Term(5), BatchKind::Command, body.clone());
     let tail = (0..4).map(never_committed).collect();
     log.append(tail, Box::new(|written| written.expect("written"))).expect("it takes them");
     let mut follower =
@@ -212,12 +201,7 @@ async fn a_crash_within_an_installation_leaves_no_tail_of_a_later_term() {
 async fn an_initial_member_that_voted_first_still_writes_the_first_entry() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let log = empty_log(dir.path());
-    let for_broker_2 = openraft::impls::leader_id_std::LeaderId { term: 1, voted_for: 2 };
-    let vote = Vote::from_leader_id(for_broker_2, false);
-    let (done, saved) = std::sync::mpsc::channel();
-    let done = Box::new(move |result| done.send(result).expect("waited for"));
-    log.save_vote(codec::encode_vote(&vote), done);
-    saved.recv().expect("a result").expect("saved");
+    save_vote(&log, Vote::new(1, 2));
     for round in 0..2 {
         let group = RaftGroup::start(group_on(3, log.clone(), members(&[1, 2, 3])));
         let group = group.await.expect("it starts");
@@ -236,14 +220,9 @@ async fn a_replica_with_the_maximum_term_can_elect_again() {
     let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads");
     group.shutdown().await.expect("it ends");
     let log = empty_log(dir.path());
-    let bogus_leader = openraft::impls::leader_id_std::LeaderId { term: u64::MAX, voted_for: 99 };
-    let (done, saved) = std::sync::mpsc::channel();
-    let done = Box::new(move |result| done.send(result).expect("waited for"));
-    log.save_vote(codec::encode_vote(&Vote::from_leader_id(bogus_leader, false)), done);
-    saved.recv().expect("a result").expect("saved");
+    save_vote(&log, Vote::new(u64::MAX, 99));
     let group = RaftGroup::start(group_on(1, log, single(1))).await.expect("it leads again");
-    let command = Proposal::command(Bytes::from_static(b"x"), 1);
-    group.write(command, Duration::from_secs(9)).await.expect("it is written");
+    group.write(command(), Duration::from_secs(9)).await.expect("it is written");
     assert!(group.view().term < Term(1 << 24));
 }
 

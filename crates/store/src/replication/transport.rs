@@ -73,7 +73,7 @@ pub enum RpcKind {
 
 /// The connections to a broker. They are separate so that small, urgent messages never wait for large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Lane {
+pub enum RpcLane {
     /// Heartbeats, votes and queries.
     Control,
     /// Entries for followers.
@@ -116,13 +116,13 @@ impl RpcKind {
 
     /// Returns which of the connections to another broker (the lanes) carries messages of this kind.
     #[must_use]
-    pub const fn lane(self) -> Lane {
+    pub const fn lane(self) -> RpcLane {
         match self {
-            Self::Append => Lane::Append,
-            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot => Lane::Bulk,
-            Self::Produce | Self::Command | Self::Queue => Lane::Forward,
-            Self::Receive => Lane::LongPoll,
-            _ => Lane::Control,
+            Self::Append => RpcLane::Append,
+            Self::Snapshot | Self::FetchEntries | Self::FetchSnapshot => RpcLane::Bulk,
+            Self::Produce | Self::Command | Self::Queue => RpcLane::Forward,
+            Self::Receive => RpcLane::LongPoll,
+            _ => RpcLane::Control,
         }
     }
 }
@@ -203,6 +203,12 @@ pub enum PeerError {
     /// The message arrived and was refused. It had no effect.
     #[error("refuses: {0}")]
     Refused(String),
+}
+
+impl PeerError {
+    pub(crate) fn refused(reason: impl std::fmt::Display) -> Self {
+        Self::Refused(reason.to_string())
+    }
 }
 
 /// The responses to a stream of messages, in the order of the messages.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 /// The content of a new entry that is proposed to a Raft group. It becomes one entry of the group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// What `body` holds, such as records or a command.
     pub kind: BatchKind,
     /// The records, or a command that changes the cluster's metadata.
     pub body: RecordBatch,
@@ -20,15 +19,12 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Creates a proposal for a batch of records.
-    #[must_use]
     pub const fn records(body: RecordBatch) -> Self {
         Self { kind: BatchKind::Records, body, base_offset: None }
     }
 
     /// Creates a proposal for a command that changes the cluster's metadata. Unlike a record, a command does
     /// not get an offset.
-    #[must_use]
     pub fn command(bytes: Bytes, time_us: u64) -> Self {
         let body = RecordBatch {
             first_time_us: time_us,
@@ -81,7 +77,6 @@ pub(super) type Membership = openraft::Membership<u64, openraft::BasicNode>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
 pub(super) type Snapshot = alias::SnapshotOf<RaftTypes, Bytes>;
 
-/// Creates a log id from its parts.
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId { leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term), index }
 }

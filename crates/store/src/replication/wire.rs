@@ -31,7 +31,6 @@ const NUMBER_MAX: u64 = 1 << 62;
 /// The size of an entry in bytes, not counting its body.
 const ENTRY_HEADER_BYTES: usize = 41;
 
-/// Encodes an AppendEntries request.
 pub(super) fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> io::Result<Bytes> {
     let mut out = with_checksum(256);
     put_vote(&mut out, &request.vote);
@@ -44,7 +43,6 @@ pub(super) fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> io::Res
     Ok(seal(out))
 }
 
-/// Reads what [`encode_append`] wrote.
 pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<RaftTypes>> {
     let mut body = verify_checksum(body)?;
     let vote = get_vote(&mut body)?;
@@ -80,7 +78,6 @@ fn are_in_order<'a>(
     true
 }
 
-/// Encodes the response to one AppendEntries request.
 pub(super) fn encode_append_response(response: &AppendResult<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(24);
     match response {
@@ -101,7 +98,6 @@ pub(super) fn encode_append_response(response: &AppendResult<RaftTypes>) -> Byte
     out.freeze()
 }
 
-/// Reads what [`encode_append_response`] wrote.
 pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<AppendResult<RaftTypes>> {
     Ok(match get_u8(&mut body)? {
         0 => Ok(get_log_id(&mut body)?),
@@ -115,7 +111,6 @@ pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<AppendResult
     })
 }
 
-/// Encodes a request for a vote.
 pub(super) fn encode_vote_request(request: &VoteRequest<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(40);
     put_vote(&mut out, &request.vote);
@@ -141,7 +136,6 @@ pub(super) fn decode_vote_request(
     Ok(VoteRequest { vote, last_log_id, leadership_transfer_from })
 }
 
-/// Encodes the response to a request for a vote.
 pub(super) fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
     let mut out = BytesMut::with_capacity(40);
     put_vote(&mut out, &response.vote);
@@ -150,7 +144,6 @@ pub(super) fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes 
     out.freeze()
 }
 
-/// Reads what [`encode_vote_response`] wrote.
 pub(super) fn decode_vote_response(mut body: Bytes) -> io::Result<VoteResponse<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let vote_granted = get_u8(&mut body)? == 1;
@@ -165,7 +158,6 @@ pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-/// Reads what [`encode_vote`] wrote.
 pub(super) fn decode_vote(mut body: Bytes) -> io::Result<Vote> {
     get_vote(&mut body)
 }
@@ -179,7 +171,6 @@ pub(super) fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Byt
     out.freeze()
 }
 
-/// Reads what [`encode_transfer`] wrote.
 pub(super) fn decode_transfer(mut body: Bytes) -> io::Result<TransferLeaderRequest<RaftTypes>> {
     let vote = get_vote(&mut body)?;
     let to = get_u64(&mut body)?;
@@ -236,21 +227,17 @@ pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHead
 }
 
 /// Encodes a proposal that is sent to the leader.
-pub(super) fn encode_proposal(proposal: &Proposal) -> io::Result<Bytes> {
+pub(super) fn encode_proposal(proposal: &Proposal) -> Bytes {
     let mut out = with_checksum(256);
     out.put_u8(proposal.kind as u8);
     put_record_batch(&mut out, &proposal.body);
-    Ok(seal(out))
+    seal(out)
 }
 
-/// Reads what [`encode_proposal`] wrote.
 pub(super) fn decode_proposal(body: Bytes) -> io::Result<Proposal> {
     let mut body = verify_checksum(body)?;
-    Ok(Proposal {
-        kind: get_kind(&mut body)?,
-        body: get_record_batch(&mut body)?,
-        base_offset: None,
-    })
+    let kind = get_kind(&mut body)?;
+    Ok(Proposal { kind, body: get_record_batch(&mut body)?, base_offset: None })
 }
 
 /// Encodes entries as the log holds them, with their offsets. They are used to repair a corrupt replica.
@@ -281,7 +268,6 @@ pub fn decode_entries(body: Bytes) -> io::Result<Vec<Batch>> {
         .collect()
 }
 
-/// Encodes an optional log index.
 pub(super) fn encode_index(index: Option<RaftIndex>) -> Bytes {
     let mut out = BytesMut::with_capacity(9);
     out.put_u8(u8::from(index.is_some()));
@@ -289,7 +275,6 @@ pub(super) fn encode_index(index: Option<RaftIndex>) -> Bytes {
     out.freeze()
 }
 
-/// Reads what [`encode_index`] wrote.
 pub(super) fn decode_index(mut body: Bytes) -> io::Result<Option<RaftIndex>> {
     let is_some = get_u8(&mut body)? == 1;
     let index = get_u64(&mut body)?;
@@ -365,22 +350,13 @@ mod tests {
     use crate::replication::types::Payload;
 
     fn entry(index: u64, body: &'static [u8]) -> Entry {
-        let payload = Payload::Normal(Proposal {
-            kind: BatchKind::Records,
-            body: RecordBatch {
-                records: 3,
-                first_time_us: 10,
-                last_time_us: 12,
-                bytes: Bytes::from_static(body),
-            },
-            base_offset: None,
-        });
-        Entry { log_id: log_id(4, index), payload }
+        let bytes = Bytes::from_static(body);
+        let body = RecordBatch { records: 3, first_time_us: 10, last_time_us: 12, bytes };
+        Entry { log_id: log_id(4, index), payload: Payload::Normal(Proposal::records(body)) }
     }
 
     fn vote(term: u64) -> Vote {
-        let leader = openraft::impls::leader_id_std::LeaderId { term, voted_for: 2 };
-        Vote::from_leader_id(leader, true)
+        Vote::new_committed(term, 2)
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use aklight_auth::Directory;
+use aklight_auth::AccountDirectory;
 use aklight_common::clock::SharedClock;
 use aklight_log::disk::replace_file;
 use aklight_log::{BatchKind, Disk, Log, LogOptions, MemoryDisk};
@@ -19,7 +19,11 @@ const READ_BYTES: usize = 1 << 20;
 ///
 /// # Errors
 /// When the log cannot be read, or has corruption that its checkpoint does not cover.
-pub fn read_accounts(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Result<Directory> {
+pub fn read_accounts(
+    disk: &dyn Disk,
+    dir: &Path,
+    clock: SharedClock,
+) -> io::Result<AccountDirectory> {
     // Opening a log repairs its files, so a copy is opened. The log is purged at 64 MiB, so it fits into memory.
     let copy = MemoryDisk::new();
     copy.create_dir_all(dir)?;

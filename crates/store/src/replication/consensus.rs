@@ -7,7 +7,7 @@ use std::sync::Arc;
 use openraft::{Config, Raft, SnapshotPolicy};
 
 use super::log_store::LogStore;
-use super::network::Network;
+use super::network::RaftClientFactory;
 use super::peers::Peers;
 use super::single_replica::SingleReplica;
 use super::state_machine::StateMachineAdapter;
@@ -36,7 +36,7 @@ pub(super) async fn start_raft(
     state: &StateMachineAdapter,
     terms: &Arc<TermValidator>,
 ) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
-    let network = Network { peers: peers.clone(), group: id, terms: terms.clone() };
+    let network = RaftClientFactory { peers: peers.clone(), group: id, terms: terms.clone() };
     let config = Arc::new(raft_config(id)?);
     Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
 }
