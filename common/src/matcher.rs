@@ -8,7 +8,7 @@ use crate::Pattern;
 
 /// A prepared pattern. It gives the same results as [`Pattern::matches`].
 #[derive(Debug, Clone)]
-pub struct Matcher(MatcherKind);
+pub struct TopicMatcher(MatcherKind);
 
 #[derive(Debug, Clone)]
 enum MatcherKind {
@@ -26,11 +26,21 @@ enum MatcherKind {
     General(Pattern),
 }
 
-impl Matcher {
+impl TopicMatcher {
     /// Prepares a pattern for fast matching.
     #[must_use]
     pub fn new(pattern: &Pattern) -> Self {
-        Self(MatcherKind::from_pattern(pattern))
+        let text = pattern.as_str();
+        let bytes = |text: &str| Box::from(text.as_bytes());
+        Self(match (text.split_once('+'), text.strip_suffix('#')) {
+            (None, None) => MatcherKind::Literal(bytes(text)),
+            (None, Some("")) => MatcherKind::All,
+            (None, Some(prefix)) => MatcherKind::Prefix(bytes(prefix)),
+            (Some((prefix, suffix)), None) if !prefix.is_empty() && !suffix.contains('+') => {
+                MatcherKind::SingleWildcard { prefix: bytes(prefix), suffix: bytes(suffix) }
+            }
+            _ => MatcherKind::General(pattern.clone()),
+        })
     }
 
     /// Whether the topic with this name matches.
@@ -56,26 +66,6 @@ impl Matcher {
             MatcherKind::General(pattern) => {
                 std::str::from_utf8(name).is_ok_and(|name| pattern.matches(name))
             }
-        }
-    }
-}
-
-impl MatcherKind {
-    fn from_pattern(pattern: &Pattern) -> Self {
-        let text = pattern.as_str();
-        let bytes = |text: &str| Box::from(text.as_bytes());
-        let (plus, hash) = (text.matches('+').count(), text.ends_with('#'));
-        match (plus, hash) {
-            (0, false) => Self::Literal(bytes(text)),
-            (0, true) if text == "#" => Self::All,
-            (0, true) => Self::Prefix(bytes(&text[..text.len() - 1])),
-            (1, false) if !text.starts_with('+') => match text.split_once('+') {
-                Some((prefix, suffix)) => {
-                    Self::SingleWildcard { prefix: bytes(prefix), suffix: bytes(suffix) }
-                }
-                None => Self::General(pattern.clone()),
-            },
-            _ => Self::General(pattern.clone()),
         }
     }
 }

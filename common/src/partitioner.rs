@@ -14,7 +14,7 @@ use crate::PartitionId;
 
 /// Returns the DJB2 hash of a key's unescaped bytes.
 #[must_use]
-pub fn djb2(key: &[u8]) -> u32 {
+pub(crate) fn djb2(key: &[u8]) -> u32 {
     key.iter().fold(5381_u32, |h, byte| h.wrapping_mul(33).wrapping_add(u32::from(*byte)))
 }
 
@@ -70,16 +70,6 @@ impl Partitioner {
         PartitionId(djb2(topic.as_bytes()) % self.partitions)
     }
 
-    /// Returns the number of known keys in each partition. It helps to explain why one partition is fuller than the
-    /// others.
-    pub fn keys_per_partition(&self) -> Vec<usize> {
-        let mut counts = vec![0; self.partitions as usize];
-        for partition in self.keys.read().values() {
-            counts[partition.0 as usize] += 1;
-        }
-        counts
-    }
-
     fn route_key(&self, key: &[u8]) -> PartitionId {
         // Most calls need only the read lock, which many threads can hold at once. The write lock is needed only for a
         // key that is not in the table.
@@ -121,7 +111,7 @@ mod tests {
         assert_eq!(first, PartitionId(djb2(b"producer1") % 2));
         assert_eq!(partitioner.route(b"producer1"), first);
         assert_eq!(partitioner.route_idempotent(77, b"producer1"), first);
-        assert_eq!(partitioner.keys_per_partition().iter().sum::<usize>(), 1);
+        assert_eq!(partitioner.keys.read().len(), 1);
         let partitions: Vec<_> = (0..4).map(|_| partitioner.route(b"").0).collect();
         assert_eq!(partitions, [0, 1, 0, 1]);
         assert_eq!(partitioner.route_idempotent(7, b""), PartitionId(1));

@@ -24,7 +24,7 @@
 //! can make it panic.
 
 mod attributes;
-mod cursor;
+mod body_reader;
 mod raw;
 
 use std::hash::BuildHasher;

@@ -129,7 +129,7 @@ impl<T> TopicTree<T> {
         let levels: Vec<&str> = pattern.levels().collect();
         let from: Vec<&str> = from.map_or_else(Vec::new, |from| from.split('/').collect());
         let mut name = String::new();
-        let mut walk = Walk { remaining: nodes_max, visit };
+        let mut walk = TopicWalk { remaining: nodes_max, visit };
         let walked = self.root.matching(&levels, &from, &mut name, &mut walk);
         walked.is_break().then_some(name)
     }
@@ -141,7 +141,7 @@ impl<T> TopicTree<T> {
 }
 
 /// A walk over the topics that a pattern matches.
-struct Walk<'w, 'a, T> {
+struct TopicWalk<'w, 'a, T> {
     /// The number of nodes that may still be visited.
     remaining: usize,
     visit: &'w mut dyn FnMut(&str, &'a T),
@@ -153,7 +153,7 @@ impl<T> TopicNode<T> {
     }
 
     fn remove(&mut self, path: &str) -> Option<T> {
-        let (level, rest) = path.split_once('/').map_or((path, None), |(l, r)| (l, Some(r)));
+        let (level, rest) = first_level(path);
         let child = self.children.get_mut(level)?;
         let taken = match rest {
             None => child.value.take(),
@@ -173,7 +173,7 @@ impl<T> TopicNode<T> {
         pattern: &[&str],
         from: &[&str],
         name: &mut String,
-        walk: &mut Walk<'_, 'a, T>,
+        walk: &mut TopicWalk<'_, 'a, T>,
     ) -> ControlFlow<()> {
         if from.is_empty() {
             if walk.remaining == 0 {
@@ -204,7 +204,7 @@ impl<T> TopicNode<T> {
         pattern: &[&str],
         from: &[&str],
         name: &mut String,
-        walk: &mut Walk<'_, 'a, T>,
+        walk: &mut TopicWalk<'_, 'a, T>,
     ) -> ControlFlow<()> {
         let is_root = name.is_empty();
         let (first, below) = from.split_first().unwrap_or((&"", &[]));
@@ -220,7 +220,7 @@ impl<T> TopicNode<T> {
 
     /// Calls `visit` for this node's topic, unless the search has visited it before. That is the case if `from` is not
     /// empty, which means that an interrupted search is resuming below this node.
-    fn visit_value<'a>(&'a self, from: &[&str], name: &str, walk: &mut Walk<'_, 'a, T>) {
+    fn visit_value<'a>(&'a self, from: &[&str], name: &str, walk: &mut TopicWalk<'_, 'a, T>) {
         if let Some(value) = self.value.as_ref().filter(|_| from.is_empty()) {
             (walk.visit)(name, value);
         }

@@ -1,4 +1,4 @@
-//! Checks that the fast ways to match topics (`Matcher` and the trees) give the same results as
+//! Checks that the fast ways to match topics (`TopicMatcher` and the trees) give the same results as
 //! `Pattern::matches`. Topics and patterns are drawn from a small alphabet, so that they match
 //! often.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use aklight_common::Pattern;
-use aklight_common::matcher::Matcher;
+use aklight_common::matcher::TopicMatcher;
 use aklight_common::tree::{PatternTree, TopicTree};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -34,7 +34,7 @@ fn pattern() -> impl Strategy<Value = Pattern> {
 proptest! {
     #[test]
     fn a_matcher_agrees_with_its_pattern(pattern in pattern(), topics in vec(topic(), 1..20)) {
-        let matcher = Matcher::new(&pattern);
+        let matcher = TopicMatcher::new(&pattern);
         // The random topics may all fail to match. So the test adds a topic that is built to match the pattern.
         let own = pattern.as_str().replace('+', "a").replace('#', "b");
         for topic in topics.iter().chain([&own]) {

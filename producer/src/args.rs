@@ -189,7 +189,6 @@ pub struct ProducerSettings {
     pub brokers: Vec<String>,
     /// The key for authenticating with the brokers, and the trusted certificate authorities.
     pub login: Login,
-    /// The producer's name.
     pub id: String,
     /// Microseconds between measurements.
     pub interval_us: u64,
@@ -197,11 +196,8 @@ pub struct ProducerSettings {
     pub spool_dir: PathBuf,
     /// The maximum size of the samples in `spool_dir`, in bytes.
     pub spool_bytes: u64,
-    /// Which file systems to measure.
     pub disks: DiskConfig,
-    /// Which containers to watch, if any.
     pub docker: Option<DockerConfig>,
-    /// Which metrics of applications to collect, if any.
     pub apps: Option<AppsConfig>,
 }
 
@@ -210,7 +206,7 @@ impl ProducerArgs {
     ///
     /// # Errors
     /// When no id is given and the host's name is not a valid id, or two exporters would have the same series.
-    pub fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
+    pub(crate) fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
         let host = FsRoot::new(&self.host_root);
         let id = match self.id {
             Some(id) => id,
@@ -240,22 +236,16 @@ impl ProducerArgs {
                 "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
             );
         }
-        let (producer, scrape_interval, statsd) = (id.clone(), self.scrape_interval, self.statsd);
-        let apps = (!targets.is_empty() || statsd.is_some()).then_some(AppsConfig {
-            producer,
-            targets,
-            interval: scrape_interval,
-            statsd,
-        });
-        let spool_bytes = self.spool_size.0;
-        let login = self.login.login();
+        let (producer, interval, statsd) = (id.clone(), self.scrape_interval, self.statsd);
+        let has_apps = !targets.is_empty() || statsd.is_some();
+        let apps = has_apps.then_some(AppsConfig { producer, targets, interval, statsd });
         Ok(ProducerSettings {
             brokers,
-            login,
+            login: self.login.login(),
             id,
             interval_us,
             spool_dir,
-            spool_bytes,
+            spool_bytes: self.spool_size.0,
             disks,
             docker,
             apps,

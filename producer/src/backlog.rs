@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use tracing::{info, warn};
 
-use crate::outgoing::OutgoingRecord;
+use crate::record::OutgoingRecord;
 use crate::spool::Spool;
 
 /// The maximum number of samples that are kept in memory while they cannot be written to disk. At four
@@ -26,7 +26,7 @@ use crate::spool::Spool;
 pub const MEMORY_RECORDS_MAX: usize = 32_768;
 
 /// The samples that still have to be sent to a broker.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Backlog {
     spool: Option<Spool>,
     sending: VecDeque<OutgoingRecord>,
@@ -38,7 +38,6 @@ pub struct Backlog {
 /// A sample that was taken out of the backlog to be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BacklogEntry {
-    /// The sample.
     pub record: OutgoingRecord,
     /// Whether the sample is also on disk, in the spool. If so, `Backlog::ack` must be called after a broker has
     /// acknowledged or rejected the sample.
@@ -48,15 +47,8 @@ pub struct BacklogEntry {
 impl Backlog {
     /// Creates a backlog with the samples that an earlier process left in the spool. Without a spool,
     /// samples are kept in memory only.
-    #[must_use]
     pub fn new(spool: Option<Spool>) -> Self {
-        Self {
-            spool,
-            sending: VecDeque::new(),
-            memory: VecDeque::new(),
-            lost: 0,
-            disk_failing: false,
-        }
+        Self { spool, ..Self::default() }
     }
 
     /// Adds the newest sample.
@@ -89,28 +81,22 @@ impl Backlog {
     }
 
     /// Returns the highest sequence number of the samples on disk, or 0 if there are none.
-    #[must_use]
     pub fn last_sequence(&self) -> u64 {
         self.spool.as_ref().and_then(Spool::last_sequence).unwrap_or(0)
     }
 
     /// Whether the backlog is empty, so that no sample is waiting for delivery to a broker.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sending.is_empty()
             && self.memory.is_empty()
             && !self.spool.as_ref().is_some_and(Spool::has_unloaded)
     }
 
-    /// How many samples wait for a broker.
-    #[must_use]
     pub fn len(&self) -> u64 {
         let on_disk = self.spool.as_ref().map_or(0, Spool::unloaded);
         on_disk + (self.sending.len() + self.memory.len()) as u64
     }
 
-    /// Returns the number of samples that are only in memory.
-    #[must_use]
     pub fn in_memory(&self) -> u64 {
         self.memory.len() as u64
     }
@@ -203,16 +189,6 @@ mod tests {
     use super::*;
     use crate::spool::SPOOL_BYTES_MIN;
 
-    fn record(sequence: u64) -> OutgoingRecord {
-        OutgoingRecord {
-            producer_id: "p.1".into(),
-            sequence,
-            topic: "metrics/docker/p/cpu".to_owned(),
-            key: "p".to_owned(),
-            payload: format!("{{\"ts\":{sequence}}}").into_bytes(),
-        }
-    }
-
     fn backlog_in(dir: &Path) -> Backlog {
         Backlog::new(Some(Spool::open(dir, SPOOL_BYTES_MIN, "p").expect("opened")))
     }
@@ -227,12 +203,12 @@ mod tests {
     fn samples_come_out_in_order_while_others_come_in() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut backlog = backlog_in(dir.path());
-        (1..=3).for_each(|n| backlog.push(record(n)));
+        (1..=3).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.len(), 3);
         let first = backlog.pop_oldest().expect("a sample");
         assert_eq!(first.record.sequence, 1);
         backlog.push_front(first);
-        backlog.push(record(4));
+        backlog.push(OutgoingRecord::example(4));
         assert_eq!(backlog.len(), 4);
         assert_eq!(take_all(&mut backlog), [(1, true), (2, true), (3, true), (4, true)]);
         assert!(backlog.is_empty());
@@ -242,10 +218,11 @@ mod tests {
     fn without_a_disk_memory_keeps_the_newest_and_counts_the_lost() {
         let mut backlog = Backlog::new(None);
         let pushed = MEMORY_RECORDS_MAX as u64 + 10;
-        (1..=pushed).for_each(|n| backlog.push(record(n)));
+        (1..=pushed).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.take_lost(), 10);
         assert_eq!(backlog.take_lost(), 0);
-        assert_eq!(backlog.pop_oldest(), Some(BacklogEntry { record: record(11), spooled: false }));
+        let oldest = BacklogEntry { record: OutgoingRecord::example(11), spooled: false };
+        assert_eq!(backlog.pop_oldest(), Some(oldest));
         assert_eq!(backlog.len(), pushed - 11);
     }
 
@@ -254,16 +231,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let spool_dir = dir.path().join("spool");
         let mut backlog = backlog_in(&spool_dir);
-        backlog.push(record(1));
+        backlog.push(OutgoingRecord::example(1));
         // The test simulates a failing disk by moving the directory away, so that no file can be created. It first
         // removes a sample from the backlog. This closes the current file, so the next sample needs a new file.
         assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
         std::fs::rename(&spool_dir, dir.path().join("away")).expect("moved");
-        backlog.push(record(2));
-        backlog.push(record(3));
+        backlog.push(OutgoingRecord::example(2));
+        backlog.push(OutgoingRecord::example(3));
         assert_eq!(backlog.len(), 2);
         std::fs::rename(dir.path().join("away"), &spool_dir).expect("back");
-        backlog.push(record(4));
+        backlog.push(OutgoingRecord::example(4));
         assert_eq!(take_all(&mut backlog), [(2, true), (3, true), (4, true)]);
         assert_eq!(backlog.take_lost(), 0);
     }
@@ -272,9 +249,9 @@ mod tests {
     fn samples_evicted_while_sending_are_counted_once() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut backlog = backlog_in(dir.path());
-        (1..=10).for_each(|n| backlog.push(record(n)));
+        (1..=10).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
-        (11..=3000).for_each(|n| backlog.push(record(n)));
+        (11..=3000).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         let left = take_all(&mut backlog);
         assert_eq!(backlog.take_lost() + left.len() as u64, 2999);
         assert_eq!(left.last(), Some(&(3000, true)));

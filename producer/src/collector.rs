@@ -66,11 +66,8 @@ const CONTAINERS_PIPE_BYTES: libc::c_int = 1 << 20;
 /// The kinds of collector. A collector is a child process that takes measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CollectorKind {
-    /// Reads CPU use.
     Cpu,
-    /// Reads memory use.
     Memory,
-    /// Reads how full file systems are.
     Disk,
     /// Watches the containers of Docker or Podman.
     Docker,
@@ -80,7 +77,6 @@ pub enum CollectorKind {
 
 impl CollectorKind {
     /// Returns the name of the collector process in `ps aux`. Plain `ps` shows only the first 15 bytes of it.
-    #[must_use]
     pub fn title(self) -> &'static CStr {
         match self {
             Self::Cpu => c"cpu_collector",
@@ -91,14 +87,11 @@ impl CollectorKind {
         }
     }
 
-    /// Returns the name of the collector process for the log.
-    #[must_use]
     pub fn name(self) -> &'static str {
         self.title().to_str().unwrap_or_default()
     }
 
     /// Returns the metric that the collector measures, or `None` if each line that it writes names its own topic.
-    #[must_use]
     pub fn metric(self) -> Option<Metric> {
         match self {
             Self::Cpu => Some(Metric::Cpu),
@@ -114,23 +107,16 @@ const FILE_SYSTEMS_INTERVAL_US: u64 = 5_000_000;
 /// The settings of the collector processes, determined before they are forked.
 #[derive(Clone)]
 pub struct CollectorConfig {
-    /// The root directory of the kernel's files.
     pub root: FsRoot,
-    /// The control groups whose files are read.
     pub groups: ProcessCgroups,
-    /// The interval between measurements.
     pub interval_us: u64,
     /// The clock that schedules the measurements and gives their timestamps.
     pub clock: SharedClock,
-    /// Which file systems to measure.
     pub disks: DiskConfig,
-    /// Which containers to watch, or `None` if this is switched off.
     pub docker: Option<DockerConfig>,
-    /// Which metrics of applications to collect, if any.
     pub apps: Option<AppsConfig>,
 }
 
-/// The reason why a collector process could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ForkError {
     /// The process has several threads. After a fork, a lock that another thread held would stay locked in the child.
@@ -151,7 +137,6 @@ pub enum ForkError {
 /// A collector process as seen by its parent: its process id and its pipe.
 #[derive(Debug)]
 pub struct CollectorProcess {
-    /// The process id.
     pub pid: Pid,
     pipe: Option<OwnedFd>,
     /// The bytes received after the last newline: the beginning of an incomplete line.
@@ -197,7 +182,6 @@ fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
     Ok((read_end, write_end))
 }
 
-/// How many threads this process has.
 fn threads() -> io::Result<usize> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let threads =
@@ -246,7 +230,7 @@ fn run_child(
             })
         }
         CollectorKind::Docker => {
-            let run = |watch| docker::run(watch, &config.clock, config.interval_us, pipe);
+            let run = |settings| docker::run(settings, &config.clock, config.interval_us, pipe);
             exit_code(collector, config.docker.as_ref().map(run))
         }
         CollectorKind::Apps => {
@@ -314,7 +298,7 @@ fn encode_line(sample: &Sample) -> Vec<u8> {
 }
 
 /// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The first tick
-/// comes after `plan.interval_us`, and later ticks are `period_us` apart.
+/// comes after `config.interval_us`, and later ticks are `period_us` apart.
 fn collect(
     collector: CollectorKind,
     config: &CollectorConfig,
@@ -381,7 +365,6 @@ pub struct FailureLog {
 
 impl FailureLog {
     /// Creates an instance that has seen no failure yet. `name` names the measurement in log messages.
-    #[must_use]
     pub fn new(name: &'static str) -> Self {
         Self { name, failing: false }
     }
@@ -409,7 +392,6 @@ impl FailureLog {
 
 impl CollectorProcess {
     /// Returns the pipe, or `None` after the child has closed it.
-    #[must_use]
     pub fn pipe(&self) -> Option<BorrowedFd<'_>> {
         self.pipe.as_ref().map(AsFd::as_fd)
     }

@@ -1,15 +1,15 @@
 //! AKLight's producer: measures the resource use of a container or a host once a second, and sends
 //! the samples to a broker.
 //!
-//! The producer has up to six processes. The parent ([`supervisor`]) forks the collectors ([`collector`]) before
+//! The producer has up to six processes. The parent (`supervisor`) forks the collectors (`collector`) before
 //! anything else is started. There is one collector each for CPU use, memory use, disk space, the containers of Docker
 //! or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe. The parent
 //! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
 //! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
-//! All samples go to the [`pipe_reader`], which adds summary records for every minute and every five minutes
-//! ([`rollup`]). Every record then goes to the [`outbox`]. It is sent directly if a broker is connected. Otherwise it
-//! waits in the [`backlog`] and its [`spool`] on disk. Each record has a unique sequence number (see [`producer_id`]),
+//! All samples go to the `pipeline`, which adds summary records for every minute and every five minutes
+//! (`rollup`). Every record then goes to the `outbox`. It is sent directly if a broker is connected. Otherwise it
+//! waits in the `backlog` and its [`spool`] on disk. Each record has a unique sequence number (see `producer_id`),
 //! so that it is stored exactly once even if a broker, the connection or the producer fails.
 //!
 //! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
@@ -18,23 +18,22 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
 
 pub mod apps;
-pub mod args;
-pub mod backlog;
-pub mod collector;
+mod args;
+mod backlog;
+mod collector;
 pub mod docker;
 pub mod host;
-pub mod outbox;
-pub mod outgoing;
+mod outbox;
 pub mod pipe;
-pub mod pipe_reader;
-pub mod proctitle;
-pub mod producer_id;
+mod pipeline;
+mod proctitle;
+mod producer_id;
 pub mod record;
-pub mod rollup;
+mod rollup;
 pub mod sample;
 pub mod spool;
-pub mod supervisor;
-pub mod ticker;
+mod supervisor;
+mod ticker;
 
 use std::process::ExitCode;
 
@@ -42,13 +41,14 @@ use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_common::clock::SystemClock;
 pub use args::ProducerArgs;
+use nix::sys::signal::Signal;
 use sysinfo::System;
 use tracing::info;
 
 use crate::collector::CollectorConfig;
 use crate::host::FsRoot;
 use crate::host::cgroup::ProcessCgroups;
-use crate::supervisor::{ShutdownSignal, Supervisor};
+use crate::supervisor::Supervisor;
 
 /// Runs a producer until SIGTERM or SIGINT. The process must have only one thread, because this function
 /// forks. The process must run nothing else, because this function takes over all signal handling and
@@ -80,21 +80,15 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         groups.layout.name(),
         settings.brokers.join(","),
     );
-    let clock = SystemClock::shared();
-    let (interval_us, docker) = (settings.interval_us, settings.docker.clone());
-    let disks = settings.disks.clone();
     let config = CollectorConfig {
         root,
         groups,
-        interval_us,
-        clock,
-        disks,
-        docker,
+        interval_us: settings.interval_us,
+        clock: SystemClock::shared(),
+        disks: settings.disks.clone(),
+        docker: settings.docker.clone(),
         apps: settings.apps.clone(),
     };
     let signal = Supervisor::start(&settings, config)?.run()?;
-    Ok(ExitCode::from(match signal {
-        ShutdownSignal::Terminated => EXIT_SUCCESS,
-        ShutdownSignal::Interrupted => EXIT_INTERRUPTED,
-    }))
+    Ok(ExitCode::from(if signal == Signal::SIGINT { EXIT_INTERRUPTED } else { EXIT_SUCCESS }))
 }

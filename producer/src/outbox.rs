@@ -28,9 +28,8 @@ use aklight_protocol::wire::{ErrorCode, WireError};
 use tracing::{info, warn};
 
 use crate::backlog::{Backlog, BacklogEntry};
-use crate::outgoing::OutgoingRecord;
 use crate::producer_id;
-use crate::record::Record;
+use crate::record::{OutgoingRecord, Record};
 use crate::sample::mark_late;
 use crate::spool::SEGMENT_SPAN_MAX;
 
@@ -57,7 +56,7 @@ pub struct Outbox {
     /// `producer_id` while this process sends records that an earlier process left on disk.
     registered: Arc<str>,
     backlog: Backlog,
-    in_flight: BTreeMap<u64, InFlightRecord>,
+    in_flight: BTreeMap<u64, BacklogEntry>,
     /// The number of samples that brokers refused permanently.
     refused: u64,
     /// The number of samples that were refused because the producer lacks the permission to write to their topic.
@@ -67,16 +66,9 @@ pub struct Outbox {
     backlog_logged: bool,
 }
 
-#[derive(Debug)]
-struct InFlightRecord {
-    record: OutgoingRecord,
-    spooled: bool,
-}
-
 impl Outbox {
     /// Creates an outbox for the producer `name`, with no samples in flight. `producer_id` is the producer id with
     /// which `link` was created.
-    #[must_use]
     pub fn new(link: ProducerLink, name: &str, producer_id: Arc<str>, backlog: Backlog) -> Self {
         Self {
             link,
@@ -139,32 +131,26 @@ impl Outbox {
     }
 
     /// Returns the unique producer id, `NAME.RANDOM`, under which this process sends its records.
-    #[must_use]
     pub fn producer_id(&self) -> &str {
         &self.producer_id
     }
 
-    /// Returns the number of samples that brokers refused permanently.
-    #[must_use]
     pub fn refused(&self) -> u64 {
         self.refused
     }
 
     /// Returns the file descriptor of the connection to the broker, and whether to poll it for writing too.
-    #[must_use]
     pub fn fd(&self) -> Option<(BorrowedFd<'_>, bool)> {
         self.link.fd().map(|fd| (fd, self.link.wants_write()))
     }
 
     /// Returns when [`Self::drive`] must be called even if no data arrives, in monotonic milliseconds.
-    #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         self.link.next_wake_ms()
     }
 
     /// Whether there is nothing to send now, either because all records are acknowledged or because no broker is
     /// connected.
-    #[must_use]
     pub fn is_drained(&self) -> bool {
         !self.link.is_connected() || (self.in_flight.is_empty() && self.backlog.is_empty())
     }
@@ -218,7 +204,7 @@ impl Outbox {
 
     fn on_response(&mut self, sequence: u64) {
         self.backlog_logged = false;
-        if let Some(InFlightRecord { spooled: true, .. }) = self.in_flight.remove(&sequence) {
+        if let Some(BacklogEntry { spooled: true, .. }) = self.in_flight.remove(&sequence) {
             self.backlog.ack(sequence);
         }
     }
@@ -316,20 +302,15 @@ impl Outbox {
         if self.link.send_with_sequence(*sequence, topic, key.as_bytes(), payload).is_err() {
             return Some(entry);
         }
-        let BacklogEntry { record, spooled } = entry;
-        self.in_flight.insert(record.sequence, InFlightRecord { record, spooled });
+        self.in_flight.insert(entry.record.sequence, entry);
         None
     }
 
     /// Writes the in-flight samples to the spool, unless they are already there.
     /// Returns the number of samples that could not be written.
     fn spool_in_flight(&mut self) -> u64 {
-        let unspooled: Vec<OutgoingRecord> = self
-            .in_flight
-            .values()
-            .filter(|sent| !sent.spooled)
-            .map(|sent| sent.record.clone())
-            .collect();
+        let unspooled = self.in_flight.values().filter(|sent| !sent.spooled);
+        let unspooled: Vec<_> = unspooled.map(|sent| sent.record.clone()).collect();
         if unspooled.is_empty() {
             return 0;
         }
@@ -377,7 +358,7 @@ mod tests {
             outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });
         }
         assert_eq!((outbox.in_flight.len(), outbox.backlog.len()), (3600, 0));
-        let late = |sent: &&InFlightRecord| sent.record.payload.ends_with(b"\"late\":true}");
+        let late = |sent: &&BacklogEntry| sent.record.payload.ends_with(b"\"late\":true}");
         assert_eq!(outbox.in_flight.values().filter(late).count(), 0);
     }
 }

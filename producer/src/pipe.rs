@@ -39,7 +39,7 @@ pub struct PipeBuffer {
 
 impl PipeBuffer {
     /// Adds a record that must not be lost.
-    pub fn push_retained(&mut self, topic: &str, record: &Sample) {
+    pub(crate) fn push_retained(&mut self, topic: &str, record: &Sample) {
         let mut line = Vec::new();
         write_line(&mut line, topic, &record.to_json());
         if line.len() > libc::PIPE_BUF {
@@ -54,26 +54,25 @@ impl PipeBuffer {
     }
 
     /// Adds a sample, which is dropped if the pipe is full.
-    pub fn push_sample(&mut self, topic: &str, sample: &Sample) {
+    pub(crate) fn push_sample(&mut self, topic: &str, sample: &Sample) {
         write_line(&mut self.samples, topic, &sample.to_json());
         self.ends.push(self.samples.len());
     }
 
     /// Adds a sample of an application's metric (Prometheus or StatsD). The sample is dropped if the pipe is full.
-    pub fn push_record(&mut self, record: &Record) {
+    pub(crate) fn push_record(&mut self, record: &Record) {
         write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
         self.ends.push(self.samples.len());
     }
 
     /// Adds a line that reports this process's counters to the parent.
-    pub fn push_stats(&mut self, line: &[u8]) {
+    pub(crate) fn push_stats(&mut self, line: &[u8]) {
         self.samples.extend_from_slice(line);
         self.ends.push(self.samples.len());
     }
 
     /// How many lines were dropped so far because the pipe was full.
-    #[must_use]
-    pub fn dropped(&self) -> u64 {
+    pub(crate) fn dropped(&self) -> u64 {
         self.dropped
     }
 
@@ -108,7 +107,7 @@ impl PipeBuffer {
 
     /// Removes and returns all waiting lines, in the order in which they would be written to the pipe.
     #[cfg(test)]
-    pub fn take_all(&mut self) -> Vec<u8> {
+    pub(crate) fn take_all(&mut self) -> Vec<u8> {
         let mut all: Vec<u8> = self.retained.drain(..).flatten().collect();
         all.append(&mut self.samples);
         self.ends.clear();

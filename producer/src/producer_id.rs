@@ -24,7 +24,6 @@ use aklight_common::limits::CLIENT_ID_BYTES_MAX;
 const DIGITS: usize = 16;
 
 /// Returns a new producer id, `NAME.RANDOM`, which identifies one process of the producer `name` to the brokers.
-#[must_use]
 pub fn generate(name: &str) -> Arc<str> {
     let head = name.floor_char_boundary(CLIENT_ID_BYTES_MAX - DIGITS - 1);
     format!("{}.{:0DIGITS$x}", &name[..head], rand::random::<u64>()).into()

@@ -1,8 +1,10 @@
-//! Records that have no sequence number yet: a topic and a payload.
+//! Records, before and after they get a sequence number.
 //!
 //! The container collector writes one record per line (`topic TAB payload`) into
 //! its pipe. Neither part contains a tab or a newline, because a topic has no control characters and JSON escapes them.
 //! A line without a topic contains the collector's statistics ([`CollectorStats`]).
+
+use std::sync::Arc;
 
 use aklight_common::series;
 use serde::{Deserialize, Serialize};
@@ -14,6 +16,21 @@ use crate::sample::is_payload;
 pub struct Record {
     /// The topic of the record.
     pub topic: String,
+    /// The content of the record.
+    pub payload: Vec<u8>,
+}
+
+/// A record to send, with its producer id and its sequence number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OutgoingRecord {
+    /// The id of the producer process that assigned the record's sequence number: see the module `producer_id`.
+    pub producer_id: Arc<str>,
+    /// The sequence number of the record. The producer never reuses it for another record.
+    pub sequence: u64,
+    /// The topic of the record.
+    pub topic: String,
+    /// The partition key.
+    pub key: String,
     /// The content of the record.
     pub payload: Vec<u8>,
 }
@@ -41,16 +58,14 @@ pub enum PipeMessage {
 
 impl Record {
     /// Whether the record is a sample of a host or a container. Only such samples are summarized in rollups.
-    #[must_use]
-    pub fn is_sample(&self) -> bool {
+    pub(crate) fn is_sample(&self) -> bool {
         self.topic.starts_with("metrics/") && !self.topic.starts_with(series::PREFIX)
     }
 
     /// Returns the partition key. The key names the host or container that the record describes, so all records
     /// about one host or container stay in order. The key is the part of the topic after `/docker/`, without the
     /// metric's name if the topic has one. For an application's metric, the key is the topic's `job/instance` part.
-    #[must_use]
-    pub fn key(&self) -> &str {
+    pub(crate) fn key(&self) -> &str {
         if let Some(source) = series::source(&self.topic) {
             return source;
         }
@@ -63,7 +78,7 @@ impl Record {
 }
 
 /// Adds a record to `out`, as one line.
-pub fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
+pub(crate) fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
     out.extend_from_slice(topic.as_bytes());
     out.push(b'\t');
     out.extend_from_slice(payload.as_bytes());
@@ -72,8 +87,7 @@ pub fn write_line(out: &mut Vec<u8>, topic: &str, payload: &str) {
 
 /// Encodes the statistics of the container collector as one line. The collector writes this line into the
 /// pipe to its parent process.
-#[must_use]
-pub fn stats_line(stats: &CollectorStats) -> Vec<u8> {
+pub(crate) fn stats_line(stats: &CollectorStats) -> Vec<u8> {
     let mut line = Vec::new();
     write_line(&mut line, "", &serde_json::json!(stats).to_string());
     line
@@ -90,6 +104,19 @@ pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
     }
     is_payload(payload)
         .then(|| PipeMessage::Record(Record { topic: topic.to_owned(), payload: payload.to_vec() }))
+}
+
+#[cfg(test)]
+impl OutgoingRecord {
+    pub(crate) fn example(sequence: u64) -> Self {
+        Self {
+            producer_id: "p.1".into(),
+            sequence,
+            topic: "metrics/docker/p/cpu".to_owned(),
+            key: "p".to_owned(),
+            payload: format!("{{\"ts\":{sequence}}}").into_bytes(),
+        }
+    }
 }
 
 #[cfg(test)]

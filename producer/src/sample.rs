@@ -3,7 +3,7 @@
 //! A [`Sample`] contains the measured values and their time. [`Sample::to_json`] writes `ts`, `value` and `unit` first,
 //! so that they are easy to find. A collector writes exactly one such object and a newline into its pipe for each
 //! sample. The payload is sent unchanged, except for two fields that may be added. [`mark_interval`] adds the
-//! measurement interval. [`mark_late`] adds the information that no broker could accept the sample when it was
+//! measurement interval. `mark_late` adds the information that no broker could accept the sample when it was
 //! measured.
 //!
 //! Invariant: the JSON is one line and ends with `}`. There are no nested values except lists of numbers. NaN is
@@ -119,7 +119,11 @@ impl Sample {
 
     /// Adds a further field if `value` is not `None`.
     #[must_use]
-    pub fn with_some(self, name: &'static str, value: Option<impl Into<FieldValue>>) -> Self {
+    pub(crate) fn with_some(
+        self,
+        name: &'static str,
+        value: Option<impl Into<FieldValue>>,
+    ) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -129,19 +133,16 @@ impl Sample {
     /// Adds the measurement interval to the sample. Used for metrics that are measured less often than the
     /// producer's other metrics.
     #[must_use]
-    pub fn with_interval(self, interval_us: u64) -> Self {
+    pub(crate) fn with_interval(self, interval_us: u64) -> Self {
         self.with(INTERVAL, interval_us.div_ceil(1000))
     }
 
     /// Returns the main value, which alert rules check.
-    #[must_use]
-    pub fn value(&self) -> f64 {
+    pub(crate) fn value(&self) -> f64 {
         as_f64(&self.value)
     }
 
-    /// Returns the number in the field `name`.
-    #[must_use]
-    pub fn field(&self, name: &str) -> Option<f64> {
+    pub(crate) fn field(&self, name: &str) -> Option<f64> {
         self.fields.iter().find(|(field, _)| *field == name).map(|(_, value)| as_f64(value))
     }
 
@@ -175,26 +176,21 @@ fn as_f64(value: &FieldValue) -> f64 {
 }
 
 /// Whether a line from a collector process has the form of a sample.
-#[must_use]
-pub fn is_payload(line: &[u8]) -> bool {
+pub(crate) fn is_payload(line: &[u8]) -> bool {
     line.starts_with(b"{\"ts\":") && line.ends_with(b"}")
 }
 
 /// The first fields of every sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SampleHeader<'a> {
-    /// The time of the measurement.
+pub(crate) struct SampleHeader<'a> {
     pub ts_ms: u64,
-    /// The main value, which alert rules check.
     pub value: f64,
-    /// The unit of the value.
     pub unit: &'a str,
 }
 
 /// Parses the first three fields of a payload that [`Sample::to_json`] wrote. Their order is fixed. The other fields
 /// are not parsed, because this function runs for every sample.
-#[must_use]
-pub fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
+pub(crate) fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
     let text = std::str::from_utf8(payload).ok()?;
     let (ts, rest) = text.strip_prefix("{\"ts\":")?.split_once(",\"value\":")?;
     let (value, rest) = rest.split_once(",\"unit\":\"")?;
@@ -203,14 +199,13 @@ pub fn parse_header(payload: &[u8]) -> Option<SampleHeader<'_>> {
 }
 
 /// Adds `"late":true` to the payload of a sample that had to wait for a broker.
-pub fn mark_late(payload: &mut Vec<u8>) {
+pub(crate) fn mark_late(payload: &mut Vec<u8>) {
     add(payload, "\"late\":true");
 }
 
 /// The measurement interval that readers assume if a sample does not state its interval. Source: docs/reference/monitoring.md.
 const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 
-/// The name of the field that contains the measurement interval.
 const INTERVAL: &str = "interval_ms";
 
 /// Adds `"interval_ms":…` to the payload of a sample that is measured every `interval_us` microseconds. Does nothing if

@@ -5,7 +5,7 @@
 //! ```text
 //!  cpu_collector ─────pipe──┐
 //!  mem_collector ─────pipe──┤
-//!  disk_collector ────pipe──┼──► poll ──► reader ──► outbox ──┬──► link ───► broker
+//!  disk_collector ────pipe──┼──► poll ─► pipeline ─► outbox ──┬──► link ───► broker
 //!  docker_collector ──pipe──┤               ▲                 └──► spool ──► disk
 //!  app_collector ─────pipe──┘               │
 //!  own measurements ────────────────────────┘
@@ -44,9 +44,8 @@ use crate::host::network::NetworkReader;
 use crate::host::self_usage::SelfUsageReader;
 use crate::host::{ClockReading, FsRoot};
 use crate::outbox::Outbox;
-use crate::pipe_reader::PipeReader;
+use crate::pipeline::RecordPipeline;
 use crate::producer_id;
-use crate::sample::Sample;
 use crate::spool::{Spool, SpoolError};
 use crate::ticker::{Ticker, round_up_to_ticks};
 
@@ -71,29 +70,16 @@ const LINGER_MS: u16 = 20;
 /// the broker wakes the loop earlier.
 const POLL_MS_MAX: u64 = 60_000;
 
-/// The reason why the producer did not start or cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ProducerError {
-    /// The kernel did not deliver signals or events.
     #[error(
         "the kernel did not deliver signals or events: is the limit on open files (ulimit -n) very low?"
     )]
     Kernel(#[from] Errno),
-    /// The collectors could not be started.
     #[error("the collectors cannot be started")]
     Fork(#[from] ForkError),
-    /// Another producer uses the same spool.
     #[error(transparent)]
     Spool(SpoolError),
-}
-
-/// The signal that ended the producer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShutdownSignal {
-    /// SIGTERM, which service managers and `docker stop` send.
-    Terminated,
-    /// SIGINT: Ctrl-C.
-    Interrupted,
 }
 
 struct CollectorSlot {
@@ -113,7 +99,7 @@ pub struct Supervisor {
     failure_logs: [FailureLog; 3],
     ticker: Ticker,
     self_usage_ticker: Ticker,
-    pipe_reader: PipeReader,
+    pipeline: RecordPipeline,
     /// The name that distinguishes this process from others with the same producer name.
     instance: String,
 }
@@ -150,27 +136,23 @@ impl Supervisor {
             disk: DiskReader::new(config.root.clone(), &config.groups, config.disks.clone()),
             network: NetworkReader::new(config.root.clone(), &config.groups),
             self_usage: SelfUsageReader::new(FsRoot::system()),
-            failure_logs: [
-                FailureLog::new("disk"),
-                FailureLog::new("network"),
-                FailureLog::new("cost"),
-            ],
+            failure_logs: ["disk", "network", "cost"].map(FailureLog::new),
             ticker: Ticker::new(now_us, config.interval_us),
             self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
             config,
             signals,
             slots,
             instance: outbox.producer_id().to_owned(),
-            pipe_reader: PipeReader::new(&settings.id, settings.interval_us, outbox),
+            pipeline: RecordPipeline::new(&settings.id, settings.interval_us, outbox),
         })
     }
 
-    /// Runs until a shutdown signal arrives. Then stops the collectors and sends the remaining samples or
+    /// Runs until SIGTERM or SIGINT arrives. Then stops the collectors and sends the remaining samples or
     /// keeps them on disk. Returns the signal.
     ///
     /// # Errors
     /// When the kernel does not let the process wait for events.
-    pub fn run(mut self) -> Result<ShutdownSignal, ProducerError> {
+    pub fn run(mut self) -> Result<Signal, ProducerError> {
         let signal = loop {
             self.wait(self.wait_ms())?;
             if let Some(signal) = self.take_pending_signals()? {
@@ -180,7 +162,7 @@ impl Supervisor {
             self.restart_collectors();
             self.read_pipes();
             self.measure();
-            self.pipe_reader.outbox.drive();
+            self.pipeline.outbox.drive();
         };
         info!("shutting down: stopping the collectors, then sending the remaining samples");
         self.shutdown()?;
@@ -192,7 +174,7 @@ impl Supervisor {
         let forks = self.slots.iter().filter(|slot| slot.child.is_none());
         let forks = forks.map(|slot| slot.not_before_us.saturating_sub(now_us).div_ceil(1000));
         let link =
-            self.pipe_reader.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
+            self.pipeline.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
         forks.chain(link).fold(self.ticker.wait_ms(now_us), u64::min)
     }
 
@@ -203,7 +185,7 @@ impl Supervisor {
         let pipes = self.slots.iter().filter_map(|slot| slot.child.as_ref()?.pipe());
         fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::POLLIN)));
         let pipes = 1..fds.len();
-        if let Some((socket, for_writing)) = self.pipe_reader.outbox.fd() {
+        if let Some((socket, for_writing)) = self.pipeline.outbox.fd() {
             let writing = if for_writing { PollFlags::POLLOUT } else { PollFlags::empty() };
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
@@ -220,12 +202,11 @@ impl Supervisor {
 
     /// Reads the signals that have arrived. Returns the signal that stops the producer, if there is one. SIGCHLD only
     /// wakes the loop.
-    fn take_pending_signals(&self) -> Result<Option<ShutdownSignal>, Errno> {
+    fn take_pending_signals(&self) -> Result<Option<Signal>, Errno> {
         while let Some(signal) = self.signals.read_signal()? {
-            match Signal::try_from(signal.ssi_signo.cast_signed()) {
-                Ok(Signal::SIGTERM) => return Ok(Some(ShutdownSignal::Terminated)),
-                Ok(Signal::SIGINT) => return Ok(Some(ShutdownSignal::Interrupted)),
-                _ => {}
+            let signal = Signal::try_from(signal.ssi_signo.cast_signed());
+            if let Ok(signal @ (Signal::SIGTERM | Signal::SIGINT)) = signal {
+                return Ok(Some(signal));
             }
         }
         Ok(None)
@@ -247,9 +228,9 @@ impl Supervisor {
                     describe_exit(status)
                 );
                 // The samples that the collector wrote before it died are still valid, so `drain_pipe` reads them.
-                drain_pipe(&mut self.pipe_reader, slot.collector, &mut child);
+                drain_pipe(&mut self.pipeline, slot.collector, &mut child);
                 if slot.collector == CollectorKind::Docker {
-                    self.pipe_reader.reset_container_count();
+                    self.pipeline.collector_stats.containers = 0;
                 }
             }
         }
@@ -275,33 +256,29 @@ impl Supervisor {
     fn read_pipes(&mut self) {
         for slot in &mut self.slots {
             if let Some(child) = &mut slot.child {
-                drain_pipe(&mut self.pipe_reader, slot.collector, child);
+                drain_pipe(&mut self.pipeline, slot.collector, child);
             }
         }
     }
 
     fn measure(&mut self) {
-        let clock = &self.config.clock;
-        let now = ClockReading { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
+        let now = ClockReading::now(&self.config.clock);
         if !self.ticker.is_due(now.monotonic_us) {
             return;
         }
         let [disk_log, network_log, usage_log] = &mut self.failure_logs;
         let disk = disk_log.observe(self.disk.read(now)).flatten();
         let network = network_log.observe(self.network.read(now)).flatten();
-        let mut submit = |metric, sample: Option<Sample>| {
+        for (metric, sample) in [(Metric::Disk, disk), (Metric::Network, network)] {
             if let Some(sample) = sample {
-                self.pipe_reader.on_sample(metric, &sample);
+                self.pipeline.on_sample(metric, &sample);
             }
-        };
-        submit(Metric::Disk, disk);
-        submit(Metric::Network, network);
+        }
         if self.self_usage_ticker.is_due(now.monotonic_us) {
             let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
             let children = children.map(|child| child.pid.as_raw());
             if let Some(Some(self_usage)) = usage_log.observe(self.self_usage.read(now, children)) {
-                let (stats, outbox) =
-                    (self.pipe_reader.collector_stats(), &self.pipe_reader.outbox);
+                let (stats, outbox) = (&self.pipeline.collector_stats, &self.pipeline.outbox);
                 let self_usage = match stats.engine_error.as_str() {
                     "" => self_usage.with("engine_lost", 0_u64),
                     // A host without containers may have no engine at all.
@@ -310,19 +287,18 @@ impl Supervisor {
                     }
                     error => self_usage.with("engine_error", error),
                 };
+                let interval_us =
+                    round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);
                 let self_usage = self_usage
                     .with("containers", stats.containers)
                     .with("dropped", stats.dropped)
                     .with("refused", outbox.refused())
                     .with("instance", self.instance.as_str())
-                    .with_interval(round_up_to_ticks(
-                        SELF_USAGE_INTERVAL_US,
-                        self.config.interval_us,
-                    ));
-                self.pipe_reader.on_sample(Metric::Cost, &self_usage);
+                    .with_interval(interval_us);
+                self.pipeline.on_sample(Metric::Cost, &self_usage);
             }
         }
-        self.pipe_reader.close_rollups(now.wall_ms);
+        self.pipeline.close_rollups(now.wall_ms);
     }
 
     fn shutdown(&mut self) -> Result<(), ProducerError> {
@@ -342,23 +318,23 @@ impl Supervisor {
                 if slot.collector != CollectorKind::Disk {
                     wait_for(child.pid);
                 }
-                drain_pipe(&mut self.pipe_reader, slot.collector, &mut child);
+                drain_pipe(&mut self.pipeline, slot.collector, &mut child);
             }
         }
-        self.pipe_reader.close_all_rollups();
+        self.pipeline.close_all_rollups();
         let clock = self.config.clock.clone();
         let deadline_ms = clock.monotonic_ms() + SHUTDOWN_TIMEOUT_MS;
         loop {
-            self.pipe_reader.outbox.drive();
+            self.pipeline.outbox.drive();
             let left_ms = deadline_ms.saturating_sub(clock.monotonic_ms());
-            if self.pipe_reader.outbox.is_drained() || left_ms == 0 {
+            if self.pipeline.outbox.is_drained() || left_ms == 0 {
                 break;
             }
             self.wait(left_ms)?;
             // Further signals have no effect, but they must be read. Otherwise `wait` would return at once.
             self.take_pending_signals()?;
         }
-        self.pipe_reader.outbox.close();
+        self.pipeline.outbox.close();
         Ok(())
     }
 }
@@ -373,20 +349,17 @@ fn wait_on(fds: &mut [PollFd<'_>], wait: PollTimeout) -> Result<(), Errno> {
 }
 
 fn drain_pipe(
-    pipe_reader: &mut PipeReader,
+    pipeline: &mut RecordPipeline,
     collector: CollectorKind,
     child: &mut CollectorProcess,
 ) {
     for line in child.take_lines() {
-        pipe_reader.on_line(collector, line);
+        pipeline.on_line(collector, line);
     }
 }
 
 fn block_signals() -> Result<SignalFd, Errno> {
-    let mut signals = SigSet::empty();
-    for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT] {
-        signals.add(signal);
-    }
+    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block()?;
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }

@@ -12,8 +12,6 @@ pub struct Ticker {
 }
 
 impl Ticker {
-    /// A ticker whose first tick is at `first_us`.
-    #[must_use]
     pub fn new(first_us: u64, interval_us: u64) -> Self {
         Self { interval_us: interval_us.max(1), next_us: first_us }
     }
@@ -30,7 +28,6 @@ impl Ticker {
 
     /// Returns the time until the next measurement (tick), in milliseconds. It is rounded up, because a `poll` that
     /// ends too early would find no tick due and would have to be repeated.
-    #[must_use]
     pub fn wait_ms(&self, now_us: u64) -> u64 {
         self.next_us.saturating_sub(now_us).div_ceil(1000)
     }
@@ -38,7 +35,6 @@ impl Ticker {
 
 /// Returns the smallest positive multiple of `tick_us` that is at least `min_us`. It is the time between
 /// two measurements of a value that is not measured on every tick.
-#[must_use]
 pub fn round_up_to_ticks(min_us: u64, tick_us: u64) -> u64 {
     min_us.div_ceil(tick_us.max(1)).max(1) * tick_us
 }

@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 
 /// The phase of the threads that load the CPU: they are either working or resting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum CpuPhase {
     Work,
     Rest,
 }
@@ -32,7 +32,7 @@ pub(crate) enum StopReason {
 
 #[derive(Debug)]
 struct RunState {
-    phase: Phase,
+    phase: CpuPhase,
     end: Option<StopReason>,
 }
 
@@ -44,12 +44,12 @@ pub(crate) struct RunControl {
 
 impl RunControl {
     pub(crate) fn shared() -> Arc<Self> {
-        let state = Mutex::new(RunState { phase: Phase::Work, end: None });
+        let state = Mutex::new(RunState { phase: CpuPhase::Work, end: None });
         Arc::new(Self { state, changed: Condvar::new() })
     }
 
     /// Makes the threads that load the CPU work or rest.
-    pub(crate) fn set_phase(&self, phase: Phase) {
+    pub(crate) fn set_phase(&self, phase: CpuPhase) {
         let mut state = self.state.lock();
         if state.phase != phase {
             state.phase = phase;
@@ -73,7 +73,7 @@ impl RunControl {
     /// Waits while the threads that load the CPU must rest. Returns false if the run has ended.
     pub(crate) fn may_work(&self) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while(&mut state, |s| s.end.is_none() && s.phase == Phase::Rest);
+        self.changed.wait_while(&mut state, |s| s.end.is_none() && s.phase == CpuPhase::Rest);
         state.end.is_none()
     }
 
@@ -88,9 +88,7 @@ impl RunControl {
 /// Makes SIGINT and SIGTERM end the run. Call this before other threads are started, because they must inherit the
 /// signal mask. The mask blocks both signals, so that only the thread that waits for them receives them.
 pub(crate) fn end_on_signals(control: &Arc<RunControl>) -> io::Result<()> {
-    let mut signals = SigSet::empty();
-    signals.add(Signal::SIGINT);
-    signals.add(Signal::SIGTERM);
+    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
     let control = Arc::clone(control);
     // This thread is never joined. It ends with the process, shortly after the run.
@@ -115,7 +113,7 @@ mod tests {
         assert!(control.may_work());
         control.end(StopReason::Interrupted);
         control.end(StopReason::Time);
-        control.set_phase(Phase::Rest);
+        control.set_phase(CpuPhase::Rest);
         assert!(!control.may_work() && control.is_ended());
         assert_eq!(control.wait_for_end(Duration::ZERO), Some(StopReason::Interrupted));
     }
@@ -124,9 +122,9 @@ mod tests {
     fn a_resting_thread_wakes_for_work_and_for_the_end() {
         let control = RunControl::shared();
         for wake in
-            [|s: &RunControl| s.set_phase(Phase::Work), |s: &RunControl| s.end(StopReason::Time)]
+            [|s: &RunControl| s.set_phase(CpuPhase::Work), |s: &RunControl| s.end(StopReason::Time)]
         {
-            control.set_phase(Phase::Rest);
+            control.set_phase(CpuPhase::Rest);
             let woken = thread::scope(|scope| {
                 let sleeper = scope.spawn(|| control.may_work());
                 wake(&control);

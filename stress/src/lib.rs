@@ -26,7 +26,7 @@ use anyhow::{Context, bail};
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 
-use crate::control::{Phase, RunControl, StopReason};
+use crate::control::{CpuPhase, RunControl, StopReason};
 use crate::host::MIB;
 use crate::memory::MemoryLoad;
 use crate::progress::Progress;
@@ -53,46 +53,46 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Args)]
 pub struct StressArgs {
     #[command(subcommand)]
-    load: Load,
+    load: LoadCommand,
 }
 
 #[derive(Debug, Clone, Subcommand)]
-enum Load {
+enum LoadCommand {
     /// Load all cores
     Cpu {
         #[command(flatten)]
-        time: Time,
+        time: DurationArg,
     },
     /// Fill memory and keep it
     Memory {
         #[command(flatten)]
-        time: Time,
+        time: DurationArg,
         #[command(flatten)]
-        size: Size,
+        size: SizeArg,
     },
     /// Load all cores and fill memory
     Both {
         #[command(flatten)]
-        time: Time,
+        time: DurationArg,
         #[command(flatten)]
-        size: Size,
+        size: SizeArg,
     },
     /// Load all cores in bursts of ten seconds, with pauses of the same length
     Spike {
         #[command(flatten)]
-        time: Time,
+        time: DurationArg,
     },
 }
 
 #[derive(Debug, Clone, Args)]
-struct Time {
+struct DurationArg {
     /// How long, as in 30s or 5m; a number means seconds
     #[arg(value_name = "DURATION", value_parser = parse_seconds)]
     seconds: u64,
 }
 
 #[derive(Debug, Clone, Args)]
-struct Size {
+struct SizeArg {
     /// How much memory, as in 512MiB or 2GiB; a number means MiB
     #[arg(value_name = "SIZE", default_value_t = MIB_DEFAULT, value_parser = parse_mib)]
     mib: u64,
@@ -119,21 +119,21 @@ struct LoadPlan {
 }
 
 impl LoadPlan {
-    fn new(load: &Load) -> Self {
+    fn new(load: &LoadCommand) -> Self {
         let all = host::cores();
         let (seconds, cores, mib, bursts) = match load {
-            Load::Cpu { time } => (time.seconds, all, 0, false),
-            Load::Memory { time, size } => (time.seconds, 0, size.mib, false),
-            Load::Both { time, size } => (time.seconds, all, size.mib, false),
-            Load::Spike { time } => (time.seconds, all, 0, true),
+            LoadCommand::Cpu { time } => (time.seconds, all, 0, false),
+            LoadCommand::Memory { time, size } => (time.seconds, 0, size.mib, false),
+            LoadCommand::Both { time, size } => (time.seconds, all, size.mib, false),
+            LoadCommand::Spike { time } => (time.seconds, all, 0, true),
         };
         Self { seconds, cores, mib, bursts }
     }
 
     /// Returns whether the threads that load the CPU work or rest after `elapsed_ms` milliseconds.
-    fn phase(&self, elapsed_ms: u64) -> Phase {
+    fn phase(&self, elapsed_ms: u64) -> CpuPhase {
         let burst = elapsed_ms / 1000 / BURST_SECONDS;
-        if self.bursts && burst % 2 == 1 { Phase::Rest } else { Phase::Work }
+        if self.bursts && burst % 2 == 1 { CpuPhase::Rest } else { CpuPhase::Work }
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
         let steady = LoadPlan { seconds: 60, cores: 1, mib: 0, bursts: false };
         let spike = LoadPlan { bursts: true, ..steady };
         let at = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
-        use Phase::{Rest, Work};
+        use CpuPhase::{Rest, Work};
         assert_eq!(at(&steady), [Work; 5]);
         assert_eq!(at(&spike), [Work, Work, Rest, Rest, Work]);
     }

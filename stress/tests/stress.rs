@@ -26,9 +26,11 @@ fn run(args: &[&str]) -> Output {
     start(args).wait_with_output().expect("ran")
 }
 
-fn signal(child: &Child, signal: Signal) {
+/// Sends a signal, and waits for the process to end.
+fn stop(child: Child, signal: Signal) -> Output {
     let pid = Pid::from_raw(i32::try_from(child.id()).expect("a pid"));
     kill(pid, signal).expect("sent");
+    child.wait_with_output().expect("ran")
 }
 
 fn wait_until(child: &Child, what: &str, mut condition: impl FnMut(u32) -> bool) {
@@ -67,8 +69,7 @@ fn cpu_is_really_used_and_the_summary_reports_how_much() {
     // busy host.
     let child = start(&["cpu", "600"]);
     wait_until(&child, "half a second of CPU", |pid| cpu_ticks(pid) >= 50);
-    signal(&child, Signal::SIGTERM);
-    let output = child.wait_with_output().expect("ran");
+    let output = stop(child, Signal::SIGTERM);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(field(&output, "CPU seconds") >= 0.5, "{output:?}");
     assert!(field(&output, "cores") >= 1.0, "{output:?}");
@@ -85,8 +86,7 @@ fn it_ends_when_its_time_is_up() {
 fn memory_is_really_resident_and_ctrl_c_frees_it() {
     let child = start(&["memory", "600", "64"]);
     wait_until(&child, "64 MiB resident", |pid| resident_mib(pid) >= 64);
-    signal(&child, Signal::SIGINT);
-    let output = child.wait_with_output().expect("ran");
+    let output = stop(child, Signal::SIGINT);
     assert_eq!(output.status.code(), Some(130), "{output:?}");
     assert_eq!(field(&output, "MiB touched"), 64.0);
     assert!(field(&output, "MiB peak RSS") >= 64.0, "{output:?}");
@@ -96,8 +96,7 @@ fn memory_is_really_resident_and_ctrl_c_frees_it() {
 fn both_loads_come_together_and_sigterm_is_a_clean_end() {
     let child = start(&["both", "600", "16"]);
     wait_until(&child, "CPU and memory", |pid| cpu_ticks(pid) >= 20 && resident_mib(pid) >= 16);
-    signal(&child, Signal::SIGTERM);
-    let output = child.wait_with_output().expect("ran");
+    let output = stop(child, Signal::SIGTERM);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("terminated"), "{output:?}");
 }
@@ -106,8 +105,7 @@ fn both_loads_come_together_and_sigterm_is_a_clean_end() {
 fn a_resting_spike_ends_at_once() {
     let child = start(&["spike", "600"]);
     wait_until(&child, "a burst", |pid| cpu_ticks(pid) >= 20);
-    signal(&child, Signal::SIGINT);
-    assert_eq!(child.wait_with_output().expect("ran").status.code(), Some(130));
+    assert_eq!(stop(child, Signal::SIGINT).status.code(), Some(130));
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! Several headers of a record may have the same name. Headers keep their order. A record without attributes stores no
 //! byte for them.
 
-use super::cursor::Cursor;
+use super::body_reader::BodyReader;
 use super::put_varint;
 
 const NULL_KEY: u8 = 1;
@@ -29,7 +29,7 @@ impl<'a> RecordAttributes<'a> {
     /// Reads the encoded attributes of a record. Returns `None` if the bytes are not valid.
     #[cold]
     pub(super) fn read(bytes: &'a [u8]) -> Option<Self> {
-        let mut rest = Cursor(bytes);
+        let mut rest = BodyReader(bytes);
         if rest.byte()? & !(NULL_KEY | NULL_PAYLOAD) != 0 {
             return None;
         }
@@ -61,7 +61,7 @@ impl<'a> RecordAttributes<'a> {
 
     /// The headers, in their order.
     pub fn headers(self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
-        let mut rest = Cursor(self.0.get(1..).unwrap_or_default());
+        let mut rest = BodyReader(self.0.get(1..).unwrap_or_default());
         std::iter::from_fn(move || {
             let name = std::str::from_utf8(rest.length_prefixed()?).ok()?;
             Some((name, rest.length_prefixed()?))

@@ -2,9 +2,9 @@
 
 /// The bytes of a batch's body that are not read yet.
 #[derive(Debug, Clone)]
-pub(super) struct Cursor<'a>(pub(super) &'a [u8]);
+pub(super) struct BodyReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Cursor<'a> {
+impl<'a> BodyReader<'a> {
     #[inline]
     pub(super) fn byte(&mut self) -> Option<u8> {
         let (byte, rest) = self.0.split_first()?;

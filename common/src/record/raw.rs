@@ -5,7 +5,7 @@
 //! when a record contains the name in full. Later records refer to the name by its ordinal, and are
 //! returned with the same value.
 
-use super::cursor::Cursor;
+use super::body_reader::BodyReader;
 use super::{
     BEGINS_PART, BatchDecodeError, HAS_ATTRIBUTES, HAS_SEQUENCE, INLINE_PRODUCER, INLINE_TOPIC,
     NAMES_MAX, ProducerSequence, RecordAttributes,
@@ -32,7 +32,7 @@ pub struct RawRecord<'a, T> {
 /// Reads a body's records in order. Stops after the first error.
 #[derive(Debug, Clone)]
 pub struct RawRecords<'a, T> {
-    cursor: Cursor<'a>,
+    reader: BodyReader<'a>,
     len: usize,
     first_time_us: u64,
     topics: Vec<T>,
@@ -44,7 +44,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
     #[must_use]
     pub fn new(bytes: &'a [u8], first_time_us: u64) -> Self {
         Self {
-            cursor: Cursor(bytes),
+            reader: BodyReader(bytes),
             len: bytes.len(),
             first_time_us,
             topics: Vec::new(),
@@ -56,7 +56,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
     #[inline]
     #[must_use]
     pub fn position(&self) -> usize {
-        self.len - self.cursor.0.len()
+        self.len - self.reader.0.len()
     }
 
     /// Whether the next record begins a new part, a section of the body that can be decoded independently. Returns
@@ -64,7 +64,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
     #[inline]
     #[must_use]
     pub fn begins_part(&self) -> bool {
-        self.cursor.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
+        self.reader.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
     }
 
     /// Returns the next record. `name` converts a topic's name to the caller's representation of the topic.
@@ -74,20 +74,20 @@ impl<'a, T: Copy> RawRecords<'a, T> {
         &mut self,
         name: impl FnOnce(&'a [u8]) -> Option<T>,
     ) -> Option<Result<RawRecord<'a, T>, BatchDecodeError>> {
-        if self.cursor.0.is_empty() {
+        if self.reader.0.is_empty() {
             return None;
         }
         let read = self.read(name);
         let position = self.position();
         if read.is_none() {
-            self.cursor = Cursor(&[]);
+            self.reader = BodyReader(&[]);
         }
         Some(read.ok_or(BatchDecodeError { at: position }))
     }
 
     #[inline]
     fn read(&mut self, name: impl FnOnce(&'a [u8]) -> Option<T>) -> Option<RawRecord<'a, T>> {
-        let flags = self.cursor.byte()?;
+        let flags = self.reader.byte()?;
         if flags & !(INLINE_TOPIC | HAS_SEQUENCE | INLINE_PRODUCER | BEGINS_PART | HAS_ATTRIBUTES)
             != 0
         {
@@ -97,38 +97,38 @@ impl<'a, T: Copy> RawRecords<'a, T> {
             self.topics.clear();
             self.producers.clear();
         }
-        let time_us = self.first_time_us.checked_add(self.cursor.varint()?)?;
+        let time_us = self.first_time_us.checked_add(self.reader.varint()?)?;
         let topic = if flags & INLINE_TOPIC == 0 {
-            let ordinal = usize::try_from(self.cursor.varint()?).ok()?;
+            let ordinal = usize::try_from(self.reader.varint()?).ok()?;
             *self.topics.get(ordinal)?
         } else {
-            let len = usize::from(self.cursor.byte()?);
-            let topic = name(self.cursor.take(len)?)?;
+            let len = usize::from(self.reader.byte()?);
+            let topic = name(self.reader.take(len)?)?;
             add_to_dictionary(&mut self.topics, topic);
             topic
         };
         let sequence =
             if flags & HAS_SEQUENCE == 0 { None } else { Some(self.read_sequence(flags)?) };
-        let key = self.cursor.length_prefixed()?;
-        let payload = self.cursor.length_prefixed()?;
+        let key = self.reader.length_prefixed()?;
+        let payload = self.reader.length_prefixed()?;
         let attributes = match flags & HAS_ATTRIBUTES {
             0 => RecordAttributes::NONE,
-            _ => RecordAttributes::read(self.cursor.length_prefixed()?)?,
+            _ => RecordAttributes::read(self.reader.length_prefixed()?)?,
         };
         Some(RawRecord { time_us, topic, key, payload, sequence, attributes })
     }
 
     fn read_sequence(&mut self, flags: u8) -> Option<ProducerSequence<'a>> {
         let producer = if flags & INLINE_PRODUCER == 0 {
-            let ordinal = usize::try_from(self.cursor.varint()?).ok()?;
+            let ordinal = usize::try_from(self.reader.varint()?).ok()?;
             *self.producers.get(ordinal)?
         } else {
-            let len = usize::from(self.cursor.byte()?);
-            let id = std::str::from_utf8(self.cursor.take(len)?).ok()?;
+            let len = usize::from(self.reader.byte()?);
+            let id = std::str::from_utf8(self.reader.take(len)?).ok()?;
             add_to_dictionary(&mut self.producers, id);
             id
         };
-        Some(ProducerSequence { producer, sequence: self.cursor.varint()? })
+        Some(ProducerSequence { producer, sequence: self.reader.varint()? })
     }
 }
 

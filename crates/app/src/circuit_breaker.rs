@@ -6,7 +6,7 @@
 //!                                  ▲────────── a failure ─────────┘
 //! ```
 //!
-//! Each attempt needs a [`Permit`]. While the breaker is half-open, there is only one permit. A permit's outcome is
+//! Each attempt needs a [`BreakerPermit`]. While the breaker is half-open, there is only one permit. A permit's outcome is
 //! ignored after a state change, so a slow attempt that started before the breaker opened cannot close it.
 //!
 //! This module does no I/O. The caller passes the time, in milliseconds of a monotonic clock.
@@ -46,13 +46,13 @@ enum CircuitState {
 /// The permission for one attempt. It must be returned with [`CircuitBreaker::record`].
 #[derive(Debug)]
 #[must_use]
-pub struct Permit {
+pub struct BreakerPermit {
     generation: u64,
 }
 
-/// The result of the work for which a [`Permit`] was issued.
+/// The result of the work for which a [`BreakerPermit`] was issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AttemptOutcome {
     /// The attempt succeeded.
     Success,
     /// The attempt failed.
@@ -99,7 +99,7 @@ impl CircuitBreaker {
     }
 
     /// Returns a permit if an attempt may be made now.
-    pub fn try_acquire(&mut self, now_ms: u64) -> Option<Permit> {
+    pub fn try_acquire(&mut self, now_ms: u64) -> Option<BreakerPermit> {
         match &mut self.state {
             CircuitState::Closed { .. } => {}
             CircuitState::Open { until_ms } if now_ms < *until_ms => return None,
@@ -109,32 +109,33 @@ impl CircuitBreaker {
             CircuitState::HalfOpen { is_probing: true, .. } => return None,
             CircuitState::HalfOpen { is_probing, .. } => *is_probing = true,
         }
-        Some(Permit { generation: self.generation })
+        Some(BreakerPermit { generation: self.generation })
     }
 
     /// Releases a permit, and counts its outcome.
-    pub fn record(&mut self, permit: Permit, outcome: Outcome, now_ms: u64) {
+    pub fn record(&mut self, permit: BreakerPermit, outcome: AttemptOutcome, now_ms: u64) {
         if permit.generation != self.generation {
             return;
         }
         match (&mut self.state, outcome) {
-            (CircuitState::Closed { failures }, Outcome::Success) => *failures = 0,
-            (CircuitState::Closed { failures }, Outcome::Failure) => {
+            (CircuitState::Closed { failures }, AttemptOutcome::Success) => *failures = 0,
+            (CircuitState::Closed { failures }, AttemptOutcome::Failure) => {
                 *failures = failures.saturating_add(1);
                 if *failures == self.policy.failures_to_open {
                     self.open(now_ms);
                 }
             }
-            (CircuitState::HalfOpen { .. }, Outcome::Failure) => self.open(now_ms),
+            (CircuitState::HalfOpen { .. }, AttemptOutcome::Failure) => self.open(now_ms),
             (CircuitState::HalfOpen { successes, is_probing }, _) => {
                 *is_probing = false;
-                *successes += u32::from(outcome == Outcome::Success);
+                *successes += u32::from(outcome == AttemptOutcome::Success);
                 if *successes == self.policy.successes_to_close {
                     self.pauses = self.policy.pauses();
                     self.transition(CircuitState::Closed { failures: 0 });
                 }
             }
-            (CircuitState::Closed { .. }, Outcome::Unknown) | (CircuitState::Open { .. }, _) => {}
+            (CircuitState::Closed { .. }, AttemptOutcome::Unknown)
+            | (CircuitState::Open { .. }, _) => {}
         }
     }
 
@@ -151,12 +152,16 @@ impl CircuitBreaker {
 
 #[cfg(test)]
 mod tests {
+    use AttemptOutcome::{Failure, Success, Unknown};
     use BreakerState::{Closed, HalfOpen, Open};
-    use Outcome::{Failure, Success, Unknown};
 
     use super::*;
 
-    fn after(breaker: &mut CircuitBreaker, outcomes: &[Outcome], now_ms: u64) -> BreakerState {
+    fn after(
+        breaker: &mut CircuitBreaker,
+        outcomes: &[AttemptOutcome],
+        now_ms: u64,
+    ) -> BreakerState {
         for outcome in outcomes {
             let permit = breaker.try_acquire(now_ms).expect("a permit");
             breaker.record(permit, *outcome, now_ms);

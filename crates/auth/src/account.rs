@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 pub use aklight_protocol::api::{AccountKind, AccountLimits};
 use serde::{Deserialize, Serialize};
 
-use crate::acl::{Acl, Grant};
+use crate::acl::{Acl, PermissionGrant};
 use crate::error::AuthError;
 use crate::ids::{NAME_BYTES_MAX, is_account_name};
 use crate::secret::random_bytes;
@@ -34,7 +34,7 @@ pub struct Account {
     pub kind: AccountKind,
     /// The roles and permissions granted to the account.
     #[serde(rename = "rights")]
-    pub grants: Vec<Grant>,
+    pub grants: Vec<PermissionGrant>,
     /// The account's limits on requests, bytes and connections.
     #[serde(default)]
     pub limits: AccountLimits,

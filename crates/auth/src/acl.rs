@@ -17,12 +17,12 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use aklight_common::Pattern;
-use aklight_common::matcher::Matcher;
+use aklight_common::matcher::TopicMatcher;
 use aklight_protocol::wire::command::check_client_id;
 use serde::{Deserialize, Serialize};
 
 use crate::error::AuthError;
-use crate::host::Host;
+use crate::host::HostScope;
 use crate::ids::IdPattern;
 
 /// The roles, and the permissions of each.
@@ -87,7 +87,7 @@ impl fmt::Display for Permission {
 /// A role or a permission, as a user writes it: `viewer`, or `write metrics/shop/#`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Grant(GrantKind);
+pub struct PermissionGrant(GrantKind);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum GrantKind {
@@ -100,7 +100,7 @@ enum AclEntry {
     Topics(Permission, Pattern),
     Producer(IdPattern),
     Consumer(IdPattern),
-    Host(Host),
+    Host(HostScope),
 }
 
 impl AclEntry {
@@ -123,7 +123,7 @@ impl AclEntry {
             }
             None if word == "producer" => ids().map(Self::Producer),
             None if word == "consumer" => ids().map(Self::Consumer),
-            None if word == "machine" => Host::new(object).map(Self::Host),
+            None if word == "machine" => HostScope::new(object).map(Self::Host),
             None => Err(USAGE.to_owned()),
         }
     }
@@ -141,7 +141,7 @@ impl AclEntry {
     }
 }
 
-impl Grant {
+impl PermissionGrant {
     /// Whether this is a permission `machine NAME`, which older releases cannot read.
     #[must_use]
     pub const fn is_host(&self) -> bool {
@@ -163,7 +163,7 @@ impl Grant {
     }
 }
 
-impl FromStr for Grant {
+impl FromStr for PermissionGrant {
     type Err = AuthError;
 
     fn from_str(text: &str) -> Result<Self, AuthError> {
@@ -179,7 +179,7 @@ impl FromStr for Grant {
     }
 }
 
-impl fmt::Display for Grant {
+impl fmt::Display for PermissionGrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             GrantKind::Role(name, _) => f.write_str(name),
@@ -193,7 +193,7 @@ impl fmt::Display for Grant {
     }
 }
 
-impl TryFrom<String> for Grant {
+impl TryFrom<String> for PermissionGrant {
     type Error = AuthError;
 
     fn try_from(text: String) -> Result<Self, AuthError> {
@@ -201,8 +201,8 @@ impl TryFrom<String> for Grant {
     }
 }
 
-impl From<Grant> for String {
-    fn from(grant: Grant) -> Self {
+impl From<PermissionGrant> for String {
+    fn from(grant: PermissionGrant) -> Self {
         grant.to_string()
     }
 }
@@ -220,8 +220,8 @@ struct CompiledAcl {
     /// get the credentials of every account anyway.
     is_administrator: bool,
     // The patterns of the `read` and `write` permissions, compiled for fast matching.
-    reads: Vec<Matcher>,
-    writes: Vec<Matcher>,
+    reads: Vec<TopicMatcher>,
+    writes: Vec<TopicMatcher>,
 }
 
 impl Acl {
@@ -229,13 +229,14 @@ impl Acl {
     pub const UNLIMITED: Self = Self(None);
 
     /// Builds the ACL of the account `name` from its grants.
-    pub(crate) fn from_grants(name: &str, grants: &[Grant]) -> Self {
-        let entries: Vec<_> = grants.iter().flat_map(Grant::entries).collect();
-        let matchers = |permission| patterns(&entries, permission).map(Matcher::new).collect();
+    pub(crate) fn from_grants(name: &str, grants: &[PermissionGrant]) -> Self {
+        let entries: Vec<_> = grants.iter().flat_map(PermissionGrant::entries).collect();
+        let matchers = |permission| patterns(&entries, permission).map(TopicMatcher::new).collect();
         let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
         let is_granted = |entry: &AclEntry| entries.iter().any(|own| own.covers(entry));
-        let is_administrator =
-            "admin".parse().is_ok_and(|role: Grant| role.entries().iter().all(is_granted));
+        let is_administrator = "admin"
+            .parse()
+            .is_ok_and(|role: PermissionGrant| role.entries().iter().all(is_granted));
         let own_id_prefix = format!("{name}:");
         Self(Some(Arc::new(CompiledAcl {
             entries,
@@ -284,10 +285,10 @@ impl Acl {
     /// Returns the name in the principal's first permission `machine NAME`.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
-        self.hosts().next().map(Host::name)
+        self.hosts().next().map(HostScope::name)
     }
 
-    fn hosts(&self) -> impl Iterator<Item = &Host> {
+    fn hosts(&self) -> impl Iterator<Item = &HostScope> {
         self.0.iter().flat_map(|acl| &acl.entries).filter_map(|entry| match entry {
             AclEntry::Host(host) => Some(host),
             _ => None,
@@ -347,7 +348,7 @@ impl Acl {
 
     /// Whether the principal is an administrator of anything.
     #[must_use]
-    pub fn manages_accounts(&self) -> bool {
+    pub(crate) fn manages_accounts(&self) -> bool {
         self.has_any(Permission::Admin)
     }
 
@@ -367,7 +368,7 @@ impl Acl {
     /// Whether the principal may give a grant to an account. The principal must be an administrator of the grant's
     /// topics, and must have the granted permissions itself.
     #[must_use]
-    pub fn can_grant(&self, grant: &Grant) -> bool {
+    pub(crate) fn can_grant(&self, grant: &PermissionGrant) -> bool {
         let Some(acl) = &self.0 else { return true };
         let manages_all = self.has(Permission::Admin, &Pattern::all());
         grant.entries().iter().all(|entry| {
@@ -393,7 +394,7 @@ fn patterns(entries: &[AclEntry], requested: Permission) -> impl Iterator<Item =
 mod tests {
     use super::*;
 
-    fn grant(text: &str) -> Grant {
+    fn grant(text: &str) -> PermissionGrant {
         text.parse().expect(text)
     }
 
@@ -409,14 +410,10 @@ mod tests {
         for invalid in
             ["", "reader", "read", "read a#", "read a/*", "deny a", "producer a/b", "consumer #"]
         {
-            assert!(invalid.parse::<Grant>().is_err(), "{invalid}");
+            assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
         for (name, texts) in ROLES {
-            assert_eq!(
-                grant(name).entries().len(),
-                texts.len(),
-                "{name} has an invalid permission"
-            );
+            assert_eq!(grant(name).entries().len(), texts.len(), "{name} has an invalid entry");
         }
     }
 
@@ -459,7 +456,7 @@ mod tests {
         assert!(!acl_from(&["producer ops*"]).can_produce_as("ops:1"));
         assert_eq!(limited.own_consumer_prefix("shop:1"), None, "`consumer *` lifts the limit");
         for invalid in ["machine a/b", "machine +", "machine a*", "machine a@b", "machine a:1"] {
-            assert!(invalid.parse::<Grant>().is_err(), "{invalid}");
+            assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
     }
 

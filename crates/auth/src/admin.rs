@@ -14,7 +14,7 @@ use aklight_common::Pattern;
 use crate::account::{
     ACCOUNTS_MAX, ANONYMOUS, Account, AccountKind, AccountLimits, ROOT, normalize_name,
 };
-use crate::acl::{Acl, Grant, Permission};
+use crate::acl::{Acl, Permission, PermissionGrant};
 use crate::authenticator::RedeemedLoginLink;
 use crate::directory::{DirectoryChange, Session};
 use crate::error::AuthError;
@@ -29,7 +29,7 @@ const GRANTS_MAX: usize = 64;
 #[derive(Default)]
 pub struct AccountEdit {
     /// The new roles and permissions. They replace all existing ones.
-    pub grants: Option<Vec<Grant>>,
+    pub grants: Option<Vec<PermissionGrant>>,
     /// The new limits. They replace all existing ones.
     pub limits: Option<AccountLimits>,
     /// The password of a user. A new password ends the user's sessions and tokens.
@@ -43,7 +43,7 @@ impl AccountEdit {
     #[must_use]
     pub fn summary(&self) -> String {
         let grants = self.grants.as_ref().map(|grants| {
-            let all: Vec<_> = grants.iter().map(Grant::to_string).collect();
+            let all: Vec<_> = grants.iter().map(PermissionGrant::to_string).collect();
             format!("permissions [{}]", all.join(", "))
         });
         let limits = self.limits.and_then(|limits| serde_json::to_string(&limits).ok());

@@ -99,7 +99,7 @@ impl AuditLog {
         self.push(Some(account), from, action, None, QUEUE_MAX);
     }
 
-    /// Like [`Self::allowed`], but rate-limited, so that the account cannot flood the audit log.
+    /// Like [`Self::record_allowed`], but rate-limited, so that the account cannot flood the audit log.
     pub(crate) fn record_allowed_throttled(&self, account: &str, from: IpAddr, action: &str) {
         match self.actions_per_account.try_acquire(&account.to_owned()) {
             Ok(()) => self.push(Some(account), from, action, None, QUEUE_MAX / 2),
@@ -194,13 +194,9 @@ mod tests {
     async fn a_flood_of_denials_is_counted_and_evicts_no_admin_entry() {
         let audit = AuditLog::new(ManualClock::at(1));
         let address = |n: u32| IpAddr::from(n.to_be_bytes());
+        let error = AuthError::unauthorized("no credential");
         for n in 0..100_000 {
-            audit.record_denied(
-                None,
-                address(n),
-                "PING",
-                &AuthError::unauthorized("no credential"),
-            );
+            audit.record_denied(None, address(n), "PING", &error);
         }
         audit.record_allowed("ada", address(1), "delete the user bob");
         let entries = audit.drain().await;

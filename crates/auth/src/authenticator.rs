@@ -19,13 +19,13 @@ use tokio::sync::watch;
 use crate::account::{AccountKind, ROOT, normalize_name};
 use crate::acl::Acl;
 use crate::audit::{AuditEntry, AuditLog};
-use crate::directory::Directory;
+use crate::directory::AccountDirectory;
 use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::principal::Principal;
 use crate::rate_limit::{AccountLimiters, KeyedRateLimiter, network};
 use crate::secret::Secrets;
-use crate::sigv4::Signature;
+use crate::sigv4::RequestSignature;
 use crate::state::{AuthSnapshot, AuthState, Identity, TokenInfo};
 use crate::token::{Claims, TokenPurpose};
 
@@ -65,7 +65,7 @@ pub enum Credential<'a> {
         secret: &'a str,
     },
     /// The signature of an HTTP request, made with a key.
-    Signed(&'a Signature),
+    Signed(&'a RequestSignature),
     /// An access token.
     Token(&'a str),
     /// The session of a browser.
@@ -130,7 +130,7 @@ impl Authenticator {
                 snapshot: watch::channel(AuthSnapshot { secrets, directory: None }).0,
                 has_secret,
                 audit: AuditLog::new(clock.clone()),
-                meters: AccountLimiters::new(clock.clone()),
+                limiters: AccountLimiters::new(clock.clone()),
                 hasher: PasswordHasher::new(),
                 clock,
             }),
@@ -155,7 +155,7 @@ impl Authenticator {
     }
 
     /// Replaces the accounts and sessions. The change applies to all principals at once.
-    pub fn set_directory(&self, directory: Arc<Directory>) {
+    pub fn set_directory(&self, directory: Arc<AccountDirectory>) {
         self.state.snapshot.send_modify(|view| view.directory = Some(directory));
     }
 
@@ -225,9 +225,9 @@ impl Authenticator {
                     "authentication is required: create a key with `aklight keys`, or a web UI login link with `aklight users login-link`",
                 ));
             }
-            Credential::Key { id, secret } => key_identity(&view, id, |derived| {
-                verify_slices_are_equal(derived.as_bytes(), secret.as_bytes()).is_ok()
-            })?,
+            Credential::Key { id, secret } => {
+                key_identity(&view, id, |derived| is_same_secret(derived, secret))?
+            }
             Credential::Signed(signature) => {
                 signature.check_time(self.state.now())?;
                 let verified =
@@ -301,12 +301,8 @@ impl Authenticator {
         // All invalid names become the empty name. They share one rate limit, and no account has that name.
         let name = normalize_name(name).unwrap_or_default();
         let principal = self.check_password(from, &name, password).await.inspect_err(|error| {
-            self.state.audit.record_denied(
-                self.existing_name(&name).as_deref(),
-                from,
-                ACTION,
-                error,
-            );
+            let account = self.existing_name(&name);
+            self.state.audit.record_denied(account.as_deref(), from, ACTION, error);
         })?;
         principal.audit(ACTION);
         Ok(principal)
@@ -379,19 +375,18 @@ fn check_session_secret(
     let signer = view.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
     let expected =
         signer.zip(session.token.as_ref()).map(|(signer, token)| signer.session_secret(&token.id));
-    match expected {
-        Some(expected)
-            if verify_slices_are_equal(expected.as_bytes(), presented.as_bytes()).is_ok() =>
-        {
-            Ok(())
-        }
-        _ => Err(AuthError::unauthorized(
-            "the session's secret does not match its cookie: log in again",
-        )),
+    if expected.is_some_and(|expected| is_same_secret(&expected, presented)) {
+        return Ok(());
     }
+    Err(AuthError::unauthorized("the session's secret does not match its cookie: log in again"))
 }
 
-/// Returns the identity of a key. `fits` is called with each secret that the key may have, and returns whether the
+/// Compares two secrets in constant time.
+fn is_same_secret(one: &str, other: &str) -> bool {
+    verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
+}
+
+/// Returns the identity of a key. `matches` is called with each secret that the key may have, and returns whether the
 /// client has proven that it knows that secret. The work is the same whether or not the key exists.
 fn key_identity(
     view: &AuthSnapshot,
@@ -401,10 +396,8 @@ fn key_identity(
     let generation = if id == ROOT {
         Some(0)
     } else {
-        let account = view.directory()?.account(id);
-        account
-            .filter(|account| account.kind == AccountKind::Key)
-            .map(|key_identity| key_identity.generation)
+        let key = view.directory()?.account(id).filter(|it| it.kind == AccountKind::Key);
+        key.map(|key| key.generation)
     };
     let mut secrets = view.secrets.all().iter();
     let secret =

@@ -148,19 +148,12 @@ mod tests {
     #[test]
     fn clock_skew_on_either_side_is_tolerated() {
         let secrets = Secrets::random();
+        let is_accepted = |issued, checked| {
+            accepts(&secrets, &secrets.issue_certificate(&[], issued), BROKER_NAME, checked)
+        };
         for (issued, checked) in [(0, NOW), (u64::MAX, NOW), (NOW, 0), (NOW, NOW + YEAR_SECONDS)] {
-            assert!(accepts(
-                &secrets,
-                &secrets.issue_certificate(&[], issued),
-                BROKER_NAME,
-                checked
-            ));
+            assert!(is_accepted(issued, checked));
         }
-        assert!(!accepts(
-            &secrets,
-            &secrets.issue_certificate(&[], NOW),
-            BROKER_NAME,
-            NOW + VALID_SECONDS + 1
-        ));
+        assert!(!is_accepted(NOW, NOW + VALID_SECONDS + 1));
     }
 }

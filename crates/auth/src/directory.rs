@@ -2,7 +2,7 @@
 //! in the same order.
 //!
 //! Applying a change never fails. A change that is no longer possible changes nothing, and the broker that proposed it
-//! finds that out by [`Directory::has_applied`].
+//! finds that out by [`AccountDirectory::has_applied`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub enum DirectoryChange {
 
 /// The accounts and sessions of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Directory {
+pub struct AccountDirectory {
     /// The log index of the last change, or `None` before the first. A broker that gets a snapshot may be sent older
     /// entries afterwards. They are skipped, because they could bring a deleted account back.
     applied: Option<u64>,
@@ -59,7 +59,7 @@ pub struct Directory {
     used_links: BTreeMap<String, u64>,
 }
 
-impl Default for Directory {
+impl Default for AccountDirectory {
     fn default() -> Self {
         let built_in = |name: &str| (name.to_owned(), Arc::new(Account::built_in(name)));
         let accounts = [PRODUCER_KEY, CONSUMER_KEY].map(built_in).into();
@@ -67,7 +67,7 @@ impl Default for Directory {
     }
 }
 
-impl Directory {
+impl AccountDirectory {
     /// Whether no change has been applied yet.
     #[must_use]
     pub const fn is_new(&self) -> bool {
@@ -171,14 +171,14 @@ mod tests {
     }
 
     /// Applies a change as the next entry. Returns whether it had its effect.
-    fn apply(directory: &mut Directory, change: &DirectoryChange, now: u64) -> bool {
+    fn apply(directory: &mut AccountDirectory, change: &DirectoryChange, now: u64) -> bool {
         directory.apply(change.clone(), directory.applied.map_or(0, |index| index + 1), now);
         directory.has_applied(change)
     }
 
     #[test]
     fn the_first_of_two_changes_to_one_revision_wins() {
-        let mut directory = Directory::default();
+        let mut directory = AccountDirectory::default();
         let ada = || Account::new("ada".to_owned(), AccountKind::User);
         let put = |account, replaces| DirectoryChange::Put { account, replaces };
         let first = ada();
@@ -192,20 +192,20 @@ mod tests {
 
     #[test]
     fn entries_replayed_after_a_snapshot_restore_no_account() {
-        let mut directory = Directory::default();
+        let mut directory = AccountDirectory::default();
         let account = Account::new("ada".to_owned(), AccountKind::User);
         let delete = DirectoryChange::Delete { name: "ada".to_owned(), replaces: account.revision };
         let create = DirectoryChange::Put { account, replaces: None };
         assert!(apply(&mut directory, &create, 1) && apply(&mut directory, &delete, 1));
         let snapshot = serde_json::to_string(&directory).expect("JSON");
-        let mut directory: Directory = serde_json::from_str(&snapshot).expect("a directory");
+        let mut directory: AccountDirectory = serde_json::from_str(&snapshot).expect("a directory");
         directory.apply(create, 0, 1);
         assert!(directory.account("ada").is_none() && directory.account("producer").is_some());
     }
 
     #[test]
     fn a_link_opens_one_session() {
-        let mut directory = Directory::default();
+        let mut directory = AccountDirectory::default();
         assert!(apply(&mut directory, &log_in("a", 1, Some("link")), 1));
         assert!(apply(&mut directory, &DirectoryChange::LogOut { id: "a".to_owned() }, 2));
         assert!(!apply(&mut directory, &log_in("b", 3, Some("link")), 3));
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn sessions_are_bounded_and_expire() {
-        let mut directory = Directory::default();
+        let mut directory = AccountDirectory::default();
         for n in 0..40 {
             assert!(apply(&mut directory, &log_in(&n.to_string(), n, None), n));
         }

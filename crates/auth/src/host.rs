@@ -11,11 +11,11 @@ use crate::ids::is_random_part;
 /// The maximum length of a host's name in bytes, which is the limit of Linux for a host name.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The name of a host, which is the id of its producer.
+/// What one host may write. Holds the host's name, which is the id of its producer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Host(String);
+pub(crate) struct HostScope(String);
 
-impl Host {
+impl HostScope {
     /// Checks a name. `@` and `:` are rejected, because the label `instance` would be ambiguous with them.
     pub(crate) fn new(name: &str) -> Result<Self, String> {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())

@@ -35,7 +35,7 @@ mod state;
 mod token;
 
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
-pub use acl::{Acl, Grant, Permission};
+pub use acl::{Acl, Permission, PermissionGrant};
 pub use admin::{AccountEdit, NewSession};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
 pub use authenticator::{
@@ -43,11 +43,11 @@ pub use authenticator::{
 };
 pub use built_in::BUILT_IN_KEYS;
 pub use ca::IssuedCertificate;
-pub use directory::{Directory, DirectoryChange, Session};
+pub use directory::{AccountDirectory, DirectoryChange, Session};
 pub use error::AuthError;
 pub use principal::Principal;
 pub use rate_limit::{ConnectionGuard, network};
 pub use restored::RestoredAccess;
 pub use secret::{SECRET_FILE, SecretError, Secrets};
-pub use sigv4::{SIGV4_SCHEME, Signature, SignedRequest};
+pub use sigv4::{RequestSignature, SIGV4_SCHEME, SignedRequest};
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};

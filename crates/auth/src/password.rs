@@ -63,11 +63,8 @@ impl PasswordHasher {
         let (password, stored) = (password.to_owned(), hash.unwrap_or(DUMMY_HASH).to_owned());
         let matches = self.run(move || {
             let stored = PasswordHash::new(&stored).ok()?;
-            let hash = argon2id(
-                &password,
-                stored.salt.as_ref()?.as_ref(),
-                Params::try_from(&stored).ok()?,
-            )?;
+            let params = Params::try_from(&stored).ok()?;
+            let hash = argon2id(&password, stored.salt.as_ref()?.as_ref(), params)?;
             Some(verify_slices_are_equal(&hash, stored.hash?.as_bytes()).is_ok())
         });
         Ok(matches.await? && hash.is_some())

@@ -129,8 +129,8 @@ impl Principal {
         self.with_account(|account| account.limits).ok().flatten().unwrap_or_default()
     }
 
-    fn meter(&self) -> Option<Arc<AccountLimiter>> {
-        self.state.meters.get(self.account_name()?, self.limits())
+    fn limiter(&self) -> Option<Arc<AccountLimiter>> {
+        self.state.limiters.get(self.account_name()?, self.limits())
     }
 
     /// Counts a connection towards the limit of the principal's account.
@@ -139,7 +139,7 @@ impl Principal {
     /// When the account has reached its limit of connections to this broker.
     pub fn connect(&self) -> Result<ConnectionGuard, AuthError> {
         let max = self.limits().connections;
-        self.state.meters.connect(self.name(), max).ok_or_else(|| {
+        self.state.limiters.connect(self.name(), max).ok_or_else(|| {
             let text = format!(
                 "{} has reached its limit of {} connections to this broker: close one, or use another broker",
                 self.name(),
@@ -154,9 +154,9 @@ impl Principal {
     /// # Errors
     /// When the account is over a limit.
     pub fn try_request(&self, bytes: u64) -> Result<(), AuthError> {
-        let Some(meter) = self.meter() else { return Ok(()) };
+        let Some(limiter) = self.limiter() else { return Ok(()) };
         for (rate, amount, unit) in
-            [(&meter.requests, 1, "requests"), (&meter.bytes, bytes, "bytes")]
+            [(&limiter.requests, 1, "requests"), (&limiter.bytes, bytes, "bytes")]
         {
             if let Some(Err(wait)) = rate.as_ref().map(|rate| rate.try_acquire(amount)) {
                 let text =
@@ -172,7 +172,7 @@ impl Principal {
     /// Whether the account has a rate limit on requests or bytes. If not, [`Self::throttle`] need not be called.
     #[must_use]
     pub fn is_rate_limited(&self) -> bool {
-        self.identity.is_some() && self.meter().is_some()
+        self.identity.is_some() && self.limiter().is_some()
     }
 
     /// Waits until the account's limits allow `requests` requests with a total of `bytes` bytes. This is for
@@ -180,9 +180,10 @@ impl Principal {
     pub async fn throttle(&self, mut requests: u64, mut bytes: u64) {
         // The limits are looked up in each round, so a limit that is raised ends a long wait.
         while (requests, bytes) != (0, 0)
-            && let Some(meter) = self.meter()
+            && let Some(limiter) = self.limiter()
         {
-            for (rate, remaining) in [(&meter.requests, &mut requests), (&meter.bytes, &mut bytes)]
+            for (rate, remaining) in
+                [(&limiter.requests, &mut requests), (&limiter.bytes, &mut bytes)]
             {
                 match rate.as_ref().map_or(Ok(*remaining), |rate| rate.try_acquire(*remaining)) {
                     Ok(taken) => *remaining -= taken,

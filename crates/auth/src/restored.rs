@@ -1,7 +1,7 @@
 //! Finds the credentials and permissions that become valid again when a backup replaces the accounts of a cluster.
 
 use crate::account::{Account, AccountKind};
-use crate::directory::Directory;
+use crate::directory::AccountDirectory;
 
 /// What an account gains when a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum RestoredAccess {
     Permissions(AccountKind),
 }
 
-impl Directory {
+impl AccountDirectory {
     /// Returns what is valid in this directory and not in `replaced`, with the name of the account. Sessions that
     /// have expired at `now` (Unix seconds) are ignored.
     #[must_use]

@@ -45,7 +45,7 @@ pub struct SignedRequest<'a> {
 }
 
 /// The signature of a request, which is not verified yet.
-pub struct Signature {
+pub struct RequestSignature {
     pub(crate) id: String,
     /// The date, the region, the service and `aws4_request`, with `/` between them.
     scope: String,
@@ -56,7 +56,7 @@ pub struct Signature {
     hex: String,
 }
 
-impl Signature {
+impl RequestSignature {
     /// Reads the signature of a request. `fields` is what follows [`SIGV4_SCHEME`] in the header `Authorization`.
     ///
     /// # Errors
@@ -238,13 +238,13 @@ mod tests {
         request: &SignedRequest<'_>,
         service: &str,
         hex: &str,
-    ) -> Result<Signature, AuthError> {
+    ) -> Result<RequestSignature, AuthError> {
         let names: Vec<_> = request.headers.iter().map(|(name, _)| *name).collect();
         let fields = format!(
             "Credential=producer/20261226/eu-west-1/{service}/aws4_request, SignedHeaders={}, Signature={hex}",
             names.join(";")
         );
-        Signature::parse(&fields, request)
+        RequestSignature::parse(&fields, request)
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::account::{Account, ROOT};
 use crate::audit::AuditLog;
-use crate::directory::Directory;
+use crate::directory::AccountDirectory;
 use crate::error::AuthError;
 use crate::password::PasswordHasher;
 use crate::rate_limit::AccountLimiters;
@@ -20,7 +20,7 @@ use crate::token::{TokenPurpose, expired};
 pub(crate) struct AuthSnapshot {
     pub(crate) secrets: Arc<Secrets>,
     /// `None` until the broker has read its metadata. Until then, only `root` can log in.
-    pub(crate) directory: Option<Arc<Directory>>,
+    pub(crate) directory: Option<Arc<AccountDirectory>>,
 }
 
 pub(crate) struct AuthState {
@@ -29,7 +29,7 @@ pub(crate) struct AuthState {
     pub(crate) has_secret: bool,
     pub(crate) clock: SharedClock,
     pub(crate) audit: AuditLog,
-    pub(crate) meters: AccountLimiters,
+    pub(crate) limiters: AccountLimiters,
     pub(crate) hasher: PasswordHasher,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct TokenInfo {
 }
 
 impl AuthSnapshot {
-    pub(crate) fn directory(&self) -> Result<&Arc<Directory>, AuthError> {
+    pub(crate) fn directory(&self) -> Result<&Arc<AccountDirectory>, AuthError> {
         self.directory.as_ref().ok_or_else(|| {
             AuthError::Unavailable(
                 "this broker is starting and has not loaded its accounts yet: try again".to_owned(),
@@ -79,11 +79,8 @@ impl AuthSnapshot {
         identity: &Identity,
         now: u64,
     ) -> Result<Option<&Arc<Account>>, AuthError> {
-        if identity
-            .secret
-            .as_ref()
-            .is_some_and(|id| self.secrets.ids().all(|current| current != id))
-        {
+        let is_removed = |id: &String| self.secrets.ids().all(|current| current != id);
+        if identity.secret.as_ref().is_some_and(is_removed) {
             return Err(AuthError::unauthorized(
                 "the cluster's secret was replaced: get a new key or token",
             ));

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use aklight_auth::AccountKind::{Key, User};
 use aklight_auth::{
-    ACCESS_SECONDS, AccountEdit, AccountKind, AccountLimits, AuthConfig, AuthError, AuthRequest,
-    Authenticator, Credential, Directory, DirectoryChange, LINK_SECONDS, Principal, ROOT, Secrets,
+    ACCESS_SECONDS, AccountDirectory, AccountEdit, AccountKind, AccountLimits, AuthConfig,
+    AuthError, AuthRequest, Authenticator, Credential, DirectoryChange, LINK_SECONDS, Principal,
+    ROOT, Secrets,
 };
 use aklight_common::clock::{Clock, ManualClock};
 use proptest::prelude::*;
@@ -17,11 +18,11 @@ const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const PASSWORD: &str = "correct horse";
 
 /// An authenticator that requires a credential, and the directory that a store would maintain for it.
-struct Broker {
+struct Fixture {
     authenticator: Arc<Authenticator>,
     clock: Arc<ManualClock>,
     secrets: Secrets,
-    directory: Directory,
+    directory: AccountDirectory,
     index: u64,
 }
 
@@ -30,17 +31,20 @@ fn edit(grants: &[&str]) -> AccountEdit {
     AccountEdit { grants, ..AccountEdit::default() }
 }
 
-impl Broker {
+impl Fixture {
     fn new() -> Self {
+        let broker = Self::starting(false);
+        broker.authenticator.set_directory(Arc::default());
+        broker
+    }
+
+    /// Returns a broker that has not loaded its accounts yet.
+    fn starting(allows_anonymous: bool) -> Self {
         let (secrets, clock) = (Secrets::random(), ManualClock::at(1_800_000_000_000_000));
-        let config = AuthConfig {
-            allows_anonymous: false,
-            secrets: Some(secrets.clone()),
-            ..AuthConfig::DISABLED
-        };
+        let config =
+            AuthConfig { allows_anonymous, secrets: Some(secrets.clone()), ..AuthConfig::DISABLED };
         let authenticator = Authenticator::new(config, clock.clone());
-        authenticator.set_directory(Arc::default());
-        Self { authenticator, clock, secrets, directory: Directory::default(), index: 0 }
+        Self { authenticator, clock, secrets, directory: AccountDirectory::default(), index: 0 }
     }
 
     fn now(&self) -> u64 {
@@ -52,11 +56,8 @@ impl Broker {
     }
 
     fn authenticate(&self, credential: Credential<'_>) -> Result<Principal, AuthError> {
-        self.authenticator.authenticate(&AuthRequest {
-            credential,
-            from: LOCALHOST,
-            action: "test",
-        })
+        let request = AuthRequest { credential, from: LOCALHOST, action: "test" };
+        self.authenticator.authenticate(&request)
     }
 
     fn authenticate_text(&self, text: &str) -> Result<Principal, AuthError> {
@@ -96,13 +97,11 @@ fn is_forbidden<T>(result: Result<T, AuthError>) -> bool {
 #[tokio::test]
 async fn a_built_in_key_that_an_older_release_deleted_is_restored_with_a_new_secret() {
     for is_added_again in [false, true] {
-        let mut broker = Broker::new();
+        let mut broker = Fixture::new();
         let mut stale = broker.key("consumer");
         assert!(broker.authenticator.built_in_repair("consumer").is_none());
-        assert!(matches!(
-            broker.root().delete_account(Key, "consumer"),
-            Err(AuthError::Conflict(_))
-        ));
+        let result = broker.root().delete_account(Key, "consumer");
+        assert!(matches!(result, Err(AuthError::Conflict(_))));
         broker.apply(Ok(DirectoryChange::Delete { name: "consumer".to_owned(), replaces: 0 }));
         if is_added_again {
             broker.add(Key, "consumer", &["viewer"]).await;
@@ -121,7 +120,7 @@ async fn a_built_in_key_that_an_older_release_deleted_is_restored_with_a_new_sec
 
 #[tokio::test]
 async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     broker.add(Key, "shop.eu", &["write shop/#"]).await;
     let first = broker.key("shop.eu");
     let principal = broker.authenticate_text(&first).expect("authenticated");
@@ -141,7 +140,7 @@ async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
 
 #[tokio::test]
 async fn only_an_existing_key_has_a_secret() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     broker.add(User, "ada", &["admin"]).await;
     broker.apply(Ok(DirectoryChange::Delete { name: "producer".to_owned(), replaces: 0 }));
     for id in ["producer", "nobody", "ada", "anybody", ""] {
@@ -153,27 +152,15 @@ async fn only_an_existing_key_has_a_secret() {
 
 #[test]
 fn only_root_authenticates_before_accounts_are_loaded() {
-    let secrets = Secrets::random();
-    let config = AuthConfig {
-        allows_anonymous: false,
-        secrets: Some(secrets.clone()),
-        ..AuthConfig::DISABLED
-    };
-    let broker = Broker {
-        authenticator: Authenticator::new(config, ManualClock::at(1)),
-        secrets,
-        ..Broker::new()
-    };
+    let broker = Fixture::starting(false);
     assert!(broker.root().acl().is_ok_and(|grants| grants.is_unlimited()));
-    assert!(matches!(
-        broker.authenticate_text(&broker.secrets.key("producer", 0)),
-        Err(AuthError::Unavailable(_))
-    ));
+    let result = broker.authenticate_text(&broker.secrets.key("producer", 0));
+    assert!(matches!(result, Err(AuthError::Unavailable(_))));
 }
 
 #[test]
 fn a_secret_is_valid_while_it_is_in_the_file() {
-    let broker = Broker::new();
+    let broker = Fixture::new();
     let (old, new) = (broker.secrets.clone(), Secrets::random());
     let principal = broker.root();
     let all = [old.key(ROOT, 0), principal.access_token().expect("a token"), new.key(ROOT, 0)];
@@ -187,13 +174,12 @@ fn a_secret_is_valid_while_it_is_in_the_file() {
 
 #[test]
 fn a_token_expires_and_is_not_renewed_by_itself() {
-    let broker = Broker::new();
+    let broker = Fixture::new();
     let token = broker.root().access_token().expect("a token");
     broker.advance(ACCESS_SECONDS - 1);
     let principal = broker.authenticate_text(&token).expect("still valid");
-    assert!(
-        is_unauthorized(principal.access_token()) && is_unauthorized(principal.new_session(None))
-    );
+    assert!(is_unauthorized(principal.access_token()));
+    assert!(is_unauthorized(principal.new_session(None)));
     assert!(is_forbidden(principal.login_link_for(ROOT, "http://a")));
     broker.advance(1);
     assert!(is_unauthorized(principal.acl()) && is_unauthorized(broker.authenticate_text(&token)));
@@ -201,7 +187,7 @@ fn a_token_expires_and_is_not_renewed_by_itself() {
 
 #[test]
 fn a_link_works_once_for_an_hour_and_only_as_a_link() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     let token = |link: String| link.split_once("http://a/#login=").expect("a link").1.to_owned();
     let [first, second] =
         [(); 2].map(|()| token(broker.secrets.login_link("http://a/", broker.now())));
@@ -228,7 +214,7 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
 
 #[tokio::test]
 async fn an_administrator_cannot_escalate_through_another_account() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     broker.add(Key, "small", &["admin shop/#", "read shop/#"]).await;
     broker.add(User, "new", &[]).await;
     broker.add(Key, "full", &["admin"]).await;
@@ -240,9 +226,8 @@ async fn an_administrator_cannot_escalate_through_another_account() {
     assert!(is_forbidden(small.login_link_for("new", "http://a")), "it may get permissions later");
     let seen = small.accounts(Key).expect("listed");
     assert_eq!(seen.iter().map(|key| &key.name[..]).collect::<Vec<_>>(), ["reader"]);
-    assert!(
-        is_forbidden(small.reveal_key("full")) && is_forbidden(small.delete_account(Key, "full"))
-    );
+    assert!(is_forbidden(small.reveal_key("full")));
+    assert!(is_forbidden(small.delete_account(Key, "full")));
     assert!(is_forbidden(small.login_link_for("ada", "http://a")));
     let password = AccountEdit { password: Some(PASSWORD.to_owned()), ..AccountEdit::default() };
     assert!(is_forbidden(small.edit_account(User, "ada", password).await));
@@ -251,31 +236,24 @@ async fn an_administrator_cannot_escalate_through_another_account() {
 
     let full = broker.authenticate_text(&broker.key("full")).expect("authenticated");
     assert!(is_forbidden(full.login_link_for(ROOT, "http://a")));
-    assert!(
-        full.reveal_key(" Root").is_err()
-            && full.create_account(Key, "ROOT", edit(&[])).await.is_err()
-    );
+    assert!(full.reveal_key(" Root").is_err());
+    assert!(full.create_account(Key, "ROOT", edit(&[])).await.is_err());
     let reader = broker.authenticate_text(&broker.key("reader")).expect("authenticated");
     assert!(is_forbidden(reader.accounts(Key)) && is_forbidden(reader.reveal_key("reader")));
 }
 
 #[tokio::test]
 async fn anonymous_clients_cannot_obtain_existing_credentials() {
-    let (secrets, clock) = (Secrets::random(), ManualClock::at(1));
-    let config = AuthConfig { secrets: Some(secrets.clone()), ..AuthConfig::DISABLED };
-    let mut broker =
-        Broker { authenticator: Authenticator::new(config, clock), secrets, ..Broker::new() };
+    let mut broker = Fixture::starting(true);
     broker.authenticator.set_directory(Arc::default());
     broker.add(User, "ada", &["admin"]).await;
     for anonymous in [broker.authenticate(Credential::None), broker.authenticate_text("root.wrong")]
     {
         let anonymous = anonymous.expect("authentication is off");
         assert!(is_forbidden(anonymous.reveal_key("producer")));
-        assert!(
-            [ROOT, "ada"]
-                .iter()
-                .all(|name| is_forbidden(anonymous.login_link_for(name, "http://a")))
-        );
+        for name in [ROOT, "ada"] {
+            assert!(is_forbidden(anonymous.login_link_for(name, "http://a")), "{name}");
+        }
         assert!(anonymous.create_account(User, "eve", edit(&["admin"])).await.is_ok());
     }
     assert!(broker.root().reveal_key("producer").is_ok());
@@ -283,7 +261,7 @@ async fn anonymous_clients_cannot_obtain_existing_credentials() {
 
 #[tokio::test]
 async fn an_ordinary_account_cannot_flood_the_audit_log() {
-    let broker = Broker::new();
+    let broker = Fixture::new();
     let principal =
         broker.authenticate_text(&broker.secrets.key("consumer", 0)).expect("authenticated");
     (0..5000).for_each(|_| principal.audit("forget a consumer"));
@@ -292,7 +270,7 @@ async fn an_ordinary_account_cannot_flood_the_audit_log() {
 
 #[tokio::test]
 async fn a_new_password_ends_tokens_and_needs_the_old_password() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     broker.add(User, "ada", &["viewer"]).await;
     let ada = broker.authenticator.log_in(LOCALHOST, " Ada ", PASSWORD).await.expect("logged in");
     let by_token =
@@ -306,7 +284,7 @@ async fn a_new_password_ends_tokens_and_needs_the_old_password() {
 
 #[tokio::test]
 async fn guesses_are_limited_for_a_name_in_any_spelling_and_for_a_network() {
-    let broker = Broker::new();
+    let broker = Fixture::new();
     let config = AuthConfig { logins_per_minute: NonZeroU32::MIN, ..AuthConfig::DISABLED };
     let authenticator = Authenticator::new(config, broker.clock.clone());
     authenticator.set_directory(Arc::default());
@@ -326,7 +304,7 @@ async fn guesses_are_limited_for_a_name_in_any_spelling_and_for_a_network() {
 
 #[tokio::test]
 async fn account_limits_are_shared_by_all_its_connections() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     let two = NonZeroU32::new(2);
     let limits =
         AccountLimits { requests_per_second: two, connections: two, bytes_per_second: None };
@@ -347,16 +325,14 @@ async fn account_limits_are_shared_by_all_its_connections() {
 
 #[tokio::test]
 async fn the_audit_log_names_accounts_and_leaks_no_client_input() {
-    let mut broker = Broker::new();
+    let mut broker = Fixture::new();
     broker.add(User, "ada", &["viewer"]).await;
     broker.authenticator.audit_entries().await;
     for name in ["ada", "canary-typed-as-name"] {
         assert!(broker.authenticator.log_in(LOCALHOST, name, "canary-password").await.is_err());
     }
-    assert!(
-        broker.authenticate_text("producer.canary").is_err()
-            && broker.authenticate_text("canary.canary").is_err()
-    );
+    assert!(broker.authenticate_text("producer.canary").is_err());
+    assert!(broker.authenticate_text("canary.canary").is_err());
     let entries = broker.authenticator.audit_entries().await;
     let accounts: Vec<_> =
         entries.iter().map(|entry| (entry.account.as_deref(), entry.allowed)).collect();
@@ -370,7 +346,7 @@ async fn the_audit_log_names_accounts_and_leaks_no_client_input() {
 proptest! {
     #[test]
     fn a_credential_with_one_changed_character_is_refused(at: usize, other in "[ -~]", is_token: bool) {
-        let broker = Broker::new();
+        let broker = Fixture::new();
         let token = broker.root().access_token().expect("a token");
         let valid = if is_token { token } else { broker.secrets.key(ROOT, 0) };
         let (at, mut changed) = (at % valid.len(), valid.clone());

@@ -8,7 +8,7 @@
 //!
 //! The process `app_collector` handles `--scrape` and `--statsd`, and exists only if one of them is given. Containers
 //! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
-//! containers. That collector has its own instance of [`AppCollector`].
+//! containers. That collector has its own instance of `AppCollector`.
 //!
 //! Invariant: lines reach the parent process at a limited rate. A burst would overflow the pipe, or its samples would
 //! have to wait for the broker and be marked as late.
@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::series::Series;
-pub use target::{SCRAPE_LABEL, ScrapeArg, ScrapeTarget};
+pub use target::ScrapeArg;
+pub(crate) use target::{SCRAPE_LABEL, ScrapeTarget};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -43,10 +44,8 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// The settings of `app_collector`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AppsConfig {
-    /// The producer's name.
+pub(crate) struct AppsConfig {
     pub producer: String,
-    /// The exporters to scrape.
     pub targets: Vec<ScrapeTarget>,
     /// The time between two scrapes.
     pub interval: Duration,
@@ -55,7 +54,7 @@ pub struct AppsConfig {
 }
 
 /// Runs one scraping task for each exporter, and receives the samples of these tasks and of the StatsD task.
-pub struct AppCollector {
+pub(crate) struct AppCollector {
     sink: SampleSink,
     records: mpsc::Receiver<Vec<Record>>,
     interval: Duration,
@@ -114,15 +113,14 @@ impl SampleSink {
 
 impl AppCollector {
     /// Creates an instance without targets. `interval` is the time between two scrapes of a target.
-    #[must_use]
-    pub fn new(clock: &SharedClock, interval: Duration) -> Self {
+    pub(crate) fn new(clock: &SharedClock, interval: Duration) -> Self {
         let (sender, records) = mpsc::channel(1);
         let sink = SampleSink { sender, rate_lock: Default::default(), clock: clock.clone() };
         Self { sink, records, interval, client: None, scrapes: HashMap::new() }
     }
 
     /// Replaces the set of scraped targets with `targets`. The series of a removed target are marked as ended.
-    pub fn set_targets(&mut self, targets: Vec<ScrapeTarget>) {
+    pub(crate) fn set_targets(&mut self, targets: Vec<ScrapeTarget>) {
         self.scrapes.retain(|target, _| targets.contains(target));
         for target in targets {
             if self.scrapes.contains_key(&target) {
@@ -133,20 +131,14 @@ impl AppCollector {
                 Err(error) => return warn!("no exporter can be scraped: {error}"),
             };
             let cancel = CancellationToken::new();
-            let scraping = scrape::run(
-                client,
-                target.clone(),
-                self.interval,
-                self.sink.clone(),
-                cancel.clone(),
-            );
-            tokio::spawn(scraping);
+            let sink = self.sink.clone();
+            tokio::spawn(scrape::run(client, target.clone(), self.interval, sink, cancel.clone()));
             self.scrapes.insert(target, cancel.drop_guard());
         }
     }
 
     /// Waits for samples, and adds them to `lines`. This method is cancel safe.
-    pub async fn collect(&mut self, lines: &mut PipeBuffer) {
+    pub(crate) async fn collect(&mut self, lines: &mut PipeBuffer) {
         self.records.recv().await.iter().flatten().for_each(|record| lines.push_record(record));
     }
 }
@@ -155,7 +147,11 @@ impl AppCollector {
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] when the pipe has no reader; any other when the runtime cannot be created.
-pub fn run(config: &AppsConfig, clock: &SharedClock, pipe: &OwnedFd) -> io::Result<Infallible> {
+pub(crate) fn run(
+    config: &AppsConfig,
+    clock: &SharedClock,
+    pipe: &OwnedFd,
+) -> io::Result<Infallible> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (mut apps, mut lines) =
             (AppCollector::new(clock, config.interval), PipeBuffer::default());
@@ -165,13 +161,11 @@ pub fn run(config: &AppsConfig, clock: &SharedClock, pipe: &OwnedFd) -> io::Resu
         }
         loop {
             apps.collect(&mut lines).await;
-            let dropped = lines.dropped();
+            let dropped_before = lines.dropped();
             lines.write(pipe.as_fd(), clock)?;
-            if lines.dropped() > dropped {
-                warn!(
-                    "{} samples were dropped, because the parent did not read them",
-                    lines.dropped() - dropped
-                );
+            let dropped = lines.dropped() - dropped_before;
+            if dropped > 0 {
+                warn!("{dropped} samples were dropped, because the parent did not read them");
             }
         }
     })

@@ -153,26 +153,18 @@ impl Scraper {
         let own = line.labels.iter().map(|(name, value)| (exported_label(name), &**value));
         let labels =
             own.chain([("job", self.target.job.as_str()), ("instance", &self.target.instance)]);
-        let series = Series::new(
-            MetricFamily { name: line.name, kind: line.kind, unit: "" },
-            labels.collect(),
-        );
+        let family = MetricFamily { name: line.name, kind: line.kind, unit: "" };
+        let series = Series::new(family, labels.collect());
         let series = series.map_err(|error| format!("{error}: {:.100}", line.name))?;
         if let Some(state) = self.series.get_mut(series.topic()) {
             (state.seen_ms, state.value) = (now_ms, Some(line.value));
         } else if self.series.len() < series_max {
-            let state = SeriesState {
-                series,
-                seen_ms: now_ms,
-                value: Some(line.value),
-                was_present: false,
-            };
+            let value = Some(line.value);
+            let state = SeriesState { series, seen_ms: now_ms, value, was_present: false };
             self.series.insert(state.series.topic().to_owned(), state);
         } else {
-            return Err(format!(
-                "it has had {series_max} series within a day, and {} is new",
-                line.name
-            ));
+            let name = line.name;
+            return Err(format!("it has had {series_max} series within a day, and {name} is new"));
         }
         Ok(())
     }

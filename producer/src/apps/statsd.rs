@@ -153,19 +153,12 @@ impl StatsdAggregator {
         let (mut weight, mut tags) = (1.0, Vec::new());
         for part in parts {
             if let Some(rate) = part.strip_prefix('@') {
-                weight = 1.0
-                    / rate
-                        .parse()
-                        .ok()
-                        .filter(|rate| (1e-9..=1.0).contains(rate))
-                        .unwrap_or(f64::NAN);
+                let rate = rate.parse::<f64>().ok().filter(|rate| (1e-9..=1.0).contains(rate));
+                weight = 1.0 / rate.unwrap_or(f64::NAN);
             }
             let pairs = part.strip_prefix('#').into_iter().flat_map(|tags| tags.split(','));
-            tags.extend(
-                pairs
-                    .filter_map(|tag| tag.split_once(':'))
-                    .map(|(name, text)| (sanitized(name), text)),
-            );
+            let pairs = pairs.filter_map(|tag| tag.split_once(':'));
+            tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
         let tags: Vec<_> = tags.iter().map(|(name, text)| (exported_label(name), *text)).collect();
         if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
@@ -211,12 +204,10 @@ impl StatsdAggregator {
                 }
                 Some(())
             }
-            "h" | "d" => add("_count", MetricType::Summary, &tags, count).and(add(
-                "_sum",
-                MetricType::Summary,
-                &tags,
-                sum,
-            )),
+            "h" | "d" => {
+                let counted = add("_count", MetricType::Summary, &tags, count);
+                counted.and(add("_sum", MetricType::Summary, &tags, sum))
+            }
             "ms" => {
                 add("_seconds_count", MetricType::Histogram, &tags, count)?;
                 add("_seconds_sum", MetricType::Histogram, &tags, sum / 1000.0)?;
@@ -270,11 +261,8 @@ impl StatsdAggregator {
         self.series.retain(|_, state| {
             let is_active = state.idle < IDLE_FLUSHES_MAX;
             if is_full_flush || !is_active || state.idle <= u32::from(state.is_set) {
-                samples.push((
-                    state.series.clone(),
-                    is_active.then_some(state.value),
-                    state.idle > 0,
-                ));
+                let value = is_active.then_some(state.value);
+                samples.push((state.series.clone(), value, state.idle > 0));
             }
             state.idle += 1;
             state.value = if state.is_set { 0.0 } else { state.value };

@@ -27,7 +27,7 @@ pub struct ScrapeTarget {
     pub(super) network_hint: Option<&'static str>,
 }
 
-/// The value of `--scrape`: `URL` or `DEFAULT_JOB=URL`.
+/// The value of `--scrape`: `URL` or `JOB=URL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScrapeArg {
     job: String,

@@ -18,7 +18,7 @@
 use std::path::{Path, PathBuf};
 
 use super::reading::{ContainerLimits, ContainerReading, ThrottlingCounters};
-use crate::host::cgroup::Cgroup;
+use crate::host::cgroup::{Cgroup, cgroup_path};
 use crate::host::cpu::{self, HostCpuTimes};
 use crate::host::file::KernelFile;
 use crate::host::memory::{self, MemoryUsage};
@@ -70,15 +70,12 @@ impl CgroupHierarchies {
         Self { root, v1, v2, host_bytes, host_network }
     }
 
-    /// The root of the host's file tree.
-    #[must_use]
-    pub fn root(&self) -> &FsRoot {
+    pub(crate) fn root(&self) -> &FsRoot {
         &self.root
     }
 
     /// Returns where the measurements of containers come from: `cgroup v1`, `cgroup v2` or `engine`.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match (self.v1.is_empty(), &self.v2) {
             (false, _) => "cgroup v1",
             (true, Some(_)) => "cgroup v2",
@@ -88,8 +85,7 @@ impl CgroupHierarchies {
 
     /// Opens the kernel's files of a container. Returns `None` if the container's control group is not visible to this
     /// process.
-    #[must_use]
-    pub fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
+    pub(crate) fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
         let proc_cgroup = self.root.read(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let proc_cgroup = if proc_cgroup.contains(id) { proc_cgroup } else { String::new() };
         let find = |controller| self.group(controller, id, &proc_cgroup);
@@ -115,7 +111,7 @@ impl CgroupHierarchies {
         let pressure =
             |resource: &str| open(unified.as_ref()?.join(format!("{resource}.pressure")));
         let network = PathBuf::from(format!("/proc/{pid}/net/dev"));
-        let files = ContainerFiles {
+        Some(ContainerFiles {
             cpu: open(cpu::usage_file(&usage))?,
             throttling: quota
                 .as_ref()
@@ -136,13 +132,12 @@ impl CgroupHierarchies {
             quota,
             memory,
             pids_group: pids,
-        };
-        Some(files)
+        })
     }
 
     /// Reads a container's limits, which may change while it runs. Returns the CPU limit in CPUs and the memory
     /// limit in bytes. Each is 0 if there is no limit.
-    pub fn read_limits(&self, files: &mut ContainerFiles) -> (f64, u64) {
+    pub(crate) fn read_limits(&self, files: &mut ContainerFiles) -> (f64, u64) {
         let pids = files.pids_group.as_ref();
         let pids = pids.and_then(|group| self.root.read(group.dir().join("pids.max")).ok());
         files.limits = ContainerLimits {
@@ -204,15 +199,6 @@ impl CgroupHierarchies {
     }
 }
 
-/// Returns the path of the process's control group for `controller`, from the text of
-/// `/proc/PID/cgroup`. For cgroup v2, `controller` is empty.
-fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
-    proc_cgroup.lines().find_map(|line| {
-        let (names, path) = line.split_once(':')?.1.split_once(':')?;
-        names.split(',').any(|name| name == controller).then_some(path)
-    })
-}
-
 /// Returns `path` up to and including the directory whose name contains the container's id, without the leading slash.
 fn truncate_after_id<'a>(path: &'a str, id: &str) -> Option<&'a str> {
     let path = path.trim_start_matches('/');
@@ -223,7 +209,7 @@ fn truncate_after_id<'a>(path: &'a str, id: &str) -> Option<&'a str> {
 
 /// The kernel's files of one container, which are kept open.
 #[derive(Debug)]
-pub struct ContainerFiles {
+pub(crate) struct ContainerFiles {
     usage: Cgroup,
     quota: Option<Cgroup>,
     memory: Cgroup,
@@ -248,8 +234,7 @@ pub struct ContainerFiles {
 
 impl ContainerFiles {
     /// Returns the name of the cgroup version from which the measurements are read.
-    #[must_use]
-    pub fn source(&self) -> &'static str {
+    pub(crate) fn source(&self) -> &'static str {
         match self.memory {
             Cgroup::V1(_) => "cgroup v1",
             Cgroup::V2(_) => "cgroup v2",
@@ -261,7 +246,7 @@ impl ContainerFiles {
     ///
     /// # Errors
     /// When the control group no longer exists, because the container has ended.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         root: &FsRoot,
         buffer: &mut Vec<u8>,

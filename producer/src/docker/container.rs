@@ -42,7 +42,6 @@ pub(super) struct TickContext {
     pub(super) host_cpu: Option<HostCpuTimes>,
     /// Whether the metrics that are written only every few seconds are due.
     pub(super) is_slow_tick: bool,
-    /// Whether the host has swap space.
     pub(super) has_swap: bool,
 }
 
@@ -83,13 +82,11 @@ pub struct Container {
     failed_reads: u32,
 }
 
-/// The network that a container uses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum NetworkMode {
     /// The container's own network, which other containers may have joined.
     #[default]
     Own,
-    /// The host's network.
     Host,
     /// The network of the container with this name.
     Container(String),
@@ -98,7 +95,6 @@ pub enum NetworkMode {
 impl NetworkMode {
     /// Returns the network as it is written after `docker run --network`, or `None` if the container has a network of
     /// its own. The text is published in the container's `info` record.
-    #[must_use]
     pub fn mode_label(&self) -> Option<String> {
         match self {
             Self::Own => None,
@@ -108,10 +104,8 @@ impl NetworkMode {
     }
 }
 
-/// The source of a container's measurements.
 #[derive(Debug)]
 pub(super) enum MetricSource {
-    /// The container does not run.
     Stopped,
     Files(Box<ContainerFiles>),
     Engine,
@@ -184,11 +178,11 @@ impl Container {
         out: &mut PipeBuffer,
     ) {
         self.stop_requests.observe(event, self.details.stop_signal);
-        let kind = self.caught_up.is_some_and(|caught_up| {
+        let is_reported = self.caught_up.is_some_and(|caught_up| {
             let since_us = now.monotonic_us.saturating_sub(caught_up.monotonic_us);
             event.ts_ms <= caught_up.wall_ms && since_us < EVENT_LATE_US
         });
-        if kind {
+        if is_reported {
             if let EventAction::Die(code) = event.action {
                 self.apply_late_exit(code, event.ts_ms);
             }
@@ -224,14 +218,23 @@ impl Container {
             }
             EventAction::Kill(_) | EventAction::Change => return,
         };
-        let record = kind.record(event.ts_ms, &self.details, &self.recent);
-        out.push_retained(&self.topics.events(), &record);
+        self.write_event(kind, event.ts_ms, &self.details, out);
+    }
+
+    fn write_event(
+        &self,
+        kind: EventKind<'_>,
+        ts_ms: u64,
+        details: &ContainerDetails,
+        out: &mut PipeBuffer,
+    ) {
+        out.push_retained(&self.topics.events(), &kind.record(ts_ms, details, &self.recent));
     }
 
     /// Reports the end of the container: writes the event and a state sample for it.
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
         let end = self.exit_details(code, ts_ms);
-        out.push_retained(&self.topics.events(), &EventKind::Die.record(ts_ms, &end, &self.recent));
+        self.write_event(EventKind::Die, ts_ms, &end, out);
         // Write an extra state sample, so that the end is visible even if the container restarts at once. Its timestamp
         // must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time of the end
         // (`ts_ms`) may be too early for that, because the container engine reports ends with a delay.
@@ -257,11 +260,8 @@ impl Container {
                 self.report_exit(None, now.wall_ms, out);
             }
             (_, true) if before.started_ms != self.details.started_ms => {
-                self.report_event(
-                    &ContainerEvent { action: EventAction::Start, ts_ms: now.wall_ms },
-                    now,
-                    out,
-                );
+                let start = ContainerEvent { action: EventAction::Start, ts_ms: now.wall_ms };
+                self.report_event(&start, now, out);
             }
             _ => return,
         }
@@ -281,18 +281,12 @@ impl Container {
             None => details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false)),
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
-        out.push_retained(
-            &self.topics.events(),
-            &EventKind::Die.record(finished_ms, &end, &self.recent),
-        );
+        self.write_event(EventKind::Die, finished_ms, &end, out);
         // The sample has the current time, because readers take an old timestamp for a wrong clock.
         self.state_ms = now.wall_ms.max(self.state_ms + 1);
         out.push_retained(&self.topics.metric(Metric::State), &end.state_sample(self.state_ms));
         if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
-            out.push_retained(
-                &self.topics.events(),
-                &EventKind::Restart.record(started_ms, details, &self.recent),
-            );
+            self.write_event(EventKind::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
             (self.stop_requests, self.oom_seen) = (StopRequests::default(), false);
         }
@@ -365,8 +359,7 @@ impl Container {
             return;
         }
         let pid = self.details.pid.unwrap_or(0);
-        let files = hierarchies.open(&self.details.id, pid);
-        let Some(files) = files else {
+        let Some(files) = hierarchies.open(&self.details.id, pid) else {
             self.source_name = "engine";
             self.source = MetricSource::Engine;
             return;
@@ -509,8 +502,8 @@ impl Container {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
-        let recent = self.info(now, false).with("renamed", topics.name());
-        out.push_retained(&self.topics.info(), &recent);
+        let last_info = self.info(now, false).with("renamed", topics.name());
+        out.push_retained(&self.topics.info(), &last_info);
         self.former_name = Some(self.topics.name().to_owned());
         self.topics = topics;
         self.restarts_measured = None;

@@ -3,7 +3,7 @@
 //! The input is messages from the container engine ([`DockerUpdate`]). The output is records: the description of
 //! a container (`info`), its events (`events`), and its samples at each measurement. This code reads the
 //! kernel's files, but it never waits and never sends requests to the engine. All requests are sent by
-//! [`super::watcher`].
+//! `super::watcher`.
 //!
 //! An event is written before the first sample that shows its effect. This is possible because the event
 //! and the container's new state come in the same message. If an event was missed because the engine was
@@ -13,7 +13,7 @@
 //! While the engine is not available, containers whose files can be read are still measured, because readable files
 //! show that a container runs. Nothing is written about the other containers, because their state is not known.
 //!
-//! Invariants: there are at most [`CONTAINERS_MAX`] containers, and a container that has ended never displaces a
+//! Invariants: there are at most `CONTAINERS_MAX` containers, and a container that has ended never displaces a
 //! running one; no samples are written for a container that was removed or is filtered out; files are open only for
 //! running containers.
 
@@ -39,7 +39,7 @@ use crate::pipe::PipeBuffer;
 use crate::ticker::round_up_to_ticks;
 
 /// The maximum number of containers that are watched. A host usually runs about fifty.
-pub const CONTAINERS_MAX: usize = 1024;
+pub(crate) const CONTAINERS_MAX: usize = 1024;
 
 /// The interval, in microseconds, for five of a container's ten metrics: process count, throttling,
 /// pressure, swap use and restarts. These metrics are not needed every second.
@@ -105,30 +105,24 @@ impl ContainerRegistry {
         }
     }
 
-    /// Returns the number of known containers.
-    #[must_use]
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.containers.len()
     }
 
     /// Returns why the container engine is not available, or an empty string if it is.
-    #[must_use]
-    pub fn engine_error(&self) -> &str {
+    pub(crate) fn engine_error(&self) -> &str {
         &self.engine_error
     }
 
     /// Returns the ids of the containers that the container engine must measure, because their files are not visible to
     /// this process.
-    pub fn stats_targets(&self) -> impl Iterator<Item = &String> {
-        let uses_engine = |container: &Container| matches!(container.source, MetricSource::Engine);
-        self.containers
-            .iter()
-            .filter(move |(_, container)| uses_engine(container))
-            .map(|(id, _)| id)
+    pub(crate) fn stats_targets(&self) -> impl Iterator<Item = &String> {
+        let containers = self.containers.iter();
+        containers.filter(|(_, it)| matches!(it.source, MetricSource::Engine)).map(|(id, _)| id)
     }
 
     /// Returns the exporters of the running containers that have the label `aklight.scrape`.
-    pub fn targets(&self) -> impl Iterator<Item = ScrapeTarget> {
+    pub(crate) fn targets(&self) -> impl Iterator<Item = ScrapeTarget> {
         self.containers.values().filter_map(|Container { details, .. }| {
             let label = details.labels.get(SCRAPE_LABEL).filter(|_| details.is_running())?;
             let owner = details.joined_network().and_then(|id| self.containers.get(id));
@@ -278,10 +272,8 @@ impl ContainerRegistry {
         container.open(&self.hierarchies, now, &mut self.buffer);
         container.report_info(now, true, out);
         let ContainerDetails { name, labels, .. } = &container.details;
-        if labels
-            .get(SCRAPE_LABEL)
-            .is_some_and(|label| ScrapeTarget::port_and_path(label).is_none())
-        {
+        let label = labels.get(SCRAPE_LABEL);
+        if label.is_some_and(|label| ScrapeTarget::port_and_path(label).is_none()) {
             warn!(
                 "the label {SCRAPE_LABEL} of {name} is ignored: write a port, as in 9100 or 9100/metrics"
             );

@@ -12,14 +12,14 @@ use super::logs::last_lines;
 use crate::sample::Sample;
 
 /// If a signal ends a program, the exit code is this number plus the signal's number.
-pub const SIGNAL_EXIT_BASE: i64 = 128;
+pub(crate) const SIGNAL_EXIT_BASE: i64 = 128;
 
 /// The exit code of a program that was ended by SIGKILL.
-pub const EXIT_CODE_SIGKILL: i64 = SIGNAL_EXIT_BASE + 9;
+pub(crate) const EXIT_CODE_SIGKILL: i64 = SIGNAL_EXIT_BASE + 9;
 
 /// Stands for an exit code that the container engine no longer knows. Podman uses the same value. It is left out of
 /// records.
-pub const EXIT_CODE_UNKNOWN: i64 = -1;
+pub(crate) const EXIT_CODE_UNKNOWN: i64 = -1;
 
 /// The maximum number of characters of a health check's output. It is repeated in every `state` sample of an unhealthy
 /// container.
@@ -28,8 +28,7 @@ const HEALTH_OUTPUT_CHARS_MAX: usize = 200;
 /// The exit codes of normal ends: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
 const NORMAL_EXIT_CODES: [i64; 3] = [0, 130, 143];
 
-/// The container engine's name for the state of a running container.
-pub const RUNNING: &str = "running";
+pub(crate) const RUNNING: &str = "running";
 
 /// Podman's name for the state of a container that is being stopped.
 const STOPPING: &str = "stopping";
@@ -150,40 +149,32 @@ impl ContainerDetails {
         }
     }
 
-    /// Whether the container runs.
-    #[must_use]
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.state == RUNNING
     }
 
     /// Whether the container runs because the container engine restarted it. A start by a user resets `restarts`.
-    #[must_use]
-    pub fn was_restarted(&self) -> bool {
+    pub(crate) fn was_restarted(&self) -> bool {
         self.is_running() && self.restarts > 0
     }
 
-    /// Returns the exit code, unless it is unknown.
-    #[must_use]
-    pub fn known_exit_code(&self) -> Option<i64> {
+    pub(crate) fn known_exit_code(&self) -> Option<i64> {
         Some(self.exit_code).filter(|code| *code != EXIT_CODE_UNKNOWN)
     }
 
     /// Returns the output of the failed health check, if the container is unhealthy and the check printed anything.
-    #[must_use]
-    pub fn failed_check(&self) -> Option<&str> {
+    pub(crate) fn failed_check(&self) -> Option<&str> {
         Some(self.health_output.as_str()).filter(|it| !it.is_empty() && self.is_running())
     }
 
     /// If this container was configured to join another container's network, returns the id of that other
     /// container.
-    #[must_use]
-    pub fn joined_network(&self) -> Option<&str> {
+    pub(crate) fn joined_network(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
     }
 
     /// Whether the container exited abnormally, regardless of whether a stop was requested.
-    #[must_use]
-    pub fn exited_abnormally(&self) -> bool {
+    pub(crate) fn exited_abnormally(&self) -> bool {
         // An interactive shell exits with the code of its last command, which does not mean that the container failed.
         let is_shell_exit = self.is_interactive && self.exit_code < SIGNAL_EXIT_BASE;
         let is_normal = is_shell_exit || NORMAL_EXIT_CODES.contains(&self.exit_code);
@@ -193,8 +184,7 @@ impl ContainerDetails {
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
     /// no stop was requested. If it is unknown whether a stop was requested, an exited container counts as failed
     /// only after an out-of-memory kill. Any other abnormal exit is more likely a requested stop than a crash.
-    #[must_use]
-    pub fn is_failed(&self) -> bool {
+    pub(crate) fn is_failed(&self) -> bool {
         match self.state.as_str() {
             "dead" => true,
             "restarting" => self.stop_requested != Some(true),
@@ -203,8 +193,7 @@ impl ContainerDetails {
     }
 
     /// Returns the details of this container as they were right after it ended, even if its state has changed since.
-    #[must_use]
-    pub fn as_exited(
+    pub(crate) fn as_exited(
         &self,
         exit_code: i64,
         oom_killed: bool,
@@ -214,9 +203,7 @@ impl ContainerDetails {
         Self { state, health, exit_code, oom_killed, stop_requested, ..self.clone() }
     }
 
-    /// Returns a sample of the container's current state.
-    #[must_use]
-    pub fn state_sample(&self, wall_ms: u64) -> Sample {
+    pub(crate) fn state_sample(&self, wall_ms: u64) -> Sample {
         Sample::new(wall_ms, self.is_running(), "state")
             .with("state", self.state.as_str())
             .with("health", self.health.as_str())
@@ -227,8 +214,7 @@ impl ContainerDetails {
     }
 
     /// Returns the `info` record, which describes the container and reports whether it is present.
-    #[must_use]
-    pub fn info(&self, wall_ms: u64, present: bool) -> Sample {
+    pub(crate) fn info(&self, wall_ms: u64, present: bool) -> Sample {
         let mut info = presence(&self.id, wall_ms, present)
             .with("image", self.image.as_str())
             .with("created", self.created_ms)
@@ -250,23 +236,20 @@ impl ContainerDetails {
     }
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
-    #[must_use]
-    pub fn info_differs_from(&self, before: &Self) -> bool {
+    pub(crate) fn info_differs_from(&self, before: &Self) -> bool {
         let info_json = |details: &Self| details.info(0, true).to_json();
         info_json(self) != info_json(before)
     }
 }
 
 /// Returns a record that reports whether the container with this id is present.
-#[must_use]
-pub fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
+pub(crate) fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
     let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
     Sample::new(wall_ms, present, "present").with("id", id)
 }
 
 /// Returns the container engine's name for a state, or `unknown` if bollard does not know the state.
-#[must_use]
-pub fn state_name(state: Option<impl ToString>) -> String {
+pub(crate) fn state_name(state: Option<impl ToString>) -> String {
     state.map_or_else(|| "unknown".to_owned(), |state| state.to_string())
 }
 
@@ -322,16 +305,21 @@ fn nearest_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Returns the details of a running container, which a test may change.
     pub(crate) fn running(id: &str, name: &str) -> ContainerDetails {
-        let inspected = serde_json::from_value(serde_json::json!({
+        parse(json!({
             "Id": id, "Name": format!("/{name}"), "Created": "2026-11-26T01:20:36.185443259Z",
             "State": {"Status": "running", "Pid": 42, "StartedAt": "2026-11-26T01:20:36.4667Z"},
             "Config": {"Image": "nginx:1"},
-        }));
-        ContainerDetails::new(inspected.expect("a response"))
+        }))
+    }
+
+    fn parse(response: serde_json::Value) -> ContainerDetails {
+        ContainerDetails::new(serde_json::from_value(response).expect("a response"))
     }
 
     #[test]
@@ -340,14 +328,12 @@ pub(super) mod tests {
         assert_eq!((docker.name.as_str(), docker.health.as_str()), ("web", "none"));
         assert_eq!(docker.started_ms, Some(1_795_656_036_466));
         assert_eq!(docker.pid, Some(42));
-        let podman = serde_json::from_value(serde_json::json!({
+        let podman = parse(json!({
             "Id": "cd", "Name": "db", "Created": "2026-11-26T02:20:36.1+01:00",
             "State": {"Status": "exited", "Pid": 0, "ExitCode": 137, "OOMKilled": true,
                 "StartedAt": "0001-01-01T00:00:00Z", "Health": {"Status": ""}},
             "HostConfig": {"CpuQuota": 150_000, "NetworkMode": "host"},
-        }))
-        .expect("a response");
-        let podman = ContainerDetails::new(podman);
+        }));
         assert_eq!(podman.created_ms, 1_795_656_036_100);
         assert_eq!((podman.started_ms, podman.pid), (None, None));
         assert_eq!(podman.health, "none");
@@ -357,18 +343,15 @@ pub(super) mod tests {
 
     #[test]
     fn missing_and_null_fields_are_defaults() {
-        let inspected = serde_json::json!({"Id": "ab", "Name": "/web", "HostConfig": null,
-            "State": {"Status": "running", "Health": null}, "Config": {"Labels": null}});
-        let details = ContainerDetails::new(serde_json::from_value(inspected).expect("a response"));
+        let details = parse(json!({"Id": "ab", "Name": "/web", "HostConfig": null,
+            "State": {"Status": "running", "Health": null}, "Config": {"Labels": null}}));
         assert_eq!((details.labels.len(), details.limit_bytes), (0, 0));
     }
 
     #[test]
     fn only_running_containers_have_health() {
         let health = |state: &str, health: &str| {
-            let inspected =
-                serde_json::json!({"State": {"Status": state, "Health": {"Status": health}}});
-            ContainerDetails::new(serde_json::from_value(inspected).expect("a response")).health
+            parse(json!({"State": {"Status": state, "Health": {"Status": health}}})).health
         };
         assert_eq!(health("running", "unhealthy"), "unhealthy");
         assert_eq!(health("paused", "unhealthy"), "none");
@@ -396,11 +379,8 @@ pub(super) mod tests {
         let mut details = details;
         details.is_interactive = true;
         for (code, expect) in [(1, false), (127, false), (137, true)] {
-            assert_eq!(
-                details.as_exited(code, false, Some(false)).is_failed(),
-                expect,
-                "a shell: {code}"
-            );
+            let end = details.as_exited(code, false, Some(false));
+            assert_eq!(end.is_failed(), expect, "a shell: {code}");
         }
         details.is_interactive = false;
         for (state, expect) in [("created", false), ("paused", false), ("restarting", true)] {
@@ -411,8 +391,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_stopping_podman_container_counts_as_running() {
-        let inspected = serde_json::json!({"State": {"Status": "stopping"}});
-        let details = ContainerDetails::new(serde_json::from_value(inspected).expect("a response"));
+        let details = parse(json!({"State": {"Status": "stopping"}}));
         assert!(details.is_running() && details.stop_requested == Some(true));
     }
 
@@ -438,7 +417,7 @@ pub(super) mod tests {
             serde_json::from_str(&details.info(5, true).to_json()).expect("JSON");
         assert_eq!(
             read,
-            serde_json::json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
+            json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
                 "image":"nginx:1","created":1_795_656_036_185_u64,"started":1_795_656_036_466_u64,
                 "limit_cpus":0,"limit_bytes":0,
                 "aklight.alert.memory":"> 90 for 2m","com.docker.compose.service":"web"})

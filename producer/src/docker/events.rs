@@ -17,7 +17,7 @@ const RECENT_MS_MAX: u64 = 61_000;
 /// The actions of the events that are requested from the container engine, under both their Docker and their Podman
 /// names. Docker treats `health_status` as a prefix, which matches all events whose names begin with it. The main
 /// purpose of the list is to exclude `exec_…` events, because every health check causes three of them.
-pub const EVENT_ACTIONS: [&str; 15] = [
+pub(crate) const EVENT_ACTIONS: [&str; 15] = [
     "create",
     "start",
     "kill",
@@ -69,8 +69,7 @@ pub struct ContainerEvent {
 
 impl ContainerEvent {
     /// Converts an event of the container engine.
-    #[must_use]
-    pub fn new(event: &EventMessage) -> Self {
+    pub(crate) fn new(event: &EventMessage) -> Self {
         let attribute = |name| event.actor.as_ref()?.attributes.as_ref()?.get(name);
         let number = |name| attribute(name)?.parse().ok();
         let action = match event.action.as_deref().unwrap_or_default() {
@@ -95,25 +94,20 @@ impl ContainerEvent {
 }
 
 /// Returns the Unix time of an event in nanoseconds. It is a whole second if the container engine gives no exact time.
-#[must_use]
-pub fn event_nanos(event: &EventMessage) -> u64 {
+pub(crate) fn event_nanos(event: &EventMessage) -> u64 {
     let whole_second = || event.time.unwrap_or(0).saturating_mul(1_000_000_000);
     u64::try_from(event.time_nano.filter(|nanos| *nanos > 0).unwrap_or_else(whole_second))
         .unwrap_or(0)
 }
 
-/// Returns the id of the container that an event concerns.
-#[must_use]
-pub fn container_id(event: &EventMessage) -> &str {
+pub(crate) fn container_id(event: &EventMessage) -> &str {
     event.actor.as_ref().and_then(|actor| actor.id.as_deref()).unwrap_or_default()
 }
 
 /// The kinds of event that the producer reports on a container's `events` topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EventKind<'a> {
-    /// The container was started.
+pub(crate) enum EventKind<'a> {
     Start,
-    /// The container was stopped.
     Stop,
     /// The container ended. The event record shows the container's state right after it ended.
     Die,
@@ -122,7 +116,6 @@ pub enum EventKind<'a> {
     /// The container was restarted by a user or by the container engine. For a restart by the engine, the
     /// producer writes this event instead of a `start` event.
     Restart,
-    /// The container was removed.
     Destroy,
     /// The container's health status changed to the given value.
     Health(&'a str),
@@ -141,9 +134,12 @@ impl EventKind<'_> {
         }
     }
 
-    /// Returns the event as a record.
-    #[must_use]
-    pub fn record(self, ts_ms: u64, container: &ContainerDetails, recent: &RecentUsage) -> Sample {
+    pub(crate) fn record(
+        self,
+        ts_ms: u64,
+        container: &ContainerDetails,
+        recent: &RecentUsage,
+    ) -> Sample {
         let event = Sample::new(ts_ms, 1_u64, "event")
             .with("event", self.name())
             .with("image", container.image.as_str())
@@ -173,7 +169,7 @@ impl EventKind<'_> {
 
 /// The CPU and memory use of a container in the last minute.
 #[derive(Debug, Default)]
-pub struct RecentUsage {
+pub(crate) struct RecentUsage {
     samples: VecDeque<UsageSample>,
 }
 
@@ -187,29 +183,24 @@ struct UsageSample {
 
 impl RecentUsage {
     /// Adds a measurement of CPU and memory. Drops the oldest one if the list is full.
-    pub fn push(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
+    pub(crate) fn push(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
         if self.samples.len() == RECENT_SAMPLES_MAX {
             self.samples.pop_front();
         }
         let bytes = memory.field("bytes").unwrap_or(0.0);
-        self.samples.push_back(UsageSample {
-            ts_ms,
-            cpu: cpu.value(),
-            memory: memory.value(),
-            bytes,
-        });
+        let (cpu, memory) = (cpu.value(), memory.value());
+        self.samples.push_back(UsageSample { ts_ms, cpu, memory, bytes });
     }
 
     /// Returns the last measured memory use, in percent of the limit.
-    #[must_use]
-    pub fn memory(&self) -> Option<f64> {
+    pub(crate) fn memory(&self) -> Option<f64> {
         self.samples.back().map(|sample| sample.memory)
     }
 
     fn add_to(&self, event: Sample, ts_ms: u64) -> Sample {
         let recent = || self.samples.iter().filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX);
         let list = |field: fn(&UsageSample) -> f64| {
-            FieldValue::List(recent().map(|l| field(l).into()).collect())
+            FieldValue::List(recent().map(|it| field(it).into()).collect())
         };
         event
             .with("last_cpu", list(|sample| sample.cpu))

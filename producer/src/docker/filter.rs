@@ -13,12 +13,9 @@ use std::str::FromStr;
 /// `false`.
 const ENABLE_LABEL: &str = "aklight.enable";
 
-/// A pattern that a container may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerPattern {
-    /// Matches the container's name.
     Name(String),
-    /// Matches the name of the container's image.
     Image(String),
     /// Matches a label by its name and, if given, its value.
     Label(String, Option<String>),
@@ -52,7 +49,6 @@ impl FromStr for ContainerPattern {
     }
 }
 
-/// The patterns that select the containers to watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerFilter {
     /// A container must match at least one of these patterns, unless the list is empty.
@@ -63,7 +59,6 @@ pub struct ContainerFilter {
 
 impl ContainerFilter {
     /// Whether a container is watched.
-    #[must_use]
     pub fn matches(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
         let is_match = |pattern: &ContainerPattern| match pattern {
             ContainerPattern::Name(glob) => glob_matches(glob, name),
@@ -83,7 +78,6 @@ impl ContainerFilter {
 
 /// Whether a text matches a glob. The parts between the stars must occur in the text in the same order, the first one
 /// at the beginning and the last one at the end.
-#[must_use]
 pub fn glob_matches(glob: &str, text: &str) -> bool {
     let Some((first, rest)) = glob.split_once('*') else { return glob == text };
     let Some(mut text) = text.strip_prefix(first) else { return false };

@@ -7,8 +7,8 @@
 //!  cgroup files, /proc ───────── each tick ─────────────┘
 //! ```
 //!
-//! The engine's API provides the descriptions and the events of containers ([`client`], [`watcher`]).
-//! The resource use of a container is read from the kernel's own files ([`cgroup`], [`reading`]), because
+//! The engine's API provides the descriptions and the events of containers (`client`, `watcher`).
+//! The resource use of a container is read from the kernel's own files ([`cgroup`], `reading`), because
 //! getting the same values through the engine is many times more expensive. The engine is queried for
 //! these values only if the files are not available (an engine on another host). [`containers`]
 //! combines both sources and decides which records to write. [`crate::pipe`] writes them.
@@ -18,25 +18,25 @@
 //! created after the fork and has one thread, and this process never forks. The parent has no runtime,
 //! because a process that forks must have no other threads.
 //!
-//! Invariants: the engine is never changed ([`client`] can send only GET requests); a measurement never waits for a
+//! Invariants: the engine is never changed (`client` can send only GET requests); a measurement never waits for a
 //! reply; when the engine is not available, measurements continue and the collector tries to connect again.
 
 pub mod cgroup;
-pub mod client;
-pub mod container;
+pub(crate) mod client;
+mod container;
 pub mod containers;
 pub mod details;
 pub mod events;
-pub mod filter;
+pub(crate) mod filter;
 mod logs;
-pub mod networks;
-pub mod reading;
-pub mod request;
+mod networks;
+mod reading;
+mod request;
 pub mod state_file;
-pub mod stop_reason;
-pub mod topics;
+mod stop_reason;
+pub(crate) mod topics;
 mod transport;
-pub mod watcher;
+mod watcher;
 
 use std::convert::Infallible;
 use std::io;
@@ -94,7 +94,7 @@ pub struct DockerConfig {
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] when the pipe has no reader; any other when the runtime cannot be created.
-pub fn run(
+pub(crate) fn run(
     config: &DockerConfig,
     clock: &SharedClock,
     interval_us: u64,
@@ -121,12 +121,11 @@ async fn collect(
     interval_us: u64,
     pipe: &OwnedFd,
 ) -> Result<Infallible, Errno> {
-    let now = || ClockReading { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() };
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
     let mut lines = PipeBuffer::default();
     let mut apps = AppCollector::new(clock, config.scrape_interval);
-    let (sender, mut update) = mpsc::channel(UPDATES_MAX);
+    let (sender, mut updates) = mpsc::channel(UPDATES_MAX);
     let stats_targets = StatsTargets::default();
     let interval = Duration::from_micros(interval_us);
     let watcher = EngineWatcher::new(config, clock, interval, sender, stats_targets.clone());
@@ -137,9 +136,9 @@ async fn collect(
         let wait = Duration::from_millis(ticker.wait_ms(clock.monotonic_us()));
         tokio::select! {
             biased;
-            Some(update) = update.recv() => {
+            Some(update) = updates.recv() => {
                 let is_change = !matches!(update, DockerUpdate::Stats(..));
-                containers.apply(update, now(), &mut lines);
+                containers.apply(update, ClockReading::now(clock), &mut lines);
                 if is_change {
                     apps.set_targets(containers.targets().collect());
                 }
@@ -150,7 +149,7 @@ async fn collect(
             () = sleep(wait) => {}
         }
         if ticker.is_due(clock.monotonic_us()) {
-            containers.tick(now(), &mut lines);
+            containers.tick(ClockReading::now(clock), &mut lines);
         }
         if stats_ticker.is_due(clock.monotonic_us()) {
             let stats = CollectorStats {

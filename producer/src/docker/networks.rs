@@ -21,7 +21,6 @@ use super::container::{Container, NetworkMode};
 const JOINS_MAX: usize = 8;
 
 /// Returns the network of each running container. The keys of the map are container ids.
-#[must_use]
 pub fn networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
     let running = || containers.iter().filter(|(_, container)| container.details.is_running());
     // One container is chosen as the owner of each network, and the network's traffic is counted only for

@@ -17,7 +17,6 @@ use crate::host::network::{self, InterfaceCounters};
 use crate::host::{ClockReading, parse_value, percent};
 use crate::sample::Sample;
 
-/// The limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct ContainerLimits {
     /// The CPU limit in CPUs, if there is one.
@@ -31,19 +30,15 @@ pub struct ContainerLimits {
 /// The values of a container that were read at one time.
 #[derive(Debug)]
 pub struct ContainerReading {
-    /// The time of the reading.
     pub time: ClockReading,
     /// The CPU time used so far.
     pub cpu: Option<CpuTimes>,
-    /// The container's limits.
     pub limits: ContainerLimits,
-    /// The current memory use.
     pub memory: Option<MemoryUsage>,
     /// The bytes read from and written to disks so far.
     pub disk: Option<DeviceBytes>,
     /// The bytes received and sent over networks so far.
     pub network: Option<InterfaceCounters>,
-    /// The current number of processes and threads.
     pub pids: Option<u64>,
     /// How often and for how long the container was throttled by its CPU quota.
     pub throttled: Option<ThrottlingCounters>,
@@ -67,7 +62,6 @@ pub struct ThrottlingCounters {
 impl ThrottlingCounters {
     /// Parses a `cpu.stat` file. Version 1 of control groups counts nanoseconds, version 2 microseconds. Returns `None`
     /// if the file does not contain the counters of a quota.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let v1 = || parse_value(text, "throttled_time").map(|ns| ns / 1000);
         Some(Self {
@@ -85,7 +79,6 @@ impl ThrottlingCounters {
 
 impl ContainerReading {
     /// Converts the container engine's reply to `/containers/ID/stats`.
-    #[must_use]
     pub fn from_stats(
         stats: ContainerStatsResponse,
         time: ClockReading,
@@ -219,10 +212,7 @@ fn pressure(now: ClockReading, waited: [Option<f64>; 3]) -> Option<Sample> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn at(seconds: u64) -> ClockReading {
-        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
-    }
+    use crate::host::fixture::at;
 
     /// Returns a response of Docker on a host with version 1 or version 2 of control groups.
     fn stats(v1: bool, cpu_s: u64) -> ContainerStatsResponse {
@@ -248,15 +238,20 @@ mod tests {
         .expect("stats")
     }
 
+    /// Returns the samples for two responses that arrive a second apart.
+    fn samples_of(
+        stats: [ContainerStatsResponse; 2],
+        cpus: Option<f64>,
+    ) -> HashMap<Metric, Sample> {
+        let ([first, second], mut sampler) = (stats, ContainerSampler::default());
+        sampler.samples(ContainerReading::from_stats(first, at(1), cpus));
+        sampler.samples(ContainerReading::from_stats(second, at(2), cpus)).into_iter().collect()
+    }
+
     #[test]
     fn engine_stats_give_the_same_samples_in_both_cgroup_versions() {
         for v1 in [true, false] {
-            let mut sampler = ContainerSampler::default();
-            sampler.samples(ContainerReading::from_stats(stats(v1, 1), at(1), Some(0.5)));
-            let samples: HashMap<Metric, Sample> = sampler
-                .samples(ContainerReading::from_stats(stats(v1, 2), at(2), Some(0.5)))
-                .into_iter()
-                .collect();
+            let samples = samples_of([stats(v1, 1), stats(v1, 2)], Some(0.5));
             let value = |metric| samples[&metric].value();
             assert_eq!(value(Metric::Cpu), 50.0);
             assert_eq!(samples[&Metric::Cpu].field("limit_percent"), Some(100.0));
@@ -291,12 +286,7 @@ mod tests {
             serde_json::from_value::<ContainerStatsResponse>(stats).expect("stats")
         };
         for cpus in [serde_json::json!(4), serde_json::json!(0), serde_json::Value::Null] {
-            let mut sampler = ContainerSampler::default();
-            sampler.samples(ContainerReading::from_stats(podman(1000, cpus.clone()), at(1), None));
-            let samples: HashMap<Metric, Sample> = sampler
-                .samples(ContainerReading::from_stats(podman(1030, cpus), at(2), None))
-                .into_iter()
-                .collect();
+            let samples = samples_of([podman(1000, cpus.clone()), podman(1030, cpus)], None);
             assert_eq!(samples[&Metric::Cpu].value(), 3.0);
             assert_eq!(samples[&Metric::Cpu].field("limit_percent"), Some(0.75));
             assert_eq!(samples[&Metric::Memory].value(), 30.0);
@@ -309,11 +299,8 @@ mod tests {
     #[test]
     fn missing_and_null_stats_are_not_measurements() {
         let stats = serde_json::json!({"networks": null, "blkio_stats": {"io_service_bytes_recursive": null}});
-        let reading = ContainerReading::from_stats(
-            serde_json::from_value(stats).expect("stats"),
-            at(1),
-            None,
-        );
+        let stats = serde_json::from_value(stats).expect("stats");
+        let reading = ContainerReading::from_stats(stats, at(1), None);
         assert!(reading.memory.is_none() && reading.cpu.is_none() && reading.network.is_none());
     }
 

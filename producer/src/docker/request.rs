@@ -32,32 +32,24 @@ const OOM_BEFORE_END_MS: u64 = 10_000;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
-/// A request for information about a container.
 #[derive(Debug, Clone)]
 pub enum DockerRequest {
     /// Requests the container's details. If an event caused the request, the value is that event.
     Inspect(Option<ContainerEvent>),
-    /// Requests the container's measurements.
     Stats,
 }
 
 /// The container engine's reply about a container. Each variant contains `None` if the container no longer exists.
 #[derive(Debug)]
 pub enum ContainerReply {
-    /// The container's details.
     Details(Option<Box<ContainerDetails>>),
-    /// The container's measurements.
     Stats(Option<Box<ContainerStatsResponse>>),
 }
 
-/// The result of a request for information about a container.
 #[derive(Debug)]
 pub struct DockerResponse {
-    /// The id of the container.
     pub id: String,
-    /// The request.
     pub request: DockerRequest,
-    /// The container engine's reply, or the error.
     pub reply: Result<ContainerReply, EngineError>,
     /// How many requests the container engine had completed when this request was sent. If this request times out, the
     /// count shows whether the engine completed others in the meantime.

@@ -22,13 +22,12 @@ use tracing::debug;
 use super::details::ContainerDetails;
 
 /// The name of the file that stores the known containers. It is in the spool directory, next to the unsent records.
-pub const FILE_NAME: &str = "containers";
+pub(crate) const FILE_NAME: &str = "containers";
 
 /// What the producer stores on disk about a container, for use after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedContainer {
-    /// The container's name.
-    pub name: String,
+    pub(super) name: String,
     started_ms: Option<u64>,
     #[serde(rename = "on_purpose")]
     stop_requested: Option<bool>,
@@ -39,19 +38,13 @@ pub struct SavedContainer {
 
 impl SavedContainer {
     fn new(details: &ContainerDetails) -> Self {
-        let ContainerDetails { name, started_ms, stop_requested, .. } = details;
+        let ContainerDetails { started_ms, stop_requested, .. } = *details;
         let finished_ms = Some(details.finished_ms.unwrap_or(0));
-        Self {
-            name: name.clone(),
-            started_ms: *started_ms,
-            stop_requested: *stop_requested,
-            finished_ms,
-        }
+        Self { name: details.name.clone(), started_ms, stop_requested, finished_ms }
     }
 
-    /// Copies the stored flag `on_purpose` into `details`. The flag shows whether the container was stopped on request.
-    /// Does nothing if the container has been started again since it stopped.
-    pub fn apply_to(&self, details: &mut ContainerDetails) {
+    /// Copies `stop_requested` into `details`, unless the container has been started again since.
+    pub(crate) fn apply_to(&self, details: &mut ContainerDetails) {
         if details.started_ms == self.started_ms {
             details.stop_requested = details.stop_requested.max(self.stop_requested);
         }
@@ -89,8 +82,7 @@ impl StateFile {
 
     /// Whether a container has exited since the earlier producer process ended. Call it before [`Self::take`]. Without
     /// an earlier process the result is false, so that a new installation does not report old exits.
-    #[must_use]
-    pub fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
+    pub(crate) fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
         let Some(finished_ms) = details.finished_ms else { return false };
         match self.previous.get(&details.id) {
             Some(SavedContainer { finished_ms: Some(saved_finished_ms), .. }) => {
@@ -108,7 +100,7 @@ impl StateFile {
 
     /// Goes through the containers saved by an earlier run of the producer. Removes and returns those that are not in
     /// `ids`.
-    pub fn take_missing(
+    pub(crate) fn take_missing(
         &mut self,
         ids: &HashSet<String>,
     ) -> impl Iterator<Item = (String, SavedContainer)> + use<> {
@@ -121,7 +113,7 @@ impl StateFile {
 
     /// Saves the known containers in a file for the next producer process, if anything has changed since the last
     /// write.
-    pub fn write<'a>(&mut self, containers: impl Iterator<Item = &'a ContainerDetails>) {
+    pub(crate) fn write<'a>(&mut self, containers: impl Iterator<Item = &'a ContainerDetails>) {
         let mut all = self.previous.clone();
         all.extend(containers.map(|details| (details.id.clone(), SavedContainer::new(details))));
         if all == self.written {

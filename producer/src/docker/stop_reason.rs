@@ -80,7 +80,6 @@ impl StopRequests {
 
     /// Whether a request to stop or kill the container caused its exit, which happened at `at_ms` with `exit_code`.
     /// Returns `None` if no such request was seen but one may have been missed.
-    #[must_use]
     pub fn was_requested(&self, exit_code: i64, at_ms: u64) -> Option<bool> {
         let is_in_time =
             |stop_signal_ms: u64| at_ms.saturating_sub(stop_signal_ms) <= EXIT_AFTER_SIGNAL_MS_MAX;
@@ -94,7 +93,6 @@ impl StopRequests {
 
     /// Whether a container's last exit was requested, according to its events in `history`. Returns `None` if the
     /// container has not exited since its last start.
-    #[must_use]
     pub fn was_last_exit_requested(history: &[ContainerEvent], stop_signal: i64) -> Option<bool> {
         let mut requests = Self::default();
         let mut requested = None;
@@ -161,11 +159,8 @@ mod tests {
         for (what, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(true), "{what}");
         }
-        assert_eq!(
-            is_exit_requested(3, &[(0, START), (5, kill(3)), (6, die(1))]),
-            Some(true),
-            "the container's own stop signal"
-        );
+        let own_signal = [(0, START), (5, kill(3)), (6, die(1))];
+        assert_eq!(is_exit_requested(3, &own_signal), Some(true), "the container's stop signal");
     }
 
     #[test]
@@ -188,11 +183,7 @@ mod tests {
         for (what, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(false), "{what}");
         }
-        assert_eq!(
-            is_exit_requested(SIGTERM, &[(0, kill(9))]),
-            None,
-            "the container has not ended"
-        );
+        assert_eq!(is_exit_requested(SIGTERM, &[(0, kill(9))]), None, "it has not ended");
         assert_eq!(is_exit_requested(SIGTERM, &[(0, die(1)), (1, START)]), None, "it runs again");
     }
 }

@@ -20,40 +20,31 @@ const OVERHEAD_BYTES: usize = LONGEST_PREFIX.len() + "metrics/docker///throttlin
 /// truncated and the first digits of the container's id are appended.
 const ID_DIGITS: usize = 12;
 
-/// The topics of a container's records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerTopics {
     source: String,
 }
 
 impl ContainerTopics {
-    /// Returns the topics of the container `name` of `producer`.
-    #[must_use]
     pub fn new(producer: &str, name: &str, id: &str) -> Self {
         let level = level(name, OVERHEAD_BYTES + producer.len(), id);
         Self { source: format!("docker/{producer}/{level}") }
     }
 
     /// Returns the container's name as it is written in its topics.
-    #[must_use]
     pub fn name(&self) -> &str {
         self.source.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns the topic of a metric.
-    #[must_use]
     pub fn metric(&self, metric: Metric) -> String {
         format!("metrics/{}/{}", self.source, metric.name())
     }
 
     /// Returns the topic of the container's descriptions (its `info` records).
-    #[must_use]
     pub fn info(&self) -> String {
         format!("info/{}", self.source)
     }
 
-    /// Returns the topic of the container's events.
-    #[must_use]
     pub fn events(&self) -> String {
         format!("events/{}", self.source)
     }
@@ -61,7 +52,6 @@ impl ContainerTopics {
 
 /// Encodes `name` as one level of a topic (a part between two slashes). `overhead` is the length of the rest of the
 /// topic, in bytes. A name that is too long is truncated, and the first digits of `id` are appended.
-#[must_use]
 pub fn level(name: &str, overhead: usize, id: &str) -> String {
     let mut level = String::with_capacity(name.len());
     let capacity = TOPIC_BYTES_MAX.saturating_sub(overhead);

@@ -128,8 +128,6 @@ enum ConnectionState {
 }
 
 impl<'a> EngineWatcher<'a> {
-    /// Creates a watcher that does not know any container yet.
-    #[must_use]
     pub fn new(
         config: &'a DockerConfig,
         clock: &'a SharedClock,
@@ -311,12 +309,8 @@ impl<'a> EngineWatcher<'a> {
             true => Duration::ZERO,
             false => INLINE_TIMEOUT,
         };
-        let mut pending = Box::pin(request.send(
-            client.clone(),
-            id.to_owned(),
-            self.reply_count,
-            self.config.send_logs,
-        ));
+        let (count, with_logs) = (self.reply_count, self.config.send_logs);
+        let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_logs));
         match timeout(wait, &mut pending).await {
             Ok(response) => self.on_response(response).await,
             Err(_) => {
@@ -356,8 +350,7 @@ impl<'a> EngineWatcher<'a> {
                 self.send_update(DockerUpdate::Inspected(details, cause)).await;
             }
             (Some(ContainerReply::Stats(Some(stats))), _) => {
-                let wall_ms = self.clock.wall_ms();
-                let now = ClockReading { wall_ms, monotonic_us: self.clock.monotonic_us() };
+                let now = ClockReading::now(self.clock);
                 self.send_update(DockerUpdate::Stats(id, stats, now)).await;
             }
             (_, DockerRequest::Inspect(Some(event))) => self.forward_event(&id, event).await,

@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 
 use super::FsRoot;
 
-/// The layout of the host's control groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CgroupLayout {
     /// One mount per controller.
@@ -30,13 +29,10 @@ pub enum CgroupLayout {
     V2,
     /// The controllers are mounted as in version 1. A version 2 hierarchy without controllers is mounted too.
     Hybrid,
-    /// No visible control groups.
     Absent,
 }
 
 impl CgroupLayout {
-    /// Returns the name of the layout, for log messages.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::V1 => "v1",
@@ -51,15 +47,11 @@ impl CgroupLayout {
 /// version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cgroup {
-    /// A directory of version 1 of control groups.
     V1(PathBuf),
-    /// A directory of version 2 of control groups.
     V2(PathBuf),
 }
 
 impl Cgroup {
-    /// Returns the directory of the group.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         match self {
             Self::V1(dir) | Self::V2(dir) => dir,
@@ -67,18 +59,13 @@ impl Cgroup {
     }
 }
 
-/// The control groups of this process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessCgroups {
-    /// How the host's control groups are mounted.
     pub layout: CgroupLayout,
-    /// Whether the groups belong to a container.
     pub container: bool,
     /// The group that counts the used CPU time.
     pub cpuacct: Option<Cgroup>,
-    /// The control group that holds the CPU limits.
     pub cpu: Option<Cgroup>,
-    /// The control group that holds the memory use and the memory limit.
     pub memory: Option<Cgroup>,
     /// The group that counts disk traffic (`io` in version 2).
     pub blkio: Option<Cgroup>,
@@ -91,7 +78,6 @@ const ENGINES: [&str; 7] =
 impl ProcessCgroups {
     /// Finds the control groups of this process in the file tree below `root`. If one of the kernel's files
     /// is missing, the groups that depend on that file are treated as absent.
-    #[must_use]
     pub fn find(root: &FsRoot) -> Self {
         let mounts = root.read("/proc/self/mountinfo").unwrap_or_default();
         let mounts: Vec<CgroupMount<'_>> = mounts.lines().filter_map(CgroupMount::parse).collect();
@@ -147,12 +133,7 @@ impl<'a> CgroupMount<'a> {
             _ => return None,
         };
         let options = right.nth(1).unwrap_or_default();
-        Some(Self {
-            v1,
-            root: unescape(root),
-            mount_point: PathBuf::from(unescape(mount_point)),
-            options,
-        })
+        Some(Self { v1, root: unescape(root), mount_point: unescape(mount_point).into(), options })
     }
 
     fn has_controller(&self, controller: &str) -> bool {
@@ -160,9 +141,18 @@ impl<'a> CgroupMount<'a> {
     }
 }
 
-/// Decodes blanks, tabs and backslashes, which the kernel writes as octal numbers in paths.
-fn unescape(path: &str) -> String {
-    path.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
+/// Decodes blanks, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
+pub(super) fn unescape(path: &str) -> String {
+    path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+}
+
+/// Returns the path of a process's control group for `controller`, from the text of `/proc/PID/cgroup`. For cgroup v2,
+/// `controller` is empty.
+pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
+    proc_cgroup.lines().find_map(|line| {
+        let (names, path) = line.split_once(':')?.1.split_once(':')?;
+        names.split(',').any(|name| name == controller).then_some(path)
+    })
 }
 
 struct ResolvedCgroup {
@@ -181,24 +171,11 @@ impl CgroupResolver<'_> {
         let mut v1 = self.mounts.iter().filter(|mount| mount.has_controller(controller));
         let mut v2 = self.mounts.iter().filter(|mount| !mount.v1);
         let mount = v1.next().or_else(|| v2.next())?;
-        let own = self.own_path(if mount.v1 { controller } else { "" });
+        let own = cgroup_path(self.own, if mount.v1 { controller } else { "" }).unwrap_or("/");
         let dir = self.dir(mount, own);
         let container = self.is_container(mount, own);
         let group = if mount.v1 { Cgroup::V1(dir) } else { Cgroup::V2(dir) };
         Some(ResolvedCgroup { group, container })
-    }
-
-    /// Returns the path of this process's group in a controller's hierarchy. For version 2 of control groups,
-    /// `controller` is empty.
-    fn own_path(&self, controller: &str) -> &str {
-        self.own
-            .lines()
-            .filter_map(|line| {
-                let mut fields = line.splitn(3, ':').skip(1);
-                Some((fields.next()?, fields.next()?))
-            })
-            .find(|(names, _)| names.split(',').any(|name| name == controller))
-            .map_or("/", |(_, path)| path)
     }
 
     fn dir(&self, mount: &CgroupMount<'_>, own: &str) -> PathBuf {

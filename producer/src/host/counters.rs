@@ -10,12 +10,11 @@ use std::collections::HashMap;
 use super::ClockReading;
 
 /// The last reading of each device, with N counters per device.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DeviceCounters<const N: usize> {
     last: Option<(ClockReading, HashMap<String, [u64; N]>)>,
 }
 
-/// The growth and the values of all counters, summed over the devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CounterRates<const N: usize> {
     /// The growth of each counter per second, summed over the devices.
@@ -25,12 +24,6 @@ pub struct CounterRates<const N: usize> {
 }
 
 impl<const N: usize> DeviceCounters<N> {
-    /// Creates an instance that has no reading yet.
-    #[must_use]
-    pub fn new() -> Self {
-        Self { last: None }
-    }
-
     /// Adds a reading. Returns the rates since the previous reading, or `None` at the first.
     pub fn update(
         &mut self,
@@ -56,12 +49,6 @@ impl<const N: usize> DeviceCounters<N> {
     }
 }
 
-impl<const N: usize> Default for DeviceCounters<N> {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 fn per_second(increase: u64, elapsed_us: u64) -> u64 {
     let rate = u128::from(increase) * 1_000_000 / u128::from(elapsed_us);
     u64::try_from(rate).unwrap_or(u64::MAX)
@@ -69,11 +56,8 @@ fn per_second(increase: u64, elapsed_us: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use super::super::fixture::at;
     use super::*;
-
-    fn at(ms: u64) -> ClockReading {
-        ClockReading { wall_ms: ms, monotonic_us: ms * 1000 }
-    }
 
     fn devices(list: &[(&str, u64)]) -> HashMap<String, [u64; 1]> {
         list.iter().map(|(name, n)| ((*name).to_owned(), [*n])).collect()
@@ -81,29 +65,29 @@ mod tests {
 
     #[test]
     fn a_rate_is_the_increase_divided_by_the_elapsed_time() {
-        let mut counters = DeviceCounters::new();
+        let mut counters = DeviceCounters::default();
         assert_eq!(counters.update(at(0), devices(&[("a", 100), ("b", 5)])), None);
-        let rates = counters.update(at(2000), devices(&[("a", 300), ("b", 5)]));
+        let rates = counters.update(at(2), devices(&[("a", 300), ("b", 5)]));
         assert_eq!(rates, Some(CounterRates { per_second: [100], total: [305] }));
     }
 
     #[test]
     fn a_counter_reset_affects_only_that_counter() {
-        let mut counters = DeviceCounters::new();
+        let mut counters = DeviceCounters::default();
         counters.update(at(0), devices(&[("a", 1000), ("b", 1000)]));
-        let rates = counters.update(at(1000), devices(&[("a", 10), ("b", 1500)]));
+        let rates = counters.update(at(1), devices(&[("a", 10), ("b", 1500)]));
         assert_eq!(rates, Some(CounterRates { per_second: [500], total: [1510] }));
-        let rates = counters.update(at(2000), devices(&[("a", 20), ("b", 1500)]));
+        let rates = counters.update(at(2), devices(&[("a", 20), ("b", 1500)]));
         assert_eq!(rates.map(|rates| rates.per_second), Some([10]));
     }
 
     #[test]
     fn a_device_that_appears_or_goes_adds_nothing_to_the_rate() {
-        let mut counters = DeviceCounters::new();
+        let mut counters = DeviceCounters::default();
         counters.update(at(0), devices(&[("a", 0)]));
-        let rates = counters.update(at(1000), devices(&[("a", 1), ("new", 1 << 40)]));
+        let rates = counters.update(at(1), devices(&[("a", 1), ("new", 1 << 40)]));
         assert_eq!(rates.map(|rates| rates.per_second), Some([1]));
-        let rates = counters.update(at(2000), devices(&[("a", 3)]));
+        let rates = counters.update(at(2), devices(&[("a", 3)]));
         assert_eq!(rates.map(|rates| rates.per_second), Some([2]));
     }
 }

@@ -25,15 +25,10 @@ const TICK_NS: u64 = 10_000_000;
 #[derive(Debug)]
 pub struct CpuReader {
     root: FsRoot,
-    usage: UsageSource,
+    /// The control group that is measured, or `None` for the whole host.
+    usage: Option<Cgroup>,
     quota: Option<Cgroup>,
     counter: CpuCounter,
-}
-
-#[derive(Debug)]
-enum UsageSource {
-    Host,
-    Group(Cgroup),
 }
 
 /// One reading of the CPU time counters, in nanoseconds. The CPU use is computed from two such readings.
@@ -81,11 +76,9 @@ impl CpuCounter {
 impl CpuReader {
     /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
     /// host.
-    #[must_use]
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let own = groups.container.then(|| groups.cpuacct.clone()).flatten();
+        let usage = groups.container.then(|| groups.cpuacct.clone()).flatten();
         let quota = groups.container.then(|| groups.cpu.clone()).flatten();
-        let usage = own.map_or(UsageSource::Host, UsageSource::Group);
         Self { root, usage, quota, counter: CpuCounter::default() }
     }
 
@@ -97,8 +90,8 @@ impl CpuReader {
     pub fn read(&mut self, wall_ms: u64) -> Result<Option<Sample>, ReadError> {
         let host = HostCpuTimes::read(&self.root)?;
         let used = match &self.usage {
-            UsageSource::Host => host.busy,
-            UsageSource::Group(group) => {
+            None => host.busy,
+            Some(group) => {
                 let path = usage_file(group);
                 let used = usage_ns(group, &self.root.read(&path)?);
                 used.ok_or_else(|| self.root.invalid_content(path, "CPU time"))?
@@ -111,7 +104,6 @@ impl CpuReader {
 
 /// Returns how many CPUs a control group may use: the lowest quota of the group and the groups above it. Returns
 /// `None` if none of them has a quota.
-#[must_use]
 pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
     let quota = |dir: &Path| -> Option<Option<f64>> {
         // A directory without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
@@ -135,7 +127,6 @@ pub fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
 }
 
 /// Returns the path of the file that counts a control group's CPU time.
-#[must_use]
 pub fn usage_file(group: &Cgroup) -> PathBuf {
     group.dir().join(match group {
         Cgroup::V1(_) => "cpuacct.usage",
@@ -144,7 +135,6 @@ pub fn usage_file(group: &Cgroup) -> PathBuf {
 }
 
 /// Parses the total CPU time of a group from the text of its [`usage_file`].
-#[must_use]
 pub fn usage_ns(group: &Cgroup, text: &str) -> Option<u64> {
     match group {
         Cgroup::V1(_) => text.trim().parse().ok(),
@@ -171,7 +161,6 @@ impl HostCpuTimes {
     }
 
     /// Combines the CPU time that a control group used with the times of the host.
-    #[must_use]
     pub fn times(&self, used: u64) -> CpuTimes {
         CpuTimes { used, total: self.total, cpus: self.cpus }
     }
@@ -208,18 +197,8 @@ impl HostCpuTimes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cgroup::CgroupLayout;
-    use super::super::fixture::FakeFs;
+    use super::super::fixture::{FakeFs, NO_CGROUPS};
     use super::*;
-
-    const NONE: ProcessCgroups = ProcessCgroups {
-        layout: CgroupLayout::Absent,
-        container: false,
-        cpu: None,
-        cpuacct: None,
-        memory: None,
-        blkio: None,
-    };
 
     /// Returns `/proc/stat` of a host with two CPUs. `busy` and `idle` are in ticks.
     fn stat(busy: u64, idle: u64) -> String {
@@ -227,13 +206,14 @@ mod tests {
     }
 
     fn in_group(group: Cgroup) -> ProcessCgroups {
-        ProcessCgroups { container: true, cpu: Some(group.clone()), cpuacct: Some(group), ..NONE }
+        let cpu = Some(group);
+        ProcessCgroups { container: true, cpuacct: cpu.clone(), cpu, ..NO_CGROUPS }
     }
 
     #[test]
     fn host_usage_is_in_percent_of_one_cpu() {
         let tree = FakeFs::new(&[("/proc/stat", &stat(1000, 1000))]);
-        let mut reader = CpuReader::new(tree.root(), &NONE);
+        let mut reader = CpuReader::new(tree.root(), &NO_CGROUPS);
         assert_eq!(reader.read(1).expect("read"), None);
         // 150 of 200 ticks of the two CPUs were busy.
         tree.put("/proc/stat", &stat(1150, 1050));
@@ -250,7 +230,7 @@ mod tests {
     fn a_large_host_is_measured_across_an_overflow() {
         const LONG: u64 = 1_844_674_407_370;
         let tree = FakeFs::new(&[("/proc/stat", &stat(1000, LONG - 1100))]);
-        let mut reader = CpuReader::new(tree.root(), &NONE);
+        let mut reader = CpuReader::new(tree.root(), &NO_CGROUPS);
         assert_eq!(reader.read(1).expect("read"), None);
         tree.put("/proc/stat", &stat(1150, LONG - 1050));
         assert_eq!(reader.read(2).expect("read"), None, "a new baseline");
@@ -333,10 +313,10 @@ mod tests {
     #[test]
     fn a_missing_or_odd_file_is_an_error_that_names_it() {
         let tree = FakeFs::new(&[]);
-        let error = CpuReader::new(tree.root(), &NONE).read(1).expect_err("no file");
+        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("no file");
         assert!(error.to_string().contains("/proc/stat"), "{error}");
         tree.put("/proc/stat", "cpu what\n");
-        let error = CpuReader::new(tree.root(), &NONE).read(1).expect_err("odd file");
+        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("odd file");
         assert!(matches!(error, ReadError::InvalidContent { .. }), "{error}");
     }
 }

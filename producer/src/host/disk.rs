@@ -49,7 +49,6 @@ pub struct DiskReader {
 impl DiskReader {
     /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
-    #[must_use]
     pub fn new(root: FsRoot, groups: &ProcessCgroups, disks: DiskConfig) -> Self {
         let is_selected = disks.primary().is_some_and(|(point, _)| disks.is_selected(point));
         Self {
@@ -57,7 +56,7 @@ impl DiskReader {
             root,
             group: groups.container.then(|| groups.blkio.clone()).flatten(),
             container: groups.container,
-            counters: DeviceCounters::new(),
+            counters: DeviceCounters::default(),
         }
     }
 
@@ -85,8 +84,6 @@ impl DiskReader {
     }
 }
 
-/// Creates a sample from the rates of the counters.
-#[must_use]
 pub fn sample(now: ClockReading, rates: CounterRates<2>) -> Sample {
     let [read_s, written_s] = rates.per_second;
     Sample::new(now.wall_ms, read_s.saturating_add(written_s), "bytes/s")
@@ -105,7 +102,6 @@ fn group_bytes(root: &FsRoot, group: &Cgroup) -> Result<Option<DeviceBytes>, Rea
 
 /// Returns the path of the file that counts a control group's disk traffic, or `None` if there is no
 /// such file.
-#[must_use]
 pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
     // The file whose name ends in `_recursive` does not exist before Linux 4.17.
     let files: &[&str] = match group {
@@ -118,7 +114,6 @@ pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
 }
 
 /// Parses the text of a [`group_file`]. Returns the bytes read and written for each device.
-#[must_use]
 pub fn parse(group: &Cgroup, text: &str) -> DeviceBytes {
     match group {
         Cgroup::V1(_) => blkio_bytes(text),
@@ -177,12 +172,8 @@ fn host_bytes(root: &FsRoot) -> Result<DeviceBytes, ReadError> {
             // written.
             let read: u64 = fields.nth(2)?.parse().ok()?;
             let written: u64 = fields.nth(3)?.parse().ok()?;
-            is_whole_disk(root, device).then(|| {
-                (
-                    device.to_owned(),
-                    [read, written].map(|sectors| sectors.wrapping_mul(SECTOR_BYTES)),
-                )
-            })
+            let bytes = [read, written].map(|sectors| sectors.wrapping_mul(SECTOR_BYTES));
+            is_whole_disk(root, device).then(|| (device.to_owned(), bytes))
         })
         .collect())
 }
@@ -207,36 +198,22 @@ fn is_whole_disk(root: &FsRoot, device: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cgroup::CgroupLayout;
-    use super::super::fixture::FakeFs;
+    use super::super::fixture::{FakeFs, NO_CGROUPS, at};
     use super::*;
 
-    fn at(seconds: u64) -> ClockReading {
-        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
-    }
-
-    fn groups(container: bool, blkio: Option<Cgroup>) -> ProcessCgroups {
-        ProcessCgroups {
-            layout: CgroupLayout::V2,
-            container,
-            cpu: None,
-            cpuacct: None,
-            memory: None,
-            blkio,
-        }
-    }
-
-    fn disks() -> DiskConfig {
+    fn reader(root: FsRoot, container: bool, blkio: Option<Cgroup>) -> DiskReader {
         let filter = super::super::file_systems::MountFilter::default();
-        DiskConfig { producer: "p".to_owned(), host: FsRoot::system(), filter }
+        let disks = DiskConfig { producer: "p".to_owned(), host: FsRoot::system(), filter };
+        DiskReader::new(root, &ProcessCgroups { container, blkio, ..NO_CGROUPS }, disks)
     }
 
-    fn check(sample: Option<Sample>, value: f64, fields: [(&str, f64); 4]) {
+    /// `rates` and `totals` each hold the bytes read and the bytes written.
+    fn check(sample: Option<Sample>, value: f64, rates: [f64; 2], totals: [f64; 2]) {
         let sample = sample.expect("a sample");
         assert_eq!(sample.value(), value);
-        for (name, expect) in fields {
-            assert_eq!(sample.field(name), Some(expect), "{name}");
-        }
+        let field = |name: &str| sample.field(name).expect(name);
+        assert_eq!(["read_bytes_s", "written_bytes_s"].map(field), rates);
+        assert_eq!(["read_bytes", "written_bytes"].map(field), totals);
     }
 
     #[test]
@@ -245,20 +222,10 @@ mod tests {
             "/g/io.stat",
             "8:0 rbytes=1000 wbytes=0 rios=1 wios=0 dbytes=0 dios=0\n254:0 rbytes=1 wbytes=2\n",
         )]);
-        let groups = groups(true, Some(Cgroup::V2(PathBuf::from("/g"))));
-        let mut reader = DiskReader::new(tree.root(), &groups, disks());
+        let mut reader = reader(tree.root(), true, Some(Cgroup::V2(PathBuf::from("/g"))));
         assert_eq!(reader.read(at(0)).expect("read"), None);
         tree.put("/g/io.stat", "8:0 rbytes=3000 wbytes=0\n254:0 rbytes=1 wbytes=402\n");
-        check(
-            reader.read(at(2)).expect("read"),
-            1200.0,
-            [
-                ("read_bytes_s", 1000.0),
-                ("written_bytes_s", 200.0),
-                ("read_bytes", 3001.0),
-                ("written_bytes", 402.0),
-            ],
-        );
+        check(reader.read(at(2)).expect("read"), 1200.0, [1000.0, 200.0], [3001.0, 402.0]);
     }
 
     #[test]
@@ -269,20 +236,10 @@ mod tests {
             ("/g/blkio.throttle.io_service_bytes", plain),
             ("/g/blkio.throttle.io_service_bytes_recursive", &recursive(100)),
         ]);
-        let groups = groups(true, Some(Cgroup::V1(PathBuf::from("/g"))));
-        let mut reader = DiskReader::new(tree.root(), &groups, disks());
+        let mut reader = reader(tree.root(), true, Some(Cgroup::V1(PathBuf::from("/g"))));
         reader.read(at(0)).expect("read");
         tree.put("/g/blkio.throttle.io_service_bytes_recursive", &recursive(300));
-        check(
-            reader.read(at(1)).expect("read"),
-            200.0,
-            [
-                ("read_bytes_s", 200.0),
-                ("written_bytes_s", 0.0),
-                ("read_bytes", 300.0),
-                ("written_bytes", 50.0),
-            ],
-        );
+        check(reader.read(at(1)).expect("read"), 200.0, [200.0, 0.0], [300.0, 50.0]);
         tree.remove("/g/blkio.throttle.io_service_bytes_recursive");
         let sample = reader.read(at(2)).expect("read").expect("a sample");
         assert_eq!(sample.field("read_bytes"), Some(9.0));
@@ -293,7 +250,7 @@ mod tests {
     fn a_group_without_accounting_has_no_counters_but_a_file_system() {
         let tree = FakeFs::new(&[]);
         for blkio in [None, Some(Cgroup::V2(PathBuf::from("/g")))] {
-            let mut reader = DiskReader::new(tree.root(), &groups(true, blkio), disks());
+            let mut reader = reader(tree.root(), true, blkio);
             let sample = reader.read(at(0)).expect("read").expect("a sample");
             assert_eq!(sample.value(), 0.0);
             assert_eq!(sample.field("read_bytes"), None);
@@ -321,26 +278,17 @@ mod tests {
             ("/sys/block/zram0/size", ""),
             ("/sys/block/sr0/size", ""),
         ]);
-        let mut reader = DiskReader::new(tree.root(), &groups(false, None), disks());
+        let mut reader = reader(tree.root(), false, None);
         assert_eq!(reader.read(at(0)).expect("read"), None);
         tree.put("/proc/diskstats", &stats(10));
-        check(
-            reader.read(at(1)).expect("read"),
-            // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
-            // sectors of 512 bytes.
-            10_240.0,
-            [
-                ("read_bytes_s", 10_240.0),
-                ("written_bytes_s", 0.0),
-                ("read_bytes", 10_240.0),
-                ("written_bytes", 0.0),
-            ],
-        );
+        // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
+        // sectors of 512 bytes.
+        check(reader.read(at(1)).expect("read"), 10_240.0, [10_240.0, 0.0], [10_240.0, 0.0]);
     }
 
     #[test]
     fn this_hosts_root_is_between_empty_and_full() {
-        let mut reader = DiskReader::new(FsRoot::system(), &groups(true, None), disks());
+        let mut reader = reader(FsRoot::system(), true, None);
         let sample = reader.read(at(0)).expect("read").expect("a sample");
         let used = sample.field("fs_used_percent").expect("a file system at /");
         assert!(used > 0.0 && used <= 100.0, "{used}");

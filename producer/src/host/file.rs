@@ -34,7 +34,6 @@ pub struct KernelFile {
 
 impl KernelFile {
     /// Opens a file. Returns `None` if that fails.
-    #[must_use]
     pub fn open(root: &FsRoot, absolute: impl AsRef<Path>) -> Option<Self> {
         let path = root.path(absolute.as_ref());
         let file = File::open(&path).ok()?;
@@ -72,8 +71,6 @@ impl KernelFile {
         }
     }
 
-    /// Returns the error for a file with unexpected content.
-    #[must_use]
     pub fn invalid_content(&self, expected: &'static str) -> ReadError {
         ReadError::InvalidContent { path: self.path.clone(), expected }
     }

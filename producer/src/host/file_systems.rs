@@ -28,6 +28,7 @@ use std::thread;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 
+use super::cgroup::unescape;
 use super::{FsRoot, ReadError, percent};
 use crate::docker::filter::glob_matches;
 use crate::docker::topics::{LONGEST_PREFIX, level};
@@ -42,12 +43,9 @@ const TYPES_ON_DISKS: [&str; 3] = ["zfs", "ubifs", "jffs2"];
 /// The files that a container engine mounts into a container. They are stored on the same disk as the container's root.
 const ENGINE_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
 
-/// A pattern that selects file systems.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MountPattern {
-    /// Selects by mount point.
     Mount(String),
-    /// Selects by type.
     Type(String),
 }
 
@@ -63,7 +61,6 @@ impl FromStr for MountPattern {
     }
 }
 
-/// Selects the file systems to measure.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MountFilter {
     /// The patterns to include. If there are any, a file system must match one of them, and the default selection does
@@ -73,14 +70,11 @@ pub struct MountFilter {
     pub exclude: Vec<MountPattern>,
 }
 
-/// The settings of the disk collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskConfig {
-    /// The producer's name.
     pub producer: String,
     /// The root of the host's file tree.
     pub host: FsRoot,
-    /// The filter that selects file systems.
     pub filter: MountFilter,
 }
 
@@ -94,7 +88,6 @@ struct Mount {
     source: String,
     /// Whether this mount shows the whole file system, and not only a subdirectory as a bind mount may.
     is_complete: bool,
-    /// Whether this mount can be written to.
     is_writable: bool,
     /// Whether the file system is writable, through this mount or another.
     has_writers: bool,
@@ -114,7 +107,6 @@ pub struct FsUsage {
 
 impl FsUsage {
     /// Measures the file system at a path. Returns `None` if the file system has no size of its own.
-    #[must_use]
     pub fn from_path(path: &Path) -> Option<Self> {
         let fs = statvfs(path).ok()?;
         let used = fs.blocks().saturating_sub(fs.blocks_free());
@@ -130,7 +122,6 @@ impl FsUsage {
     }
 
     /// Adds two fields to a sample: the percentage of this file system's space that is in use, and that of its inodes.
-    #[must_use]
     pub fn add_to(self, sample: Sample) -> Sample {
         let sample = sample.with("fs_used_percent", percent(self.used, self.total));
         sample.with_some("fs_inodes_percent", self.inodes_percent)
@@ -140,7 +131,6 @@ impl FsUsage {
 impl DiskConfig {
     /// Returns the mount point and the size of the file system that the producer's `disk` sample describes. That is the
     /// file system at `/`, or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
-    #[must_use]
     pub fn primary(&self) -> Option<(&'static str, FsUsage)> {
         ["/", "/var"].into_iter().find_map(|point| {
             let usage = FsUsage::from_path(&self.host.path(Path::new(point)))?;
@@ -149,14 +139,12 @@ impl DiskConfig {
     }
 
     /// Whether the include and exclude patterns allow the file system at this mount point to be measured.
-    #[must_use]
     pub fn is_selected(&self, point: &str) -> bool {
         let mounts = self.mounts().unwrap_or_default();
         let mount = mounts.iter().rfind(|mount| mount.point == point);
         mount.is_none_or(|mount| self.filter.selects(mount, true))
     }
 
-    /// Returns the topic for the samples of a file system.
     fn topic(&self, point: &str) -> String {
         let Self { producer, .. } = self;
         let overhead = LONGEST_PREFIX.len() + "metrics/docker//disk/fs/".len() + producer.len();
@@ -193,8 +181,6 @@ pub struct FileSystemReader {
 }
 
 impl FileSystemReader {
-    /// Creates a reader of the file systems that `disks` selects.
-    #[must_use]
     pub fn new(disks: DiskConfig) -> Self {
         Self { disks, pending: BTreeMap::new() }
     }
@@ -293,13 +279,6 @@ impl Mount {
             MountPattern::Type(glob) => glob_matches(glob, &self.kind),
         })
     }
-}
-
-/// Decodes blanks, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
-fn unescape(text: &str) -> String {
-    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
-        .iter()
-        .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
 }
 
 /// Returns the mounts to measure, sorted by mount point. The file system mounted at `primary` is left out, because it

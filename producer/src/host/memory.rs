@@ -28,7 +28,6 @@ pub struct MemoryReader {
     group: Option<Cgroup>,
 }
 
-/// The memory in use and its limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryUsage {
     /// The bytes in use, without the memory that the kernel reclaims whenever it needs to.
@@ -41,7 +40,6 @@ pub struct MemoryUsage {
 
 impl MemoryUsage {
     /// Computes the memory use of a control group from its `usage` in bytes and the text of its `memory.stat`.
-    #[must_use]
     pub fn from_cgroup(group: &Cgroup, usage: u64, stat: &str, limit_bytes: u64) -> Self {
         let (inactive, rss) = match group {
             Cgroup::V1(_) => ("total_inactive_file", "total_rss"),
@@ -51,8 +49,6 @@ impl MemoryUsage {
         Self { bytes: working_set(usage, inactive), limit_bytes, rss_bytes: rss }
     }
 
-    /// Returns the sample for these values.
-    #[must_use]
     pub fn sample(self, wall_ms: u64) -> Sample {
         Sample::new(wall_ms, percent(self.bytes, self.limit_bytes), "percent")
             .with("bytes", self.bytes)
@@ -63,13 +59,11 @@ impl MemoryUsage {
 
 /// Subtracts the inactive file cache from the memory `usage`, as `docker stats` does. If the size of the cache is
 /// unknown or at least `usage`, nothing is subtracted.
-#[must_use]
 pub fn working_set(usage: u64, inactive: Option<u64>) -> u64 {
     usage - inactive.filter(|inactive| *inactive < usage).unwrap_or(0)
 }
 
 /// Returns the path of the file that contains the number of bytes that a control group uses.
-#[must_use]
 pub fn usage_file(group: &Cgroup) -> PathBuf {
     group.dir().join(match group {
         Cgroup::V1(_) => "memory.usage_in_bytes",
@@ -94,8 +88,6 @@ pub fn read_host(root: &FsRoot) -> Result<MemoryUsage, ReadError> {
     })
 }
 
-/// Whether the host has swap space.
-#[must_use]
 pub fn has_swap(root: &FsRoot) -> bool {
     // The file contains a heading and one line for each swap file or partition (proc(5)).
     root.read("/proc/swaps").is_ok_and(|text| text.lines().count() > 1)
@@ -105,7 +97,6 @@ pub fn has_swap(root: &FsRoot) -> bool {
 /// it, and the host's memory. In cgroup version 2, the limit file of an unlimited group contains "max", which does
 /// not parse as a number. In version 1, it contains a number that exceeds any host's memory. The root group of a
 /// hierarchy has no limit file.
-#[must_use]
 pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
     let file = match group {
         Cgroup::V1(_) => "memory.limit_in_bytes",
@@ -118,7 +109,6 @@ pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
 impl MemoryReader {
     /// Creates a reader. It measures the container if the control groups in `groups` belong to a container.
     /// Otherwise it measures the host.
-    #[must_use]
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
         Self { root, group: groups.container.then(|| groups.memory.clone()).flatten() }
     }
@@ -148,8 +138,7 @@ impl MemoryReader {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cgroup::CgroupLayout;
-    use super::super::fixture::FakeFs;
+    use super::super::fixture::{FakeFs, NO_CGROUPS};
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -157,41 +146,21 @@ mod tests {
         "MemTotal:  1048576 kB\nMemFree: 1 kB\nMemAvailable:  786432 kB\nAnonPages:  131072 kB\n";
 
     fn groups(memory: Option<Cgroup>) -> ProcessCgroups {
-        ProcessCgroups {
-            layout: CgroupLayout::V2,
-            container: memory.is_some(),
-            cpu: None,
-            cpuacct: None,
-            memory,
-            blkio: None,
-        }
+        ProcessCgroups { container: memory.is_some(), memory, ..NO_CGROUPS }
     }
 
-    fn check(
-        tree: &FakeFs,
-        group: Option<Cgroup>,
-        percent: f64,
-        mib: u64,
-        limit_mib: u64,
-        rss_mib: u64,
-    ) {
+    /// `mib` holds the used memory, the limit and the resident size.
+    fn check(tree: &FakeFs, group: Option<Cgroup>, percent: f64, mib: [u32; 3]) {
         let sample = MemoryReader::new(tree.root(), &groups(group)).read(5).expect("a sample");
         assert_eq!(sample.value(), percent);
-        for (field, expect) in [("bytes", mib), ("limit_bytes", limit_mib), ("rss_bytes", rss_mib)]
-        {
-            let bytes = sample.field(field).expect(field);
-            assert_eq!(
-                bytes / 1_048_576.0,
-                f64::from(u32::try_from(expect).expect("small")),
-                "{field}"
-            );
-        }
+        let field_mib = |name: &str| sample.field(name).expect(name) / 1_048_576.0;
+        assert_eq!(["bytes", "limit_bytes", "rss_bytes"].map(field_mib), mib.map(f64::from));
     }
 
     #[test]
     fn a_host_uses_what_is_not_available() {
         let tree = FakeFs::new(&[("/proc/meminfo", HOST_MEMINFO)]);
-        check(&tree, None, 25.0, 256, 1024, 128);
+        check(&tree, None, 25.0, [256, 1024, 128]);
     }
 
     #[test]
@@ -203,7 +172,7 @@ mod tests {
             ("/g/memory.max", &format!("{}\n", 512 * MIB)),
             ("/g/memory.stat", &stat),
         ]);
-        check(&tree, Some(Cgroup::V2(PathBuf::from("/g"))), 25.0, 128, 512, 80);
+        check(&tree, Some(Cgroup::V2(PathBuf::from("/g"))), 25.0, [128, 512, 80]);
     }
 
     #[test]
@@ -217,8 +186,8 @@ mod tests {
             ("/v1/memory.limit_in_bytes", "9223372036854771712\n"),
             ("/v1/memory.stat", "total_rss 0\ntotal_inactive_file 0\n"),
         ]);
-        check(&tree, Some(Cgroup::V2(PathBuf::from("/v2"))), 25.0, 256, 1024, 0);
-        check(&tree, Some(Cgroup::V1(PathBuf::from("/v1"))), 25.0, 256, 1024, 0);
+        check(&tree, Some(Cgroup::V2(PathBuf::from("/v2"))), 25.0, [256, 1024, 0]);
+        check(&tree, Some(Cgroup::V1(PathBuf::from("/v1"))), 25.0, [256, 1024, 0]);
     }
 
     #[test]
@@ -235,9 +204,9 @@ mod tests {
             ("/g/memory.stat", &stat),
         ]);
         let group = Some(Cgroup::V1(PathBuf::from("/g")));
-        check(&tree, group.clone(), 25.0, 64, 256, 32);
+        check(&tree, group.clone(), 25.0, [64, 256, 32]);
         tree.put("/g/memory.usage_in_bytes", &format!("{}\n", 64 * MIB));
-        check(&tree, group, 25.0, 64, 256, 32);
+        check(&tree, group, 25.0, [64, 256, 32]);
     }
 
     #[test]

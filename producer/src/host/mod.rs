@@ -1,34 +1,36 @@
 //! Creates samples from the kernel's files.
 //!
-//! [`cgroup`] decides once which files are read: those of the container that this process runs in, or those of the
-//! whole host. One reader per metric ([`cpu`], [`memory`], [`disk`], [`network`]) then reads its few files for every
+//! `cgroup` decides once which files are read: those of the container that this process runs in, or those of the
+//! whole host. One reader per metric (`cpu`, `memory`, `disk`, `network`) then reads its few files for every
 //! measurement and computes the values that `docker stats` would show.
 //!
 //! Every path goes through a [`FsRoot`], so that tests can use their own file tree. A reader does not read the clock.
 //! The caller passes the time for the sample and the monotonic time for computing rates.
 //!
 //! The producer can also measure the containers of a container engine, such as Docker. It uses the same rules for them,
-//! and reads files that are kept open ([`mod@file`], [`crate::docker`]). [`self_usage`] measures the producer itself.
+//! and reads files that are kept open (`file`, [`crate::docker`]). `self_usage` measures the producer itself.
 //!
-//! [`file_systems`] measures how full disks are. It is used by the disk collector, which is a separate process.
+//! `file_systems` measures how full disks are. It is used by the disk collector, which is a separate process.
 //!
 //! Values are not smoothed. Each one describes the time since the last measurement.
 #![expect(clippy::disallowed_methods, reason = "/proc and cgroups are files")]
 
-pub mod cgroup;
-pub mod counters;
-pub mod cpu;
-pub mod disk;
-pub mod file;
-pub mod file_systems;
-pub mod memory;
-pub mod network;
-pub mod self_usage;
+pub(crate) mod cgroup;
+pub(crate) mod counters;
+pub(crate) mod cpu;
+pub(crate) mod disk;
+pub(crate) mod file;
+pub(crate) mod file_systems;
+pub(crate) mod memory;
+pub(crate) mod network;
+pub(crate) mod self_usage;
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use aklight_common::clock::SharedClock;
 
 /// The initial size of the read buffer. Most of the kernel's files fit into it and are read at once.
 const FILE_BYTES: usize = 4096;
@@ -42,26 +44,22 @@ pub struct ClockReading {
     pub monotonic_us: u64,
 }
 
-/// The reason why a reading failed.
+impl ClockReading {
+    pub(crate) fn now(clock: &SharedClock) -> Self {
+        Self { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    /// The file cannot be read.
+pub(crate) enum ReadError {
     #[error("{path} cannot be read")]
     Unreadable {
-        /// The path of the file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The file has unexpected content.
     #[error("{path} contains no {expected}")]
-    InvalidContent {
-        /// The path of the file.
-        path: PathBuf,
-        /// The expected content.
-        expected: &'static str,
-    },
+    InvalidContent { path: PathBuf, expected: &'static str },
 }
 
 /// The root of the file tree to read. This is normally `/`. In a container it can be the directory where the host's
@@ -71,27 +69,24 @@ pub struct FsRoot(PathBuf);
 
 impl FsRoot {
     /// The host's own file system.
-    #[must_use]
-    pub fn system() -> Self {
+    pub(crate) fn system() -> Self {
         Self(PathBuf::from("/"))
     }
 
-    /// Returns a root that treats `folder` as `/`.
+    /// Returns a root that treats `dir` as `/`.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
         Self(dir.to_owned())
     }
 
     /// Converts an absolute path into the corresponding path below this root.
-    #[must_use]
-    pub fn path(&self, absolute: &Path) -> PathBuf {
+    pub(crate) fn path(&self, absolute: &Path) -> PathBuf {
         self.0.join(absolute.strip_prefix("/").unwrap_or(absolute))
     }
 
     /// Returns the host name from `/etc/hostname` below this root. Returns `None` if this root is `/`, which means that
     /// the host's files are not mounted in a separate directory.
-    #[must_use]
-    pub fn host_name(&self) -> Option<String> {
+    pub(crate) fn host_name(&self) -> Option<String> {
         if self.0 == Path::new("/") {
             return None;
         }
@@ -99,21 +94,17 @@ impl FsRoot {
         Some(name.trim().to_owned()).filter(|name| !name.is_empty())
     }
 
-    /// Whether a file or directory exists.
-    #[must_use]
-    pub fn exists(&self, absolute: &Path) -> bool {
+    pub(crate) fn exists(&self, absolute: &Path) -> bool {
         self.path(absolute).exists()
     }
 
     /// Returns the inode number of a file. It identifies the file within its file system, whatever path leads to it.
-    #[must_use]
-    pub fn inode(&self, absolute: impl AsRef<Path>) -> Option<u64> {
+    pub(crate) fn inode(&self, absolute: impl AsRef<Path>) -> Option<u64> {
         std::fs::metadata(self.path(absolute.as_ref())).ok().map(|file| file.ino())
     }
 
     /// The names of the directories in a directory.
-    #[must_use]
-    pub fn subdirs(&self, absolute: &Path) -> Vec<String> {
+    pub(crate) fn subdirs(&self, absolute: &Path) -> Vec<String> {
         let Ok(entries) = std::fs::read_dir(self.path(absolute)) else { return Vec::new() };
         let dir_name = |entry: std::fs::DirEntry| {
             // Symbolic links are followed, because `cpuacct` is often a link to `cpu,cpuacct`.
@@ -128,7 +119,7 @@ impl FsRoot {
     ///
     /// # Errors
     /// When the file does not exist, may not be read, or is not text.
-    pub fn read(&self, absolute: impl AsRef<Path>) -> Result<String, ReadError> {
+    pub(crate) fn read(&self, absolute: impl AsRef<Path>) -> Result<String, ReadError> {
         let path = self.path(absolute.as_ref());
         // The buffer is allocated in advance, because the kernel's files report no size. `read_to_string` would
         // otherwise start with reads of only 32 bytes.
@@ -162,7 +153,21 @@ pub(crate) mod fixture {
     use std::fs;
     use std::path::Path;
 
-    use super::FsRoot;
+    use super::cgroup::{CgroupLayout, ProcessCgroups};
+    use super::{ClockReading, FsRoot};
+
+    pub(crate) const NO_CGROUPS: ProcessCgroups = ProcessCgroups {
+        layout: CgroupLayout::Absent,
+        container: false,
+        cpu: None,
+        cpuacct: None,
+        memory: None,
+        blkio: None,
+    };
+
+    pub(crate) fn at(seconds: u64) -> ClockReading {
+        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+    }
 
     /// A directory of files that represents a host.
     pub(crate) struct FakeFs {

@@ -49,7 +49,6 @@ pub struct NetworkReader {
 impl NetworkReader {
     /// Creates a reader. If the control groups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
-    #[must_use]
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
         let dev = if root.host_name().is_some() { DEV_OF_HOST } else { DEV };
         Self {
@@ -57,7 +56,7 @@ impl NetworkReader {
             dev,
             is_host: !groups.container,
             has_device: HashMap::new(),
-            counters: DeviceCounters::new(),
+            counters: DeviceCounters::default(),
         }
     }
 
@@ -93,8 +92,6 @@ impl NetworkReader {
     }
 }
 
-/// Creates a sample from the rates of the counters.
-#[must_use]
 pub fn sample(now: ClockReading, rates: CounterRates<{ FIELDS.len() }>) -> Sample {
     let [rx_s, tx_s, ..] = rates.per_second;
     let sample = Sample::new(now.wall_ms, rx_s.saturating_add(tx_s), "bytes/s")
@@ -105,7 +102,6 @@ pub fn sample(now: ClockReading, rates: CounterRates<{ FIELDS.len() }>) -> Sampl
 }
 
 /// Parses the counters of each interface except the loopback from the text of a `net/dev` file.
-#[must_use]
 pub fn parse(text: &str) -> InterfaceCounters {
     text.lines()
         .filter_map(|line| {
@@ -123,12 +119,8 @@ pub fn parse(text: &str) -> InterfaceCounters {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::FakeFs;
+    use super::super::fixture::{FakeFs, at};
     use super::*;
-
-    fn at(seconds: u64) -> ClockReading {
-        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
-    }
 
     fn dev(eth0: (u64, u64), eth1: (u64, u64)) -> String {
         format!(

@@ -27,8 +27,6 @@ pub struct SelfUsageReader {
 }
 
 impl SelfUsageReader {
-    /// Creates a reader that uses the directory `/proc` below `root`.
-    #[must_use]
     pub fn new(root: FsRoot) -> Self {
         Self { root, last: None }
     }
@@ -84,12 +82,8 @@ fn ticks(stat: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::FakeFs;
+    use super::super::fixture::{FakeFs, at};
     use super::*;
-
-    fn at(seconds: u64) -> ClockReading {
-        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
-    }
 
     fn stat(times: [u64; 4]) -> String {
         let [user, system, waited_user, waited_system] = times;

@@ -1,14 +1,14 @@
 //! The spool: stores samples on disk while no broker accepts them.
 //!
 //! The spool is a directory of files, which are called segments. Each segment is named by its first sequence
-//! number and by the producer id ([`crate::producer_id`]) of its records: `00000000000000000001.NAME.RANDOM.spool`.
+//! number and by the producer id (`crate::producer_id`) of its records: `00000000000000000001.NAME.RANDOM.spool`.
 //! Records are added to the newest segment. Segments are read as a whole, the oldest first. A segment is
 //! deleted when a broker has acknowledged or rejected every record in it. No file is therefore ever rewritten, and the
 //! segments that are left after a restart contain records that may not have been stored.
 //!
 //! If only a part of a segment was sent before the restart, the segment is sent again from its start. The
 //! broker recognizes the repeated records by their sequence numbers, but it remembers only a window of recent
-//! numbers. [`SEGMENT_SPAN_MAX`] and the outbox's own limit keep the repeated records within this window.
+//! numbers. `SEGMENT_SPAN_MAX` and the outbox's own limit keep the repeated records within this window.
 //!
 //! ```text
 //!  append ──► newest segment … oldest segment ──load_next──► sent, waiting for ACKs ──ack──► deleted
@@ -37,12 +37,12 @@ use tracing::warn;
 
 use self::segment::{SegmentWriter, encode_frame};
 use crate::docker::state_file;
-use crate::outgoing::OutgoingRecord;
+use crate::record::OutgoingRecord;
 
 /// The widest range of sequence numbers in one spool file. After a restart the whole file is resent, and a broker
 /// recognizes duplicates only among recent sequence numbers. So this limit plus the limit for unacknowledged records
 /// ([`crate::outbox::IN_FLIGHT_SPAN_MAX`]) must not exceed the broker's `SEQUENCE_WINDOW`.
-pub const SEGMENT_SPAN_MAX: u64 = 4000;
+pub(crate) const SEGMENT_SPAN_MAX: u64 = 4000;
 
 /// The maximum size of a segment, which is one file of the spool. It holds about 5,000 samples, which are read into
 /// memory at once.
@@ -56,7 +56,7 @@ const SEGMENTS_MIN: u64 = 8;
 
 /// The smallest allowed capacity of a spool, in bytes. It is enough for eight segment files of the minimum
 /// size.
-pub const SPOOL_BYTES_MIN: u64 = SEGMENTS_MIN * SEGMENT_BYTES_MIN;
+pub(crate) const SPOOL_BYTES_MIN: u64 = SEGMENTS_MIN * SEGMENT_BYTES_MIN;
 
 const EXTENSION: &str = "spool";
 const LOCK_FILE: &str = "lock";
@@ -82,8 +82,7 @@ pub enum SpoolError {
 
 /// Whether a producer creates files of this name in its spool directory. The name `sequences` is included because
 /// earlier versions created such a file.
-#[must_use]
-pub fn is_spool_file(name: &str) -> bool {
+pub(crate) fn is_spool_file(name: &str) -> bool {
     let is_segment = |extension: &str| matches!(extension, EXTENSION | "damaged");
     matches!(name, LOCK_FILE | state_file::FILE_NAME | "sequences")
         || name.rsplit('.').next().is_some_and(is_segment)
@@ -115,7 +114,7 @@ struct Segment {
 
 /// A file of the spool that was deleted for lack of space before brokers had stored all of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EvictedSegment {
+pub(crate) struct EvictedSegment {
     /// The last sequence number in the deleted file.
     pub last: u64,
     /// The number of records in the deleted file that had not yet been loaded for sending. They are lost.
@@ -163,32 +162,27 @@ impl Spool {
     }
 
     /// Returns the number of records that were not loaded for sending yet.
-    #[must_use]
-    pub fn unloaded(&self) -> u64 {
+    pub(crate) fn unloaded(&self) -> u64 {
         let unloaded = self.segments.iter().filter(|segment| !segment.loaded);
         unloaded.map(|segment| segment.unacked).sum()
     }
 
     /// Whether there is a file whose records were not loaded for sending yet.
-    #[must_use]
-    pub fn has_unloaded(&self) -> bool {
+    pub(crate) fn has_unloaded(&self) -> bool {
         self.segments.iter().any(|segment| !segment.loaded)
     }
 
     /// Returns the highest sequence number in the spool.
-    #[must_use]
-    pub fn last_sequence(&self) -> Option<u64> {
+    pub(crate) fn last_sequence(&self) -> Option<u64> {
         self.segments.back().map(|segment| segment.last)
     }
 
-    /// Returns the size on disk in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
     /// Adds a record after all others. Deletes the oldest segments if the spool is full. Call
-    /// [`Self::take_evicted`] to learn which files were deleted.
+    /// `take_evicted` to learn which files were deleted.
     ///
     /// # Errors
     /// When the record cannot be written. The spool then continues with a new segment.
@@ -220,7 +214,7 @@ impl Spool {
     ///
     /// # Errors
     /// When the records cannot be written. None of them is then in the spool.
-    pub fn save_in_flight(&mut self, records: &[OutgoingRecord]) -> io::Result<()> {
+    pub(crate) fn save_in_flight(&mut self, records: &[OutgoingRecord]) -> io::Result<()> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
         let frames: Vec<u8> = records.iter().flat_map(encode_frame).collect();
         self.evict_for(frames.len() as u64);
@@ -244,13 +238,13 @@ impl Spool {
     }
 
     /// Returns the files that were deleted for lack of space since the last call, the oldest first.
-    pub fn take_evicted(&mut self) -> Vec<EvictedSegment> {
+    pub(crate) fn take_evicted(&mut self) -> Vec<EvictedSegment> {
         std::mem::take(&mut self.evicted)
     }
 
     /// Loads the oldest file that has not been loaded yet, and returns its records for sending. Returns an empty list
     /// if there is no such file.
-    pub fn load_next(&mut self) -> Vec<OutgoingRecord> {
+    pub(crate) fn load_next(&mut self) -> Vec<OutgoingRecord> {
         while let Some(at) = self.segments.iter().position(|segment| !segment.loaded) {
             if at + 1 == self.segments.len() {
                 // Later records must go into a new file, because the current file is now being loaded for sending.
@@ -280,7 +274,7 @@ impl Spool {
 
     /// Marks a record as acknowledged or rejected by a broker. Deletes its segment once that holds for all records in
     /// it.
-    pub fn ack(&mut self, sequence: u64) {
+    pub(crate) fn ack(&mut self, sequence: u64) {
         let contains = |segment: &Segment| {
             segment.loaded && (segment.first..=segment.last).contains(&sequence)
         };
@@ -293,7 +287,7 @@ impl Spool {
     }
 
     /// Changes the producer id of the stored records from `from` to `to`, on disk too.
-    pub fn reassign_producer_id(&mut self, from: &str, to: &Arc<str>) {
+    pub(crate) fn reassign_producer_id(&mut self, from: &str, to: &Arc<str>) {
         for segment in self.segments.iter_mut().filter(|segment| *segment.producer_id == *from) {
             let path = self.dir.join(file_name(segment.first, to));
             match fs::rename(&segment.path, &path) {

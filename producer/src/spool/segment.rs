@@ -14,7 +14,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::outgoing::OutgoingRecord;
+use crate::record::OutgoingRecord;
 
 const MAGIC: &[u8] = b"AKSPOOL1";
 const FRAME_HEAD_BYTES: usize = 8;
@@ -38,7 +38,6 @@ impl SegmentWriter {
         Ok(Self { file, bytes: MAGIC.len() as u64 })
     }
 
-    /// Returns the size of the file.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -78,7 +77,6 @@ pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
 /// The records of a segment, which is one file of the spool.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SegmentContent {
-    /// The complete records.
     pub(super) records: Vec<OutgoingRecord>,
     /// The number of bytes at the end of the file that do not form a valid record.
     pub(super) corrupt_bytes: usize,
@@ -130,13 +128,7 @@ mod tests {
     use super::*;
 
     fn record(sequence: u64, payload: &[u8]) -> OutgoingRecord {
-        OutgoingRecord {
-            producer_id: "p.1".into(),
-            sequence,
-            topic: "metrics/docker/p/cpu".to_owned(),
-            key: "p".to_owned(),
-            payload: payload.to_vec(),
-        }
+        OutgoingRecord { payload: payload.to_vec(), ..OutgoingRecord::example(sequence) }
     }
 
     fn written(records: &[OutgoingRecord]) -> (tempfile::TempDir, std::path::PathBuf) {

@@ -2,23 +2,13 @@
 
 use super::*;
 
-fn record(sequence: u64) -> OutgoingRecord {
-    OutgoingRecord {
-        producer_id: "p.1".into(),
-        sequence,
-        topic: "metrics/docker/p/cpu".to_owned(),
-        key: "p".to_owned(),
-        payload: format!("{{\"ts\":{sequence}}}").into_bytes(),
-    }
-}
-
 fn open(dir: &tempfile::TempDir) -> Spool {
     Spool::open(dir.path(), SPOOL_BYTES_MIN, "p").expect("opened")
 }
 
 fn append(spool: &mut Spool, sequences: impl IntoIterator<Item = u64>) -> u64 {
     for n in sequences {
-        spool.append(&record(n)).expect("written");
+        spool.append(&OutgoingRecord::example(n)).expect("written");
     }
     spool.take_evicted().iter().map(|evicted| evicted.unloaded).sum()
 }
@@ -35,13 +25,8 @@ fn load_all(spool: &mut Spool) -> Vec<u64> {
 }
 
 fn files(dir: &tempfile::TempDir) -> usize {
-    fs::read_dir(dir.path())
-        .expect("listed")
-        .filter(|entry| {
-            let path = entry.as_ref().expect("an entry").path();
-            path.extension().is_some_and(|extension| extension == EXTENSION)
-        })
-        .count()
+    let paths = fs::read_dir(dir.path()).expect("listed").map(|it| it.expect("an entry").path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)).count()
 }
 
 #[test]
@@ -90,7 +75,7 @@ fn evicting_a_loaded_segment_reports_its_last_sequence() {
     append(&mut spool, 1..=10);
     assert_eq!(spool.load_next().len(), 10);
     for n in 11..=2000 {
-        spool.append(&record(n)).expect("written");
+        spool.append(&OutgoingRecord::example(n)).expect("written");
     }
     assert_eq!(spool.take_evicted().first(), Some(&EvictedSegment { last: 10, unloaded: 0 }));
 }
@@ -108,7 +93,7 @@ fn in_flight_records_are_loaded_only_after_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut spool = open(&dir);
     append(&mut spool, [20, 21]);
-    spool.save_in_flight(&[record(7), record(9)]).expect("written");
+    spool.save_in_flight(&[7, 9].map(OutgoingRecord::example)).expect("written");
     append(&mut spool, [22]);
     assert_eq!(load_all(&mut spool), [20, 21, 22]);
     drop(spool);
@@ -156,7 +141,7 @@ fn segments_keep_their_producer_id_and_legacy_ones_use_the_producer_name() {
     let dir = tempfile::tempdir().expect("a directory");
     let record_from = |producer_id: &str, sequence| OutgoingRecord {
         producer_id: producer_id.into(),
-        ..record(sequence)
+        ..OutgoingRecord::example(sequence)
     };
     let mut spool = open(&dir);
     for (producer_id, sequence) in [("p.1", 1), ("p.1", 2), ("p.2", 3), ("p.3", 4)] {

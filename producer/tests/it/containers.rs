@@ -6,8 +6,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::Value;
+use tempfile::TempDir;
 
-use crate::support::{FakeBroker, ProducerProcess, wait_until};
+use crate::support::{FakeBroker, ProducerProcess, dir_and_broker, wait_until};
 
 const IMAGE: &str = "debian:bookworm-slim";
 
@@ -17,16 +18,13 @@ fn docker(args: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-/// Returns true if the test must be skipped because no container can be created on this host.
-/// Prints the reason in that case.
-fn skipped() -> bool {
-    match docker(&["image", "inspect", "--format", "{{.Id}}", IMAGE]) {
-        Ok(_) => false,
-        Err(reason) => {
-            eprintln!("skipped: no engine with the image {IMAGE} here ({reason})");
-            true
-        }
+/// Returns a directory and a broker. If no container can be created on this host, prints the reason and returns `None`.
+fn set_up() -> Option<(TempDir, FakeBroker)> {
+    if let Err(reason) = docker(&["image", "inspect", "--format", "{{.Id}}", IMAGE]) {
+        eprintln!("skipped: no engine with the image {IMAGE} here ({reason})");
+        return None;
     }
+    Some(dir_and_broker())
 }
 
 /// A container, removed when dropped.
@@ -83,16 +81,12 @@ fn docker_stats(name: &str) -> f64 {
 
 #[test]
 fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let flags = ["--cpus=0.1", "--memory=64m", "--pids-limit=50", "--label=aklight.alert.cpu=> 9"];
     let busy = Container::run("busy", &flags, "while :; do :; done");
     let _producer = start_producer(&broker, dir.path());
     let cpu = busy.topic("metrics", "/cpu");
-    wait_until("samples", || (samples(&broker, &cpu).len() >= 3).then_some(()));
+    wait_until("samples", || samples(&broker, &cpu).len() >= 3);
     let theirs: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
     let ours: Vec<f64> =
         samples(&broker, &cpu).iter().filter_map(|sample| sample["value"].as_f64()).collect();
@@ -120,11 +114,7 @@ fn a_busy_container_shows_by_name_with_the_engines_own_numbers() {
 
 #[test]
 fn an_oom_kill_is_reported_with_the_last_minute() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let _producer = start_producer(&broker, dir.path());
     let flags = ["--memory=32m", "--memory-swap=32m"];
     let killed = Container::run("oom", &flags, "sleep 3.5; exec tail /dev/zero");
@@ -153,11 +143,7 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
 
 #[test]
 fn a_removed_container_has_no_more_samples() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let before = Container::run("before", &[], "sleep 600");
     let out = Container::run("out", &["--label=aklight.enable=false"], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
@@ -175,7 +161,7 @@ fn a_removed_container_has_no_more_samples() {
     let samples_at_removal = samples(&broker, &before.topic("metrics", "/state")).len();
     let seen = samples(&broker, &later.topic("metrics", "/state")).len();
     wait_until("more of the other", || {
-        (samples(&broker, &later.topic("metrics", "/state")).len() > seen + 2).then_some(())
+        samples(&broker, &later.topic("metrics", "/state")).len() > seen + 2
     });
     assert_eq!(samples(&broker, &before.topic("metrics", "/state")).len(), samples_at_removal);
     assert!(broker.records().iter().all(|record| !record.topic.contains(&out.name)));
@@ -183,11 +169,7 @@ fn a_removed_container_has_no_more_samples() {
 
 #[test]
 fn a_crash_looping_container_is_restarting_and_counted() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let _producer = start_producer(&broker, dir.path());
     let failing = Container::run("failing", &["--restart=always"], "sleep 0.3; exit 3");
     let events = failing.topic("events", "");
@@ -203,11 +185,7 @@ fn a_crash_looping_container_is_restarting_and_counted() {
 
 #[test]
 fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let _producer = start_producer(&broker, dir.path());
     // The first process of a container ignores SIGTERM unless it handles the signal. So all these
     // containers are ended by SIGKILL, which gives exit code 137.
@@ -237,11 +215,7 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
 
 #[test]
 fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     // Each container fails once, when the file /fail appears.
     let run = |name, flags: &[&str], fail: &str| {
         let wait = "until [ -e /fail ]; do sleep 0.2; done; rm /fail";
@@ -263,7 +237,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         // The command fails if the container exits before the engine has collected its result.
         let _ = docker(&["exec", &container.name, "touch", "/fail"]);
         let inspect = ["inspect", "--format={{.State.Status}} {{.RestartCount}}", &container.name];
-        wait_until("the failure", || (docker(&inspect).as_deref() == Ok(*status)).then_some(()));
+        wait_until("the failure", || docker(&inspect).as_deref() == Ok(*status));
     }
     let _producer = start_producer(&broker, dir.path());
     for (container, code, _) in &cases {
@@ -277,11 +251,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
 
 #[test]
 fn an_unhealthy_container_has_the_output_of_its_health_check() {
-    if skipped() {
-        return;
-    }
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let Some((dir, broker)) = set_up() else { return };
     let check = "--health-cmd=echo connection refused; false";
     let flags = [check, "--health-interval=1s", "--health-retries=1"];
     let unhealthy = Container::run("unhealthy", &flags, "sleep 600");

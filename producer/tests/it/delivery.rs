@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use aklight_producer::outgoing::OutgoingRecord;
+use aklight_producer::record::OutgoingRecord;
 use aklight_producer::spool::Spool;
 use nix::sys::signal::Signal;
 
-use crate::support::{FakeBroker, ProducerProcess, StoredRecord, wait_until};
+use crate::support::{FakeBroker, ProducerProcess, StoredRecord, dir_and_broker, wait_until};
 
 const METRICS: [&str; 4] = ["cpu", "memory", "disk", "network"];
 
@@ -27,7 +27,7 @@ fn now_ms() -> u64 {
 
 fn wait_for_each(broker: &FakeBroker, count: usize) {
     for metric in METRICS {
-        wait_until(metric, || (broker.records_of(metric).len() >= count).then_some(()));
+        wait_until(metric, || broker.records_of(metric).len() >= count);
     }
 }
 
@@ -74,8 +74,7 @@ fn check_no_gap(broker: &FakeBroker, until: u64) {
 
 #[test]
 fn samples_of_all_metrics_arrive_with_their_fields() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let started = now_ms();
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 5);
@@ -121,8 +120,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
 
 #[test]
 fn rollups_and_self_usage_are_sent_too() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_until("a cost", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
@@ -147,8 +145,7 @@ fn rollups_and_self_usage_are_sent_too() {
 
 #[test]
 fn a_busy_cpu_is_measured() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 1);
     let from = now_ms();
@@ -170,14 +167,13 @@ fn a_busy_cpu_is_measured() {
 
 #[test]
 fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 3);
     assert!(broker.records().iter().all(|record| !record.is_late()));
     broker.stop();
     let gap_from = now_ms();
-    wait_until("the end of the gap", || (now_ms() >= gap_from + 5000).then_some(()));
+    wait_until("the end of the gap", || now_ms() >= gap_from + 5000);
     let gap_until = now_ms();
     broker.restart();
     wait_for_after(&broker, gap_until + 2 * 5000);
@@ -204,18 +200,17 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
 
 #[test]
 fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     broker.stop();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     first.collectors();
     let started = now_ms();
-    wait_until("some samples", || (now_ms() > started + 2000).then_some(()));
+    wait_until("some samples", || now_ms() > started + 2000);
     let killed = now_ms();
     first.kill();
     let mut second = ProducerProcess::start(&broker.name(), dir.path());
     let restarted = now_ms();
-    wait_until("some samples", || (now_ms() > restarted + 2000).then_some(()));
+    wait_until("some samples", || now_ms() > restarted + 2000);
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
     let _third = ProducerProcess::start(&broker.name(), dir.path());
@@ -237,17 +232,16 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
 
 #[test]
 fn lost_acks_cause_no_duplicates_across_a_restart() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
     broker.lock().mute_after = Some(0);
     let muted_from = now_ms();
     wait_for_after(&broker, muted_from + 1000);
     broker.stop();
-    wait_until("the loss", || first.log().contains("no broker is available").then_some(()));
+    wait_until("the loss", || first.log().contains("no broker is available"));
     let lost = now_ms();
-    wait_until("late samples", || (now_ms() > lost + 1000).then_some(()));
+    wait_until("late samples", || now_ms() > lost + 1000);
     let killed = now_ms();
     first.kill();
     broker.restart();
@@ -262,8 +256,7 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
 
 #[test]
 fn the_last_samples_are_sent_or_spooled_at_shutdown() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 2);
     broker.lock().mute_after = Some(0);
@@ -291,7 +284,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
     assert_eq!(producer.log().matches("specify a writable directory").count(), 1);
     broker.stop();
     let gap_from = now_ms();
-    wait_until("the end of the gap", || (now_ms() >= gap_from + 1000).then_some(()));
+    wait_until("the end of the gap", || now_ms() >= gap_from + 1000);
     let gap_until = now_ms();
     broker.restart();
     wait_for_after(&broker, gap_until + 1000);
@@ -308,7 +301,7 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     for limit in [5_000, 12_000] {
         let mut producer = ProducerProcess::start(&broker.name(), dir.path());
         broker.lock().mute_after = Some(limit);
-        wait_until("a part of it", || (broker.lock().partitions[0].len() >= limit).then_some(()));
+        wait_until("a part of it", || broker.lock().partitions[0].len() >= limit);
         producer.kill();
         broker.stop();
         broker.restart();
@@ -353,15 +346,14 @@ fn check_spooled(broker: &FakeBroker, records: usize) {
 
 #[test]
 fn producers_of_one_name_lose_nothing_to_each_other() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let first = ProducerProcess::start(&broker.name(), &dir.path().join("1"));
     wait_for_each(&broker, 2);
     let second = ProducerProcess::start(&broker.name(), &dir.path().join("2"));
     let started = now_ms();
     wait_until("both", || {
         let after = broker.records_of("cpu").into_iter().filter(|record| record.ts() > started);
-        (after.map(|record| record.producer).collect::<HashSet<_>>().len() == 2).then_some(())
+        after.map(|record| record.producer).collect::<HashSet<_>>().len() == 2
     });
     wait_for_after(&broker, started + 1000);
     assert_eq!(broker.lock().below_window, 0);
@@ -373,8 +365,7 @@ fn producers_of_one_name_lose_nothing_to_each_other() {
 #[test]
 fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
     const SPOOLED: usize = 5_000;
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let producers: Vec<_> = ["1", "2"]
         .into_iter()
         .map(|name| {
@@ -386,7 +377,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
         .collect();
     wait_until("both", || {
         let names: HashSet<_> = broker.records().into_iter().map(|r| r.producer).collect();
-        (names.len() == 3).then_some(())
+        names.len() == 3
     });
     assert_eq!(broker.lock().duplicates, SPOOLED);
     assert_eq!(broker.lock().below_window, 0);

@@ -8,6 +8,9 @@ use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, frames, wai
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
+/// The time of events in Unix nanoseconds. It is later than the start of the containers, and later than now.
+const NANOS: u64 = 4_000_000_000_000_000_000;
+
 /// Returns the version information of Docker 29. Docker 29 supports none of the API versions of Docker 20, so the
 /// producer cannot use one fixed version for all container engines.
 fn docker_29() -> Value {
@@ -38,9 +41,14 @@ impl Fixture {
 
     /// Starts Docker 29 with a container `web`, and waits for the first sample of the container.
     fn with_web_container() -> (Self, ProducerProcess) {
-        let fixture = Self::new(docker_29());
+        Self::watching_web(docker_29(), &[])
+    }
+
+    /// Like [`Self::with_web_container`], for any engine and with further flags for the producer.
+    fn watching_web(version: Value, flags: &[&str]) -> (Self, ProducerProcess) {
+        let fixture = Self::new(version);
         fixture.engine.put(ID, "web", json!({}));
-        let producer = fixture.watch(&[]);
+        let producer = fixture.watch(flags);
         fixture.wait_for("metrics/docker/p1/web/state", |_| true);
         (fixture, producer)
     }
@@ -58,18 +66,21 @@ impl Fixture {
         })
     }
 
+    /// Waits for an event of the container `web`.
+    fn wait_for_event(&self, name: &str) -> Value {
+        self.wait_for("events/docker/p1/web", |event| event["event"] == name)
+    }
+
     /// Waits until a topic has more than `count` new records.
     fn wait_for_more(&self, topic: &str, count: usize) {
         let seen = self.broker.records_in(topic).len();
-        wait_until("more", || (self.broker.records_in(topic).len() > seen + count).then_some(()));
+        wait_until("more", || self.broker.records_in(topic).len() > seen + count);
     }
 }
 
 /// Waits until the producer notices that the container engine has stopped.
 fn wait_for_disconnect(producer: &ProducerProcess) {
-    wait_until("the loss", || {
-        producer.log().contains("the container engine is unavailable").then_some(())
-    });
+    wait_until("the loss", || producer.log().contains("the container engine is unavailable"));
 }
 
 fn exited(code: i64) -> Value {
@@ -79,23 +90,15 @@ fn exited(code: i64) -> Value {
 
 #[test]
 fn each_engine_gets_only_get_requests_in_a_supported_version() {
-    for (version, path, name) in
-        [(docker_29(), "/v1.52/", "Docker 29.0.1"), (podman(), "/v1.41/", "Podman 4.9.3")]
-            .into_iter()
-            .chain([
-                // A future container engine supports no API version that the producer knows. The
-                // producer then uses the engine's oldest version, which is closest to those it knows.
-                (
-                    json!({"Version": "40", "ApiVersion": "2.9", "MinAPIVersion": "1.70"}),
-                    "/v1.70/",
-                    "Docker 40",
-                ),
-            ])
-    {
-        let fixture = Fixture::new(version);
-        fixture.engine.put(ID, "web", json!({}));
-        let producer = fixture.watch(&[]);
-        fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    // A future container engine supports no API version that the producer knows. The producer then uses the engine's
+    // oldest version, which is closest to those it knows.
+    let future = json!({"Version": "40", "ApiVersion": "2.9", "MinAPIVersion": "1.70"});
+    for (version, path, name) in [
+        (docker_29(), "/v1.52/", "Docker 29.0.1"),
+        (podman(), "/v1.41/", "Podman 4.9.3"),
+        (future, "/v1.70/", "Docker 40"),
+    ] {
+        let (fixture, producer) = Fixture::watching_web(version, &[]);
         let requests = fixture.engine.requests();
         assert!(requests.contains(&"GET /version".to_owned()), "{requests:?}");
         for request in requests.iter().filter(|request| *request != "GET /version") {
@@ -109,14 +112,10 @@ fn each_engine_gets_only_get_requests_in_a_supported_version() {
 /// contain secrets.
 #[test]
 fn container_logs_are_not_requested_when_disabled() {
-    let fixture = Fixture::new(podman());
-    fixture.engine.put(ID, "web", json!({}));
-    let _producer = fixture.watch(&["--container-output=false"]);
-    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    let (fixture, _producer) = Fixture::watching_web(podman(), &["--container-output=false"]);
     fixture.engine.put(ID, "web", json!({"State": exited(3)}));
-    let nanos = 4_000_000_000_000_000_000;
-    fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
-    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+    fixture.wait_for_event("die");
     let is_logs_request = |request: &String| request.contains("/logs");
     assert!(!fixture.engine.requests().iter().any(is_logs_request));
 }
@@ -129,15 +128,14 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
     fixture.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
-    let nanos = 4_000_000_000_000_000_000;
     fixture.engine.set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
-    fixture.engine.emit(&event("died", ID, nanos, &json!({"containerExitCode": "3"})));
-    let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+    let die = fixture.wait_for_event("die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
     assert_eq!(die["last_output"], "no such file");
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
     fixture.engine.remove(ID);
-    fixture.engine.emit(&event("remove", ID, nanos + 1, &json!({})));
+    fixture.engine.emit("remove", ID, NANOS + 1, json!({}));
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
 }
 
@@ -152,18 +150,27 @@ fn the_last_output_is_read_with_and_without_frames_for_the_exact_run() {
         let (fixture, _producer) = Fixture::with_web_container();
         fixture.engine.put(ID, "web", json!({"State": exited(3), "Config": {"Tty": tty}}));
         fixture.engine.set_body(&format!("/containers/{ID}/logs"), body);
-        fixture.engine.emit(&event(
-            "die",
-            ID,
-            4_000_000_000_250_000_000,
-            &json!({"exitCode": "3"}),
-        ));
-        let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+        fixture.engine.emit("die", ID, NANOS + 250_000_000, json!({"exitCode": "3"}));
+        let die = fixture.wait_for_event("die");
         assert_eq!(die["last_output"], expected);
         let requests = fixture.engine.requests();
         let range = "&since=1795656036.466&until=4000000000.250999999&";
         assert!(requests.iter().any(|request| request.contains(range)), "{requests:?}");
     }
+}
+
+/// Podman does not state whether the output has frames. The producer must not need another description of the
+/// container to find that out.
+#[test]
+fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
+    let (fixture, _producer) = Fixture::watching_web(podman(), &[]);
+    fixture.engine.set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
+    // The list is left as it is, so that only the event makes the producer inspect the container.
+    let restarting = json!({"Id": ID, "Name": "/web", "State": {"Status": "initialized"}});
+    fixture.engine.set_response(&format!("/containers/{ID}/json"), restarting);
+    fixture.engine.emit("died", ID, NANOS, json!({"exitCode": "3"}));
+    let die = fixture.wait_for_event("die");
+    assert_eq!(die["last_output"], "no such file");
 }
 
 #[test]
@@ -197,27 +204,23 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
     fixture.engine.put("aaaa", "huge", json!({}));
     fixture.engine.set_body("/containers/aaaa/json", vec![b' '; 17 << 20]);
     let producer = fixture.watch(&[]);
-    let wait_for_log = |text| wait_until(text, || producer.log().contains(text).then_some(()));
+    let wait_for_log = |text| wait_until(text, || producer.log().contains(text));
     wait_for_log("invalid response to /containers/aaaa/json: it is too long");
     fixture.engine.remove("aaaa");
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
-    let oom = |seconds: u64, bytes| {
-        event(
-            "oom",
-            ID,
-            (4_000_000_000 + seconds) * 1_000_000_000,
-            &json!({"label": "x".repeat(bytes)}),
-        )
+    let emit_oom = |seconds: u64, bytes| {
+        let attributes = json!({"label": "x".repeat(bytes)});
+        fixture.engine.emit("oom", ID, NANOS + seconds * 1_000_000_000, attributes);
     };
     // Together these events exceed the limit, which applies to each one.
     for seconds in 0..4 {
-        fixture.engine.emit(&oom(seconds, 400 << 10));
+        emit_oom(seconds, 400 << 10);
         fixture.wait_for("events/docker/p1/web", |event| {
             event["ts"] == (4_000_000_000 + seconds) * 1000
         });
     }
     assert!(!producer.log().contains("the container engine is unavailable"), "{}", producer.log());
-    fixture.engine.emit(&oom(4, 2 << 20));
+    emit_oom(4, 2 << 20);
     wait_for_log("invalid response to /events: it is too long");
 }
 
@@ -233,10 +236,10 @@ fn failure(fixture: &Fixture, exit_code: i64) -> (Value, Value) {
 #[test]
 fn a_docker_29_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     let (fixture, _producer) = Fixture::with_web_container();
-    let mut nanos = 4_000_000_000_000_000_000;
+    let mut nanos = NANOS;
     let mut emit = |action, attributes: Value| {
         nanos += 1_000_000;
-        fixture.engine.emit(&event(action, ID, nanos, &attributes));
+        fixture.engine.emit(action, ID, nanos, attributes);
     };
     emit("kill", json!({"signal": "15"}));
     emit("kill", json!({"signal": "9"}));
@@ -272,21 +275,17 @@ fn an_exit_before_startup_is_classified_by_past_events() {
 
 #[test]
 fn a_podman_stop_without_an_event_is_no_failure() {
-    let fixture = Fixture::new(podman());
-    fixture.engine.put(ID, "web", json!({}));
-    let producer = fixture.watch(&[]);
-    fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+    let (fixture, producer) = Fixture::watching_web(podman(), &[]);
     let describe = format!("/containers/{ID}/json");
     let described = || fixture.engine.requests().iter().filter(|r| r.ends_with(&describe)).count();
     let before = described();
     let started = "2026-11-26T01:20:36.466780314Z";
     let stopping = json!({"Status": "stopping", "Pid": 0, "StartedAt": started});
     fixture.engine.put(ID, "web", json!({"State": stopping}));
-    wait_until("an inspect request", || (described() > before).then_some(()));
+    wait_until("an inspect request", || described() > before);
     fixture.wait_for_more("metrics/docker/p1/web/state", 1);
     fixture.engine.put(ID, "web", json!({"State": exited(137)}));
-    let nanos = 4_000_000_000_000_000_000;
-    fixture.engine.emit(&event("died", ID, nanos, &json!({"exitCode": "137"})));
+    fixture.engine.emit("died", ID, NANOS, json!({"exitCode": "137"}));
     assert_eq!(failure(&fixture, 137), (0.into(), 0.into()), "{}", producer.log());
 }
 
@@ -299,13 +298,8 @@ fn health_is_reported_when_it_changes() {
     let state = json!({"Status": "running", "Pid": 0, "StartedAt": "2026-11-26T01:20:36.466780314Z",
         "Health": {"Status": "unhealthy"}});
     fixture.engine.put(ID, "web", json!({"State": state}));
-    fixture.engine.emit(&event(
-        "health_status: unhealthy",
-        ID,
-        4_000_000_000_000_000_000,
-        &json!({}),
-    ));
-    let health = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "health");
+    fixture.engine.emit("health_status: unhealthy", ID, NANOS, json!({}));
+    let health = fixture.wait_for_event("health");
     assert_eq!(health["health"], "unhealthy");
     assert!(health["last_cpu"].is_array(), "{health}");
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "unhealthy");
@@ -333,7 +327,7 @@ fn an_engine_that_was_restarted_is_found_again_and_its_list_is_new() {
     fixture.engine.stop();
     wait_for_disconnect(&producer);
     let own = fixture.broker.records_of("cpu").len();
-    wait_until("own samples", || (fixture.broker.records_of("cpu").len() > own + 5).then_some(()));
+    wait_until("own samples", || fixture.broker.records_of("cpu").len() > own + 5);
     fixture.engine.remove(ID);
     fixture.engine.put("ffff", "new", json!({}));
     fixture.engine.restart();
@@ -341,11 +335,8 @@ fn an_engine_that_was_restarted_is_found_again_and_its_list_is_new() {
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
     let last = fixture.broker.records_in("metrics/docker/p1/web/state").len();
     fixture.wait_for_more("metrics/docker/p1/new/state", 3);
-    assert_eq!(
-        fixture.broker.records_in("metrics/docker/p1/web/state").len(),
-        last,
-        "no new sample"
-    );
+    let count = fixture.broker.records_in("metrics/docker/p1/web/state").len();
+    assert_eq!(count, last, "no new sample");
     assert_eq!(producer.log().matches("the container engine is unavailable").count(), 1);
     assert!(producer.log().matches("watching 1 containers").count() == 2, "{}", producer.log());
 }
@@ -353,28 +344,23 @@ fn an_engine_that_was_restarted_is_found_again_and_its_list_is_new() {
 #[test]
 fn events_during_a_disconnect_are_reported_once() {
     let (mut fixture, producer) = Fixture::with_web_container();
-    let nanos = 4_000_000_000_000_000_000;
-    let oom = event("oom", ID, nanos, &json!({}));
-    fixture.engine.emit(&oom);
-    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
+    let oom = event("oom", ID, NANOS, &json!({}));
+    fixture.engine.emit("oom", ID, NANOS, json!({}));
+    fixture.wait_for_event("oom");
     fixture.engine.stop();
     wait_for_disconnect(&producer);
     fixture.engine.put(ID, "web", json!({"State": exited(137)}));
-    let die = event("die", ID, nanos + 5, &json!({"exitCode": "137"}));
+    let die = event("die", ID, NANOS + 5, &json!({"exitCode": "137"}));
     fixture.engine.replay(&[&oom, &die]);
     fixture.engine.restart();
-    let die = fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    let die = fixture.wait_for_event("die");
     assert_eq!((&die["exit_code"], &die["oom_killed"]), (&137.into(), &1.into()));
     fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
     let since =
         fixture.engine.requests().into_iter().filter(|r| r.contains("since=4000000000.000000000"));
     assert_eq!(since.count(), 1);
-    let events: Vec<Value> = fixture
-        .broker
-        .records_in("events/docker/p1/web")
-        .into_iter()
-        .map(|record| record.sample["event"].clone())
-        .collect();
+    let records = fixture.broker.records_in("events/docker/p1/web");
+    let events: Vec<Value> = records.iter().map(|record| record.sample["event"].clone()).collect();
     assert_eq!(events, ["oom", "die"]);
 }
 
@@ -400,9 +386,7 @@ fn include_and_exclude_choose() {
     fixture.engine.put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
     let flags = ["--include=web-*", "--exclude=label=tier=test"];
     let producer = fixture.watch(&flags);
-    wait_until("some", || {
-        (fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3).then_some(())
-    });
+    wait_until("some", || fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3);
     let records = fixture.broker.records();
     for name in ["db", "web-2", "web-3"] {
         let level = format!("/{name}");
@@ -414,9 +398,11 @@ fn include_and_exclude_choose() {
 #[test]
 fn a_collector_that_is_killed_is_back_and_watches_again() {
     let (fixture, producer) = Fixture::with_web_container();
-    let before = wait_until("the collector", || producer.docker_collector());
+    let before = wait_until("the collector", || producer.collector("docker_collector"));
     crate::support::send(before, nix::sys::signal::Signal::SIGKILL);
-    let after = wait_until("another", || producer.docker_collector().filter(|pid| *pid != before));
+    let after = wait_until("another", || {
+        producer.collector("docker_collector").filter(|pid| *pid != before)
+    });
     assert!(crate::support::is_alive(after));
     let threads = std::fs::read_to_string(format!("/proc/{after}/status")).expect("status");
     assert!(threads.contains("Threads:\t1\n"), "{threads}");
@@ -444,16 +430,13 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
         .engine
         .set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
     let producer = fixture.watch(&[]);
-    wait_until("some", || {
-        (fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3).then_some(())
-    });
+    wait_until("some", || fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3);
     fixture.wait_for("metrics/docker/p1/odd/state", |_| true);
     // Although requests about one container fail, the events of the other containers are reported.
-    let nanos = 4_000_000_000_000_000_000;
-    fixture.engine.emit(&event("die", "aaaa", nanos, &json!({"exitCode": "1"})));
+    fixture.engine.emit("die", "aaaa", NANOS, json!({"exitCode": "1"}));
     fixture.engine.put(ID, "web", json!({"State": exited(3)}));
-    fixture.engine.emit(&event("die", ID, nanos + 1, &json!({"exitCode": "3"})));
-    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "die");
+    fixture.engine.emit("die", ID, NANOS + 1, json!({"exitCode": "3"}));
+    fixture.wait_for_event("die");
     let log = producer.log();
     assert!(!log.contains("the container engine is unavailable"), "{log}");
     assert_eq!(log.matches("layer does not exist").count(), 1, "{log}");
@@ -479,11 +462,10 @@ fn a_hanging_container_request_blocks_no_other() {
     assert!(!both_skipped(&producer.log()), "other containers had to wait: {}", producer.log());
     // The test has made the request for the measurements of container `bbbb` (named `half`) hang. This container's
     // event is therefore delayed until the request times out. The events of other containers must not wait.
-    let nanos = 4_000_000_000_000_000_000;
-    engine.emit(&event("die", "bbbb", nanos, &json!({"exitCode": "9"})));
-    engine.emit(&event("oom", ID, nanos + 1, &json!({})));
-    fixture.wait_for("events/docker/p1/web", |event| event["event"] == "oom");
-    wait_until("it is given up", || both_skipped(&producer.log()).then_some(()));
+    engine.emit("die", "bbbb", NANOS, json!({"exitCode": "9"}));
+    engine.emit("oom", ID, NANOS + 1, json!({}));
+    fixture.wait_for_event("oom");
+    wait_until("it is given up", || both_skipped(&producer.log()));
     fixture.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
     let times: Vec<u64> = broker.records_in(topic).iter().map(|record| record.ts()).collect();
     assert!(times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(), "{times:?}");
@@ -513,9 +495,7 @@ fn a_container_whose_image_lost_its_tag_is_still_watched() {
         ]),
     );
     fixture.engine.restart();
-    wait_until("the engine", || {
-        (producer.log().matches(" containers of Docker").count() == 2).then_some(())
-    });
+    wait_until("the engine", || producer.log().matches(" containers of Docker").count() == 2);
     fixture.wait_for_more("metrics/docker/p1/web/state", 3);
     assert_eq!(fixture.broker.records_in("events/docker/p1/web").len(), 0);
     assert_eq!(fixture.broker.records_in("metrics/docker/p1/db/state").len(), 0);
@@ -543,18 +523,17 @@ fn an_out_of_order_event_is_reported() {
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
     fixture.wait_for("metrics/docker/p1/db/state", |_| true);
-    let nanos = 4_000_000_000_000_000_000;
     // The producer must report every event, even one that is not newer than the previous event. The first two events
     // have the same time. The third is half a second older, and the fourth comes from a clock that was set back by an
     // hour.
     for (id, name, nanos) in [
-        (ID, "web", nanos),
-        ("dddd", "db", nanos),
-        (ID, "web", nanos - 500_000_000),
-        ("dddd", "db", nanos - 3_600_000_000_000),
+        (ID, "web", NANOS),
+        ("dddd", "db", NANOS),
+        (ID, "web", NANOS - 500_000_000),
+        ("dddd", "db", NANOS - 3_600_000_000_000),
     ] {
         let topic = format!("events/docker/p1/{name}");
-        fixture.engine.emit(&event("oom", id, nanos, &json!({})));
+        fixture.engine.emit("oom", id, nanos, json!({}));
         fixture.wait_for(&topic, |event| event["ts"] == nanos / 1_000_000);
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::support::{FakeBroker, ProducerProcess, is_alive, send, wait_until};
+use crate::support::{ProducerProcess, dir_and_broker, is_alive, send, wait_until};
 
 #[test]
 fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
@@ -28,8 +28,7 @@ fn parent_and_collectors_show_by_name_and_have_one_thread_each() {
 
 #[test]
 fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     for (name, metric) in [("cpu_collector", "cpu"), ("mem_collector", "memory")] {
         let before = wait_until(name, || producer.collector(name));
@@ -41,9 +40,7 @@ fn a_collector_that_is_killed_is_back_within_a_second_and_measures_again() {
         assert!(killed.elapsed() < Duration::from_secs(1), "{:?}", killed.elapsed());
         assert!(is_alive(after));
         let seen = broker.records_of(metric).len();
-        wait_until("further samples", || {
-            (broker.records_of(metric).len() > seen + 1).then_some(())
-        });
+        wait_until("further samples", || broker.records_of(metric).len() > seen + 1);
     }
 }
 
@@ -75,7 +72,7 @@ fn a_parent_that_is_killed_takes_its_collectors_with_it() {
     send(collectors[0], Signal::SIGSTOP);
     producer.kill();
     for pid in collectors {
-        wait_until("a collector's end", || (!is_alive(pid)).then_some(()));
+        wait_until("a collector's end", || !is_alive(pid));
     }
 }
 
@@ -95,8 +92,7 @@ fn a_signal_stops_all_processes_and_sets_the_exit_code() {
 
 #[test]
 fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let broker = FakeBroker::start_ordered();
+    let (dir, broker) = dir_and_broker();
     let mut producer = ProducerProcess::start(&broker.name(), dir.path());
     let collectors = producer.collectors();
     // A terminal sends SIGINT to the whole process group. The test signals the child processes (collectors) first, to
@@ -104,7 +100,7 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
     collectors.into_iter().for_each(|pid| send(pid, Signal::SIGINT));
     for metric in ["cpu", "memory"] {
         let seen = broker.records_of(metric).len();
-        wait_until("samples", || (broker.records_of(metric).len() > seen + 2).then_some(()));
+        wait_until("samples", || broker.records_of(metric).len() > seen + 2);
     }
     assert_eq!(producer.collectors(), collectors);
     producer.signal(Signal::SIGINT);
@@ -116,9 +112,9 @@ fn ctrl_c_in_a_terminal_leaves_the_collectors_to_their_parent() {
 fn a_second_producer_on_the_same_spool_is_refused_with_a_hint() {
     let dir = tempfile::tempdir().expect("a directory");
     let first = ProducerProcess::start("127.0.0.1:1", dir.path());
-    wait_until("the lock", || dir.path().join("lock").exists().then_some(()));
+    wait_until("the lock", || dir.path().join("lock").exists());
     first.collectors();
-    wait_until("the first try", || first.log().contains("no broker").then_some(()));
+    wait_until("the first try", || first.log().contains("no broker"));
     let mut second = ProducerProcess::start("127.0.0.1:1", dir.path());
     assert_eq!(second.wait().code(), Some(1));
     assert!(second.log().contains("--spool-dir"), "{}", second.log());

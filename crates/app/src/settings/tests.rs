@@ -9,14 +9,14 @@ use super::*;
 
 #[derive(Debug, Parser)]
 #[command(name = "ak")]
-struct Top {
+struct TestCli {
     #[command(subcommand)]
-    command: Sub,
+    command: TestCommand,
 }
 
 #[derive(Debug, Subcommand)]
 #[expect(clippy::large_enum_variant, reason = "parsed once")]
-enum Sub {
+enum TestCommand {
     Broker(BrokerFlags),
     Other,
 }
@@ -55,8 +55,8 @@ fn with_file(content: &str, more: &[&str]) -> Result<BrokerFlags, String> {
     let path = file.path().to_str().expect("a name").to_owned();
     let mut args = vec!["ak", "broker", "--config", &path];
     args.extend(more);
-    match parse_from::<Top>(args) {
-        Ok(Top { command: Sub::Broker(flags) }) => Ok(flags),
+    match parse_from::<TestCli>(args) {
+        Ok(TestCli { command: TestCommand::Broker(flags) }) => Ok(flags),
         Ok(other) => panic!("parsed as {other:?}"),
         Err(error) => {
             assert_eq!(error.exit_code(), i32::from(EXIT_USAGE));
@@ -81,7 +81,7 @@ fn a_file_overrides_the_default_and_a_flag_the_file() {
 }
 
 /// Runs an ignored test in another process, because all tests of a process share its environment.
-fn run_with_environment(test: &str, variables: &[(&str, &str)]) {
+fn run_with_env(test: &str, variables: &[(&str, &str)]) {
     let test_binary = env::current_exe().expect("this test");
     let run = std::process::Command::new(test_binary)
         .args(["--exact", &format!("settings::tests::{test}"), "--ignored"])
@@ -94,10 +94,7 @@ fn run_with_environment(test: &str, variables: &[(&str, &str)]) {
 
 #[test]
 fn a_variable_overrides_the_file_but_not_a_flag() {
-    run_with_environment(
-        "in_an_environment_with_a_port",
-        &[("AKLIGHT_TEST_SETTINGS_PORT", "7003")],
-    );
+    run_with_env("in_an_environment_with_a_port", &[("AKLIGHT_TEST_SETTINGS_PORT", "7003")]);
 }
 
 #[test]
@@ -140,17 +137,11 @@ fn former_flags_and_keys_are_translated() {
 fn a_former_variable_has_the_precedence_of_a_variable_and_must_not_contradict() {
     let (former, current) = ("AKLIGHT_TEST_AGE_HOURS", "AKLIGHT_TEST_AGE");
     let closed = ("AKLIGHT_TEST_CLOSED", "true");
-    run_with_environment("in_an_environment_with_an_age", &[closed, (former, "24")]);
+    run_with_env("in_an_environment_with_an_age", &[closed, (former, "24")]);
     for (old, new) in [("24", ""), ("", "24h"), ("24", "24h")] {
-        run_with_environment(
-            "in_an_environment_with_an_age",
-            &[closed, (former, old), (current, new)],
-        );
+        run_with_env("in_an_environment_with_an_age", &[closed, (former, old), (current, new)]);
     }
-    run_with_environment(
-        "in_a_contradictory_environment",
-        &[closed, ("AKLIGHT_TEST_AUTH", "false")],
-    );
+    run_with_env("in_a_contradictory_environment", &[closed, ("AKLIGHT_TEST_AUTH", "false")]);
 }
 
 #[test]
@@ -208,7 +199,8 @@ fn invalid_toml_names_its_line() {
 
 #[test]
 fn a_file_that_is_not_there_is_named() {
-    let error = parse_from::<Top>(["ak", "other", "--config=/no/such.toml"]).expect_err("missing");
+    let error =
+        parse_from::<TestCli>(["ak", "other", "--config=/no/such.toml"]).expect_err("missing");
     assert!(error.to_string().contains("/no/such.toml cannot be read"), "{error}");
 }
 
@@ -224,7 +216,8 @@ fn help_shows_what_a_file_sets_but_no_secret() {
     let mut config = tempfile::NamedTempFile::new().expect("a file");
     config.write_all(file.as_bytes()).expect("written");
     let path = config.path().to_str().expect("a name");
-    let help = parse_from::<Top>(["ak", "broker", "--config", path, "--help"]).expect_err("help");
+    let help =
+        parse_from::<TestCli>(["ak", "broker", "--config", path, "--help"]).expect_err("help");
     let help = help.to_string();
     assert!(help.contains("[default: 7007]") && !help.contains("hush-hush"), "{help}");
     assert_eq!(with_file(file, &[]).expect("parsed").token.as_deref(), Some("hush-hush"));

@@ -3,14 +3,10 @@ use tempfile::TempDir;
 
 use super::super::details::tests::running;
 use super::*;
-use crate::host::fixture::FakeFs;
+use crate::host::fixture::{FakeFs, at};
 use crate::record::{PipeMessage, parse_line};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f";
-
-fn at(seconds: u64) -> ClockReading {
-    ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
-}
 
 /// Returns fake `/proc` and `/sys` files for a host that runs one container.
 fn host_files() -> FakeFs {
@@ -56,14 +52,25 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(filter: ContainerFilter) -> Self {
+    fn new() -> Self {
+        Self::with_filter(ContainerFilter::default())
+    }
+
+    /// Returns a fixture that watches the running container `web`.
+    fn with_web() -> Self {
+        let mut fixture = Self::new();
+        fixture.inspected(running(ID, "web"), None);
+        fixture
+    }
+
+    fn with_filter(filter: ContainerFilter) -> Self {
         let (tree, dir) = (host_files(), tempfile::tempdir().expect("a directory"));
         let containers = Self::containers(&tree, &filter, &dir);
         Self { tree, filter, dir, containers, lines: PipeBuffer::default(), seconds: 0 }
     }
 
     fn containers(tree: &FakeFs, filter: &ContainerFilter, dir: &TempDir) -> ContainerRegistry {
-        let watch = DockerConfig {
+        let config = DockerConfig {
             scrape_interval: std::time::Duration::from_secs(15),
             send_logs: true,
             producer: "p".to_owned(),
@@ -72,11 +79,11 @@ impl Fixture {
             host: tree.root(),
             state_dir: dir.path().to_owned(),
         };
-        ContainerRegistry::new(&watch, CgroupHierarchies::find(tree.root()), 1_000_000)
+        ContainerRegistry::new(&config, CgroupHierarchies::find(tree.root()), 1_000_000)
     }
 
     /// Simulates a restart of the producer: replaces `containers` by a new instance, which reads the state that the old
-    /// instance saved in `folder`.
+    /// instance saved in `dir`.
     fn restart(&mut self) {
         self.containers = Self::containers(&self.tree, &self.filter, &self.dir);
     }
@@ -100,6 +107,11 @@ impl Fixture {
         self.apply(DockerUpdate::Inspected(Box::new(details), event))
     }
 
+    /// Applies an event of `web` for which the container's details are not available.
+    fn event(&mut self, action: EventAction, ts_ms: u64) -> Records {
+        self.apply(DockerUpdate::Event(ID.to_owned(), ContainerEvent { action, ts_ms }))
+    }
+
     fn take_records(&mut self) -> Records {
         let bytes = self.lines.take_all();
         let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
@@ -118,12 +130,14 @@ fn topics(records: &[(String, Json)]) -> Vec<&str> {
     records.iter().map(|(topic, _)| topic.as_str()).collect()
 }
 
+/// Returns the payload of the first record whose topic ends in `suffix`.
+fn find<'a>(records: &'a [(String, Json)], suffix: &str) -> &'a Json {
+    &records.iter().find(|(topic, _)| topic.ends_with(suffix)).expect(suffix).1
+}
+
 fn exited(code: i64) -> ContainerDetails {
-    let mut details = running(ID, "web");
-    "exited".clone_into(&mut details.state);
-    details.exit_code = code;
-    details.pid = None;
-    details
+    let state = "exited".to_owned();
+    ContainerDetails { state, exit_code: code, pid: None, ..running(ID, "web") }
 }
 
 fn restarted(restarts: u64) -> ContainerDetails {
@@ -144,7 +158,7 @@ fn events(records: &[(String, Json)]) -> Vec<&str> {
 
 #[test]
 fn changes_while_no_producer_ran_are_reported_by_the_next() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     for (id, name) in [(ID, "web"), ("22", "removed"), ("33", "same")] {
         fixture.inspected(running(id, name), None);
     }
@@ -171,8 +185,7 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
 #[test]
 fn a_stop_request_is_remembered_when_the_engine_has_lost_it() {
     for (signal, failed) in [(Some(9), 0), (None, 1)] {
-        let mut fixture = Fixture::new(ContainerFilter::default());
-        fixture.inspected(running(ID, "web"), None);
+        let mut fixture = Fixture::with_web();
         let kill = signal.map(|signal| EventAction::Kill(Some(signal)));
         for action in kill.into_iter().chain([EventAction::Die(Some(3))]) {
             fixture.inspected(exited(3), Some(action));
@@ -193,18 +206,15 @@ fn a_stop_request_is_remembered_when_the_engine_has_lost_it() {
         fixture.inspected(exited(3), None);
         assert_eq!(state(fixture.tick()), failed);
     }
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     fixture.inspected(exited(3), None);
-    let records = fixture.tick();
-    let state = records.iter().find(|(topic, _)| topic.ends_with("/state")).expect("a state");
-    assert_eq!(state.1["failed"], 0, "the reason is unknown");
+    assert_eq!(find(&fixture.tick(), "/state")["failed"], 0, "the reason is unknown");
 }
 
 #[test]
 fn an_exit_seen_before_its_event_is_classified_when_the_event_arrives() {
     for (signal, failed) in [(Some(9), 0), (None, 1)] {
-        let mut fixture = Fixture::new(ContainerFilter::default());
-        fixture.inspected(running(ID, "web"), None);
+        let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = fixture.inspected(exited(137), None);
         assert_eq!((events(&records), &records[0].1["failed"]), (vec!["die"], &0.into()));
@@ -215,9 +225,7 @@ fn an_exit_seen_before_its_event_is_classified_when_the_event_arrives() {
                 fixture.apply(DockerUpdate::Inspected(Box::new(exited(137)), Some(event)));
             assert_eq!(events(&records), [""; 0]);
         }
-        let records = fixture.tick();
-        let state = records.iter().find(|(topic, _)| topic.ends_with("/state")).expect("a state");
-        assert_eq!(state.1["failed"], failed);
+        assert_eq!(find(&fixture.tick(), "/state")["failed"], failed);
     }
 }
 
@@ -227,7 +235,7 @@ fn an_exit_seen_before_its_event_is_classified_when_the_event_arrives() {
 #[test]
 fn an_oom_kill_is_inferred_near_the_memory_limit() {
     for (bytes, kills, expected) in [(900, 8, 1), (900, 7, 0), (500, 8, 0)] {
-        let mut fixture = Fixture::new(ContainerFilter::default());
+        let mut fixture = Fixture::new();
         fixture.tree.put("/proc/vmstat", "pgfault 1\noom_kill 7\n");
         let group = format!("/sys/fs/cgroup/docker/{ID}");
         fixture.tree.put(&format!("{group}/memory.current"), &format!("{bytes}\n"));
@@ -241,8 +249,7 @@ fn an_oom_kill_is_inferred_near_the_memory_limit() {
 
 #[test]
 fn a_podman_restart_event_is_reported_once() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let mut records = fixture.inspected(restarted(1), Some(EventAction::Die(Some(1))));
     records.extend(fixture.inspected(restarted(1), Some(EventAction::Restart)));
     records.extend(fixture.inspected(restarted(1), Some(EventAction::Start)));
@@ -251,23 +258,22 @@ fn a_podman_restart_event_is_reported_once() {
 
 #[test]
 fn a_running_container_is_described_and_measured_each_second() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     let records = fixture.inspected(running(ID, "web"), None);
     assert_eq!(topics(&records), ["info/docker/p/web"]);
     assert_eq!(records[0].1["source"], "cgroup v2");
     let records = fixture.tick();
-    let of = |metric| &records.iter().find(|(topic, _)| topic.ends_with(metric)).expect(metric).1;
-    assert_eq!(of("web/cpu")["value"], 50);
-    assert_eq!(of("web/cpu")["usage_us"], 500_000);
-    assert_eq!(of("web/memory")["value"], 50);
-    assert_eq!(of("web/state")["value"], 1);
-    assert_eq!(of("web/restarts")["value"], 0);
+    assert_eq!(find(&records, "web/cpu")["value"], 50);
+    assert_eq!(find(&records, "web/cpu")["usage_us"], 500_000);
+    assert_eq!(find(&records, "web/memory")["value"], 50);
+    assert_eq!(find(&records, "web/state")["value"], 1);
+    assert_eq!(find(&records, "web/restarts")["value"], 0);
     assert_eq!(fixture.containers.count(), 1);
 }
 
 #[test]
 fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     for resource in ["cpu", "memory", "io"] {
         let file = format!("/sys/fs/cgroup/docker/{ID}/{resource}.pressure");
         fixture.tree.put(&file, "some avg10=7.5 avg60=1.4 avg300=0.3 total=1\n");
@@ -302,8 +308,7 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
 
 #[test]
 fn info_is_repeated_each_minute() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let infos =
         (0..120).flat_map(|_| fixture.tick()).filter(|(topic, _)| topic.starts_with("info"));
     assert_eq!(infos.count(), 2);
@@ -311,17 +316,11 @@ fn info_is_repeated_each_minute() {
 
 #[test]
 fn an_exit_is_reported_before_the_state_shows_it() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     (0..3).for_each(|_| drop(fixture.tick()));
-    fixture.containers.apply(
-        DockerUpdate::Inspected(
-            Box::new(exited(137)),
-            Some(ContainerEvent { action: EventAction::Die(Some(137)), ts_ms: 3500 }),
-        ),
-        at(3),
-        &mut fixture.lines,
-    );
+    let die = ContainerEvent { action: EventAction::Die(Some(137)), ts_ms: 3500 };
+    let update = DockerUpdate::Inspected(Box::new(exited(137)), Some(die));
+    fixture.containers.apply(update, at(3), &mut fixture.lines);
     let records = fixture.tick();
     let state = "metrics/docker/p/web/state";
     assert_eq!(topics(&records), ["events/docker/p/web", state, state]);
@@ -336,14 +335,13 @@ fn an_exit_is_reported_before_the_state_shows_it() {
 
 #[test]
 fn a_late_exit_is_no_older_than_the_previous_state() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let before = fixture.tick();
-    let state = before.iter().find(|(topic, _)| topic.ends_with("/state")).expect("a state");
+    let state = find(&before, "/state");
     let end = ContainerEvent { action: EventAction::Die(Some(1)), ts_ms: 900 };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(restarted(1)), Some(end)));
     assert_eq!((&records[0].1["event"], &records[0].1["ts"]), (&"die".into(), &900.into()));
-    assert_eq!((&state.1["ts"], &records[1].1["ts"]), (&1000.into(), &1001.into()));
+    assert_eq!((&state["ts"], &records[1].1["ts"]), (&1000.into(), &1001.into()));
     assert_eq!(records[1].1["failed"], 1);
 }
 
@@ -367,21 +365,16 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
     };
     let scenarios: [&dyn Fn(&mut Fixture) -> Records; 3] = [&by_engine, &by_event, &by_kernel];
     for scenario in scenarios {
-        let mut fixture = Fixture::new(ContainerFilter::default());
-        fixture.inspected(running(ID, "web"), None);
+        let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = scenario(&mut fixture);
         assert_eq!((&records[0].1["oom_killed"], &records[0].1["failed"]), (&1.into(), &1.into()));
         // The container engine may forget the out-of-memory kill. The producer's state samples must still report
         // the kill until the container is started again.
         fixture.inspected(exited(137), None);
-        let killed = |records: Records| {
-            let state = records.into_iter().find(|(topic, _)| topic.ends_with("/state"));
-            state.expect("a state").1["oom_killed"].clone()
-        };
-        assert_eq!(killed(fixture.tick()), 1);
+        assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 1);
         fixture.inspected(restarted(0), Some(EventAction::Start));
-        assert_eq!(killed(fixture.tick()), 0);
+        assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 0);
         let records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], 0, "the kill was before the last start");
     }
@@ -406,13 +399,12 @@ fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
     };
     let scenarios: [&dyn Fn(&mut Fixture); 2] = [&without_baseline, &unread_once];
     for scenario in scenarios {
-        let mut fixture = Fixture::new(ContainerFilter::default());
+        let mut fixture = Fixture::new();
         scenario(&mut fixture);
         let records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], 0);
     }
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     for text in ["", "oom_kill 1\n"] {
         kills(&fixture, text);
         fixture.tick();
@@ -423,8 +415,7 @@ fn a_count_that_could_not_be_read_for_a_while_is_no_kill() {
 
 #[test]
 fn an_automatic_restart_is_reported_instead_of_a_start() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     // Simulate a restart so fast that the container is running again by the time the producer queries the container
     // engine about the exit. The exit must still be reported.
     let records = fixture.inspected(restarted(1), Some(EventAction::Die(Some(1))));
@@ -436,26 +427,20 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
     let records = fixture.inspected(restarted(1), Some(EventAction::Start));
     assert_eq!(events(&records), ["restart"]);
     assert_eq!(records[0].1["restarts"], 1);
-    let records = fixture.tick();
-    let restarts =
-        records.iter().find(|(topic, _)| topic.ends_with("/restarts")).expect("restarts");
-    assert_eq!(restarts.1["value"], 1);
+    assert_eq!(find(&fixture.tick(), "/restarts")["value"], 1);
     assert_eq!(events(&fixture.inspected(restarted(0), Some(EventAction::Start))), ["start"]);
 }
 
 #[test]
 fn missed_events_are_inferred_and_reported_once() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     fixture.tick();
     assert_eq!(events(&fixture.inspected(exited(3), None)), ["die"]);
     // The container engine's `die` event arrives after the producer has already reported the exit. The exit must not be
     // reported again.
     let late = ContainerEvent { action: EventAction::Die(Some(3)), ts_ms: 900 };
-    assert_eq!(
-        events(&fixture.apply(DockerUpdate::Inspected(Box::new(exited(3)), Some(late)))),
-        [""; 0]
-    );
+    let records = fixture.apply(DockerUpdate::Inspected(Box::new(exited(3)), Some(late)));
+    assert_eq!(events(&records), [""; 0]);
     fixture.tick();
     assert_eq!(events(&fixture.inspected(restarted(0), None)), ["start"]);
     assert_eq!(events(&fixture.inspected(restarted(0), None)), [""; 0]);
@@ -463,7 +448,7 @@ fn missed_events_are_inferred_and_reported_once() {
 
 #[test]
 fn a_clock_that_is_set_back_suppresses_no_records() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     let hour = |seconds: u64| ClockReading { wall_ms: 3_600_000 + seconds * 1000, ..at(seconds) };
     let apply = |fixture: &mut Fixture, update, now| {
         fixture.containers.apply(update, now, &mut fixture.lines);
@@ -490,8 +475,7 @@ fn a_removed_container_has_a_final_record_and_no_more_samples() {
     for update in
         [DockerUpdate::Event(ID.to_owned(), destroyed), DockerUpdate::Listed(HashSet::new())]
     {
-        let mut fixture = Fixture::new(ContainerFilter::default());
-        fixture.inspected(running(ID, "web"), None);
+        let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = fixture.apply(update);
         assert_eq!(topics(&records), ["events/docker/p/web", "info/docker/p/web"]);
@@ -506,18 +490,15 @@ fn a_removed_container_has_a_final_record_and_no_more_samples() {
 
 #[test]
 fn a_container_removed_on_exit_is_reported_with_its_last_details() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
-    let died = ContainerEvent { action: EventAction::Die(Some(9)), ts_ms: 700 };
-    let records = fixture.apply(DockerUpdate::Event(ID.to_owned(), died));
+    let mut fixture = Fixture::with_web();
+    let records = fixture.event(EventAction::Die(Some(9)), 700);
     assert_eq!((&records[0].1["event"], &records[0].1["exit_code"]), (&"die".into(), &9.into()));
     assert_eq!(fixture.tick().len(), 2, "state and restarts only");
 }
 
 #[test]
 fn a_new_name_is_a_new_topic_and_the_old_one_ends() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let records = fixture.inspected(running(ID, "shop"), Some(EventAction::Change));
     assert_eq!(topics(&records), ["info/docker/p/web", "info/docker/p/shop"]);
     assert_eq!((&records[0].1["value"], &records[1].1["value"]), (&0.into(), &1.into()));
@@ -533,7 +514,7 @@ fn a_new_name_is_a_new_topic_and_the_old_one_ends() {
 fn a_container_that_stops_matching_is_reported_as_removed() {
     let filter =
         ContainerFilter { include: Vec::new(), exclude: vec!["tmp-*".parse().expect("a pattern")] };
-    let mut fixture = Fixture::new(filter);
+    let mut fixture = Fixture::with_filter(filter);
     assert_eq!(fixture.inspected(running(ID, "tmp-1"), Some(EventAction::Start)), []);
     fixture.inspected(running(ID, "web"), None);
     let records = fixture.inspected(running(ID, "tmp-2"), Some(EventAction::Change));
@@ -544,8 +525,7 @@ fn a_container_that_stops_matching_is_reported_as_removed() {
 
 #[test]
 fn without_an_engine_only_readable_containers_are_reported() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let mut other = running("ffff", "gone");
     other.pid = None;
     "exited".clone_into(&mut other.state);
@@ -560,7 +540,7 @@ fn without_an_engine_only_readable_containers_are_reported() {
 
 #[test]
 fn a_container_without_cgroup_files_is_measured_by_the_engine() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     let records = fixture.inspected(running("ffff", "far"), None);
     assert_eq!(records[0].1["source"], "engine");
     let targets: Vec<&String> = fixture.containers.stats_targets().collect();
@@ -578,13 +558,12 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
     assert!(topics(&records).contains(&"metrics/docker/p/far/state"), "{records:?}");
     fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(1), at(1)));
     let records = fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(2), at(2)));
-    let cpu = records.iter().find(|(topic, _)| topic == "metrics/docker/p/far/cpu").expect("cpu");
-    assert_eq!(cpu.1["value"], 100);
+    assert_eq!(find(&records, "metrics/docker/p/far/cpu")["value"], 100);
 }
 
 #[test]
 fn the_number_of_watched_containers_is_limited() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     for n in 0..CONTAINERS_MAX + 5 {
         let mut details = running(&format!("id{n}"), &format!("c{n}"));
         "created".clone_into(&mut details.state);
@@ -609,13 +588,8 @@ fn failed(records: &[(String, Json)]) -> (Json, Json) {
 
 #[test]
 fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
-    let send_event = |fixture: &mut Fixture, action| {
-        let ts_ms = fixture.seconds * 1000 + 500;
-        fixture.apply(DockerUpdate::Event(ID.to_owned(), ContainerEvent { action, ts_ms }))
-    };
-    assert_eq!(send_event(&mut fixture, EventAction::Kill(Some(9))), []);
+    let mut fixture = Fixture::with_web();
+    assert_eq!(fixture.event(EventAction::Kill(Some(9)), 500), []);
     let mut records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
     records.extend(fixture.inspected(exited(137), Some(EventAction::Stop)));
     // The producer inspects the container again. The engine's response does not show that a stop was requested, so the
@@ -624,7 +598,7 @@ fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (0.into(), 0.into()));
     fixture.inspected(restarted(0), Some(EventAction::Start));
-    send_event(&mut fixture, EventAction::Kill(Some(1)));
+    fixture.event(EventAction::Kill(Some(1)), 1500);
     let mut records = fixture.inspected(exited(137), Some(EventAction::Die(Some(137))));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (1.into(), 1.into()));
@@ -632,23 +606,16 @@ fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
 
 #[test]
 fn a_force_removed_container_has_not_failed() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
-    let mut records = Records::new();
-    for action in [EventAction::Kill(Some(9)), EventAction::Die(Some(137))] {
-        records.extend(
-            fixture
-                .apply(DockerUpdate::Event(ID.to_owned(), ContainerEvent { action, ts_ms: 700 })),
-        );
-    }
+    let mut fixture = Fixture::with_web();
+    let mut records = fixture.event(EventAction::Kill(Some(9)), 700);
+    records.extend(fixture.event(EventAction::Die(Some(137)), 700));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (0.into(), 0.into()));
 }
 
 #[test]
 fn a_crash_looping_container_has_not_failed_once_it_is_stopped() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
-    fixture.inspected(running(ID, "web"), None);
+    let mut fixture = Fixture::with_web();
     let mut restarting = exited(1);
     "restarting".clone_into(&mut restarting.state);
     let mut records = fixture.inspected(restarting, Some(EventAction::Die(Some(1))));
@@ -674,7 +641,7 @@ fn networks_of(fixture: &mut Fixture, names: [&str; 3]) -> [(Json, bool); 3] {
 
 #[test]
 fn a_network_belongs_to_its_creator_regardless_of_configuration() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     let dev = " eth0: 10 1 2 3 0 0 0 0 20 1 4 5 0 0 0 0\n";
     // The test sets up two network namespaces: the host's (process 1) and a separate one (process 5). The producer
     // identifies a namespace by the inode of `net/dev`, so the test adds a process to a namespace by creating a hard
@@ -693,11 +660,8 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         let mut details = running(&id, name);
         details.pid = Some(pid);
         network_mode.clone_into(&mut details.network_mode);
-        fixture.containers.apply(
-            DockerUpdate::Inspected(Box::new(details), None),
-            at(0),
-            &mut fixture.lines,
-        );
+        let update = DockerUpdate::Inspected(Box::new(details), None);
+        fixture.containers.apply(update, at(0), &mut fixture.lines);
     };
     put("db", 6, "bridge", 5);
     put("app", 7, "container:dbdbdbdbdbdbdbdb", 5);
@@ -715,7 +679,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
 
 #[test]
 fn without_processes_the_configuration_determines_the_network() {
-    let mut fixture = Fixture::new(ContainerFilter::default());
+    let mut fixture = Fixture::new();
     for (name, mode) in [("a", "host"), ("b", "container:a"), ("c", "container:b")] {
         let mut details = running(name, name);
         mode.clone_into(&mut details.network_mode);
@@ -733,8 +697,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
     for (restarts_producer, previous_exit) in
         [(false, Some((137, true))), (true, Some((137, true))), (true, None)]
     {
-        let mut fixture = Fixture::new(ContainerFilter::default());
-        fixture.inspected(running(ID, "web"), None);
+        let mut fixture = Fixture::with_web();
         fixture.tick();
         if restarts_producer {
             fixture.restart();
@@ -747,7 +710,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
         fixture.restart();
         assert_eq!(events(&fixture.inspected(crashed(previous_exit), None)), [""; 0]);
     }
-    let mut installed_later = Fixture::new(ContainerFilter::default());
+    let mut installed_later = Fixture::new();
     assert_eq!(events(&installed_later.inspected(crashed(None), None)), [""; 0]);
 }
 
@@ -757,7 +720,7 @@ fn the_file_of_an_earlier_version_reveals_a_crash_but_repeats_no_old_exit() {
     let crashed = ContainerDetails { finished_ms: Some(500), ..restarted(1) };
     let saved = serde_json::json!({ID: {"name": "web", "started_ms": exited.started_ms}});
     for (details, expected) in [(exited, &[][..]), (crashed, &["die", "restart"])] {
-        let mut fixture = Fixture::new(ContainerFilter::default());
+        let mut fixture = Fixture::new();
         let file = fixture.dir.path().join(super::super::state_file::FILE_NAME);
         std::fs::write(file, saved.to_string()).expect("written");
         fixture.restart();

@@ -28,12 +28,12 @@ struct EngineState {
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedEngineState {
     state: Mutex<EngineState>,
     stopping: AtomicBool,
 }
 
-impl Shared {
+impl SharedEngineState {
     fn state(&self) -> MutexGuard<'_, EngineState> {
         self.state.lock().expect("no test thread panicked")
     }
@@ -41,7 +41,7 @@ impl Shared {
 
 pub struct FakeEngine {
     socket: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<SharedEngineState>,
     accepting: Option<JoinHandle<()>>,
 }
 
@@ -63,7 +63,7 @@ pub fn frames(pieces: &[&str]) -> Vec<u8> {
 
 impl FakeEngine {
     pub fn start(dir: &Path, version: Value) -> Self {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<SharedEngineState>::default();
         let socket = dir.join("engine.sock");
         let mut engine = Self { socket, shared, accepting: None };
         engine.set_response("/version", version);
@@ -131,8 +131,8 @@ impl FakeEngine {
     }
 
     /// Sends an event to all clients that listen.
-    pub fn emit(&self, event: &Value) {
-        let chunk = chunk(event);
+    pub fn emit(&self, action: &str, id: &str, nanos: u64, attributes: Value) {
+        let chunk = chunk(&event(action, id, nanos, &attributes));
         for stream in &mut self.shared.state().streams {
             // Writing may fail, because the client of an earlier connection may have disconnected.
             let _ = stream.write_all(chunk.as_bytes());
@@ -185,7 +185,7 @@ fn chunk(event: &Value) -> String {
     format!("{:x}\r\n{line}\r\n", line.len())
 }
 
-fn serve(mut stream: UnixStream, shared: &Shared) {
+fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
     let mut reader = BufReader::new(stream.try_clone().expect("a clone"));
     let mut first = String::new();
     if reader.read_line(&mut first).unwrap_or(0) == 0 {

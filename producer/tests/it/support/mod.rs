@@ -8,3 +8,9 @@ pub use aklight_testkit::process::{is_alive, send};
 pub use aklight_testkit::wait_until;
 pub use engine::{FakeEngine, event, frames};
 pub use process::ProducerProcess;
+use tempfile::TempDir;
+
+/// Returns a directory for a producer's spool, and a broker that has been started.
+pub fn dir_and_broker() -> (TempDir, FakeBroker) {
+    (tempfile::tempdir().expect("a directory"), FakeBroker::start_ordered())
+}

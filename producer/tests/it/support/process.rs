@@ -42,11 +42,6 @@ impl ProducerProcess {
         })
     }
 
-    /// Returns the collector that watches containers.
-    pub fn docker_collector(&self) -> Option<u32> {
-        self.collector("docker_collector")
-    }
-
     /// Waits until the three collectors that always run have set their process names. Returns
     /// their process ids.
     pub fn collectors(&self) -> [u32; 3] {

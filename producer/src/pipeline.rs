@@ -1,6 +1,6 @@
 //! Receives all measurements, from the pipes of the collector processes and from the parent process itself.
 //!
-//! The [`PipeReader`] assigns a topic to each record that has none yet. It includes the record in the one-minute
+//! The [`RecordPipeline`] assigns a topic to each record that has none yet. It includes the record in the one-minute
 //! and five-minute summaries ([`crate::rollup`]). Then it passes the record to the outbox for sending.
 //! An invalid line from a collector is logged and discarded.
 
@@ -15,20 +15,18 @@ use crate::sample::{Sample, is_payload, mark_interval};
 
 /// Receives all measurements and passes them to the outbox, which sends them to a broker.
 #[derive(Debug)]
-pub struct PipeReader {
+pub struct RecordPipeline {
     id: String,
-    /// The outbox that sends the records to a broker.
     pub outbox: Outbox,
-    /// How often the collectors measure.
     interval_us: u64,
     rollups: Rollups,
-    collector_stats: CollectorStats,
+    /// The latest statistics of the container collector.
+    pub collector_stats: CollectorStats,
 }
 
-impl PipeReader {
-    /// Creates a reader, which passes the measurements of the producer `id` to `outbox`. The collectors measure
+impl RecordPipeline {
+    /// Creates a pipeline, which passes the measurements of the producer `id` to `outbox`. The collectors measure
     /// every `interval_us` microseconds.
-    #[must_use]
     pub fn new(id: &str, interval_us: u64, outbox: Outbox) -> Self {
         let (rollups, collector_stats) = (Rollups::default(), CollectorStats::default());
         Self { id: id.to_owned(), outbox, interval_us, rollups, collector_stats }
@@ -55,17 +53,6 @@ impl PipeReader {
             Some(PipeMessage::Stats(collector_stats)) => self.collector_stats = collector_stats,
             None => warn!("{} wrote an invalid record: {}", collector.name(), line.escape_ascii()),
         }
-    }
-
-    /// Returns the latest statistics of the container collector, such as the number of containers.
-    #[must_use]
-    pub fn collector_stats(&self) -> &CollectorStats {
-        &self.collector_stats
-    }
-
-    /// Sets the number of watched containers to 0 after the container collector has died.
-    pub fn reset_container_count(&mut self) {
-        self.collector_stats.containers = 0;
     }
 
     /// Sends the rollups whose period is over, even if no later
